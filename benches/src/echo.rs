@@ -35,7 +35,7 @@ impl EchoServer {
     pub fn start(host: &Host, log: PathBuf, file: &Path) -> Result<EchoServer> {
         let exe = std::env::current_exe()?;
         let address = host.socket_addr(PORT).to_string();
-        let server = host.inside(|| {
+        let server = host.run_in_namespace(|| {
             Server::start(
                 "the echo server",
                 Command::new(exe).arg(ECHO).arg(address).arg(file),
@@ -43,7 +43,7 @@ impl EchoServer {
                 Signal::TERM,
             )
         })?;
-        server.wait_for("ready line", TIMEOUT, |line| line == "ready")?;
+        server.wait_for_line("ready line", TIMEOUT, |line| line == "ready")?;
         Ok(EchoServer { _server: server })
     }
 }
@@ -57,8 +57,9 @@ pub struct EchoClient {
 impl EchoClient {
     /// Connects from `host` to `to`.
     pub fn connect(host: &Host, to: SocketAddr) -> Result<EchoClient> {
-        let stream = host
-            .inside(|| TcpStream::connect(to).with_context(|| format!("cannot connect to {to}")))?;
+        let stream = host.run_in_namespace(|| {
+            TcpStream::connect(to).with_context(|| format!("cannot connect to {to}"))
+        })?;
         stream.set_nodelay(true)?;
         stream.set_read_timeout(Some(TIMEOUT))?;
         Ok(EchoClient {
@@ -86,7 +87,7 @@ impl EchoClient {
 }
 
 /// Runs the echo server, with one thread per connection, until the process is terminated.
-pub fn serve(args: &[String]) -> Result<()> {
+pub fn run_echo_server(args: &[String]) -> Result<()> {
     let [listen, path] = args else {
         anyhow::bail!("the echo server requires an address and a file")
     };

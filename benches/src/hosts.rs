@@ -44,8 +44,8 @@ impl Host {
 
     /// Runs `work` in this host's network namespace. The sockets and processes that it creates stay
     /// there.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
-        self.net.inside(work)?
+    pub fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
+        self.net.run_in_namespace(work)?
     }
 }
 
@@ -62,14 +62,14 @@ impl Hosts {
                 ip: B,
             },
         );
-        a.net.link("eth0", &b.net, [A, B])?;
+        a.net.connect_with_veth("eth0", &b.net, [A, B])?;
         Ok(Hosts { a, b })
     }
 }
 
 /// Runs a command and returns its stdout. On failure, the error contains its stderr.
-pub fn run(command: &mut Command) -> Result<String> {
-    Ok(testbed::run(command, "")?)
+pub fn run_and_capture_stdout(command: &mut Command) -> Result<String> {
+    Ok(testbed::run_checked(command, "")?)
 }
 
 const CHUNK_SIZE: usize = 64 * 1024;
@@ -87,10 +87,10 @@ impl Relay {
     pub fn start(host: &Host, listen: SocketAddr, to: SocketAddr) -> Result<Relay> {
         let bind =
             || TcpListener::bind(listen).with_context(|| format!("cannot listen on {listen}"));
-        let listener = Arc::new(host.inside(bind)?);
+        let listener = Arc::new(host.run_in_namespace(bind)?);
         let one_way_nanos = Arc::new(AtomicU64::new(0));
         let (accepting, delay) = (Arc::clone(&listener), Arc::clone(&one_way_nanos));
-        host.inside(|| {
+        host.run_in_namespace(|| {
             // A thread inherits the network namespace of the thread that spawns it.
             std::thread::spawn(move || accept_connections(&accepting, to, &delay));
             Ok(())

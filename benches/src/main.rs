@@ -22,7 +22,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    match dispatch() {
+    match dispatch_subcommand() {
         Ok(code) => ExitCode::from(code),
         Err(error) => {
             eprintln!("benches: {error:#}");
@@ -33,10 +33,10 @@ fn main() -> ExitCode {
 
 /// Dispatches on the first argument. This executable is also the sandboxed process that measures,
 /// the echo server, and the helper inside simulated hosts.
-fn dispatch() -> Result<u8> {
+fn dispatch_subcommand() -> Result<u8> {
     let args: Vec<String> = std::env::args().collect();
     match args.get(1).map(String::as_str) {
-        Some(echo::ECHO) => echo::serve(&args[2..]).map(|()| 0),
+        Some(echo::ECHO) => echo::run_echo_server(&args[2..]).map(|()| 0),
         // Subcommands for the simulated hosts of cluster benchmarks, implemented by the `tests`
         // library.
         Some("init" | "till") => {
@@ -48,24 +48,26 @@ fn dispatch() -> Result<u8> {
                 .get(2)
                 .context("the inner process requires a data directory")?;
             let options = Options::parse_from(args.iter().take(1).chain(args.iter().skip(3)));
-            run_inner(Path::new(data), options)
+            run_in_sandbox(Path::new(data), options)
         }
-        _ => run_outer(Options::parse()),
+        _ => launch_sandbox(Options::parse()),
     }
 }
 
-fn run_outer(options: Options) -> Result<u8> {
+fn launch_sandbox(options: Options) -> Result<u8> {
     if options.names.iter().any(|name| name == "list") {
         return list_benchmarks().map(|()| 0);
     }
     let loads = select_benchmarks(&options.names)?;
     let needs_engine = loads
         .iter()
-        .filter(|(_, load)| !load.needs().no_engines || load.needs().daemons)
+        .filter(|(_, load)| {
+            !load.required_resources().no_engines || load.required_resources().daemons
+        })
         .any(|(_, load)| {
-            load.columns()
+            load.supported_configs()
                 .iter()
-                .any(|column| column.needs_engine() && options.includes_column(*column))
+                .any(|config| config.needs_engine() && options.includes_config(*config))
         });
     let binary = binary_path(&options)?;
     if needs_engine && !binary.exists() {
@@ -78,19 +80,19 @@ fn run_outer(options: Options) -> Result<u8> {
         Some(dir) => dir.clone(),
         None => relative_to_exe("../bench-data")?,
     };
-    sandbox::run_inside(&dir, &std::path::absolute(binary)?)
+    sandbox::run_in_namespaces(&dir, &std::path::absolute(binary)?)
 }
 
-fn run_inner(data: &Path, mut options: Options) -> Result<u8> {
+fn run_in_sandbox(data: &Path, mut options: Options) -> Result<u8> {
     options.json = options.json.map(std::path::absolute).transpose()?;
     let binary = std::path::absolute(binary_path(&options)?)?;
     let exe = std::env::current_exe()?;
     let mut needed = vec![binary.as_path(), exe.as_path()];
     needed.extend(options.json.as_deref());
-    let base = sandbox::enter(data, &needed)?;
+    let base = sandbox::init_inner_process(data, &needed)?;
     let machine = report::Machine::new(); // Count the CPUs before the affinity is restricted.
-    let _regime_guard = sandbox::set_regime(options.regime)?;
-    measure_all(
+    let _regime_guard = sandbox::apply_cpu_regime(options.regime)?;
+    run_selected_benchmarks(
         &machine,
         &RunSettings {
             base,
@@ -100,19 +102,29 @@ fn run_inner(data: &Path, mut options: Options) -> Result<u8> {
     )
 }
 
-fn measure_all(machine: &report::Machine, setting: &RunSettings) -> Result<u8> {
-    report::print(&machine.heading(setting))?;
+fn run_selected_benchmarks(machine: &report::Machine, settings: &RunSettings) -> Result<u8> {
+    report::write_stdout(&machine.format_heading(settings))?;
     let mut benches = Vec::new();
     let mut code = 0;
-    for (name, mut load) in select_benchmarks(&setting.options.names)? {
-        if report::selected_columns(load.as_ref(), setting).is_empty() {
+    for (name, mut load) in select_benchmarks(&settings.options.names)? {
+        if report::select_configs(load.as_ref(), settings).is_empty() {
             eprintln!("{name}: skipped, because it has none of the selected columns");
             continue;
         }
-        match report::measure(name, load.as_mut(), setting) {
+        match report::measure_benchmark(name, load.as_mut(), settings) {
             Ok(series) => {
-                report::print(&report::format_table(name, load.as_ref(), &series, setting))?;
-                benches.push(report::bench_json(name, load.as_ref(), &series, setting));
+                report::write_stdout(&report::format_table(
+                    name,
+                    load.as_ref(),
+                    &series,
+                    settings,
+                ))?;
+                benches.push(report::benchmark_to_json(
+                    name,
+                    load.as_ref(),
+                    &series,
+                    settings,
+                ));
             }
             Err(error) => {
                 eprintln!("benches: {error:#}");
@@ -120,8 +132,8 @@ fn measure_all(machine: &report::Machine, setting: &RunSettings) -> Result<u8> {
             }
         }
     }
-    if let Some(path) = &setting.options.json {
-        let text = serde_json::to_string_pretty(&machine.json(setting, benches))?;
+    if let Some(path) = &settings.options.json {
+        let text = serde_json::to_string_pretty(&machine.results_to_json(settings, benches))?;
         std::fs::write(path, text + "\n")
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
@@ -130,7 +142,7 @@ fn measure_all(machine: &report::Machine, setting: &RunSettings) -> Result<u8> {
 
 /// Returns the benchmarks selected by `names`, in the order of `all`.
 fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
-    let loads = loads::all();
+    let loads = loads::all_benchmarks();
     for name in names {
         if name != "all" && !loads.iter().any(|(candidate, _)| candidate == name) {
             bail!("unknown benchmark `{name}`; `list` shows the available ones");
@@ -144,9 +156,9 @@ fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load
 }
 
 fn list_benchmarks() -> Result<()> {
-    loads::all()
-        .iter()
-        .try_for_each(|(name, load)| report::print(&format!("{name:<12} {}\n", load.description())))
+    loads::all_benchmarks().iter().try_for_each(|(name, load)| {
+        report::write_stdout(&format!("{name:<12} {}\n", load.description()))
+    })
 }
 
 fn binary_path(options: &Options) -> Result<PathBuf> {

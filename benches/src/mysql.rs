@@ -1,9 +1,9 @@
-//! MySQL servers for the `sysbench` benchmark. In the `peer` column the server has a
-//! semisynchronous replica on host B; in every other column it runs alone in that column's
-//! directory.
+//! MySQL servers for the `sysbench` benchmark. In the `peer` configuration the server has a
+//! semisynchronous replica on host B; in every other configuration it runs alone in that
+//! configuration's directory.
 
-use crate::hosts::{Host, run};
-use crate::options::Column;
+use crate::hosts::{Host, run_and_capture_stdout};
+use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
 use crate::rig::Rig;
 use ::tests::mysql::{Installation, MYSQL_MISSING};
@@ -49,44 +49,53 @@ const REPLICA_OPTIONS: [&str; 5] = [
     "--rpl-semi-sync-replica-enabled=ON",
 ];
 
-/// The running database of one column.
+/// The running database of one benchmark configuration.
 pub struct Database {
-    /// Declared first, so that it stops before its source.
+    /// The semisynchronous replica. It is declared first, so that it is dropped and stopped before
+    /// its source.
     replica: Option<Instance>,
     source: Instance,
 }
 
 impl Database {
-    /// Starts a server on a copy of the loaded tables in the directory of `column`.
-    pub fn start(rig: &Rig, column: Column) -> Result<Database> {
+    /// Starts a server on a copy of the loaded tables, in the directory of the given configuration.
+    pub fn start(rig: &Rig, config: BenchConfig) -> Result<Database> {
         let seed = rig.path("mysql-seed");
         if !seed.exists() {
-            create_seed(rig, &seed)?;
+            create_template_data_dir(rig, &seed)?;
         }
         let start_copy = |host: &Host, name: &str, parent: PathBuf, options: &[&str]| {
             let data = parent.join("mysql");
-            run(Command::new("cp")
-                .args(["--archive", "--sparse=never", "--reflink=never"])
-                .args([&seed, &data]))?;
+            run_and_capture_stdout(
+                Command::new("cp")
+                    .args(["--archive", "--sparse=never", "--reflink=never"])
+                    .args([&seed, &data]),
+            )?;
             Instance::start(rig, host, name, &data, options)
         };
         let (a, b) = (&rig.hosts().a, &rig.hosts().b);
-        if column != Column::Peer {
+        if config != BenchConfig::Peer {
             return Ok(Database {
                 replica: None,
-                source: start_copy(a, column.name(), rig.dir(column), &[BINLOG, NO_NETWORK])?,
+                source: start_copy(
+                    a,
+                    config.name(),
+                    rig.working_dir(config),
+                    &[BINLOG, NO_NETWORK],
+                )?,
             });
         }
-        let source = start_copy(a, column.name(), rig.dir(column), &SOURCE_OPTIONS)?;
+        let source = start_copy(a, config.name(), rig.working_dir(config), &SOURCE_OPTIONS)?;
         let replica = start_copy(b, "replica", rig.path("peer-b"), &REPLICA_OPTIONS)?;
-        // Both copies are equal and the seed has no binary log, so no start position is needed.
-        replica.sql(&format!(
+        // The source and the replica start from equal copies without a binary log, so no start
+        // position is needed.
+        replica.run_sql(&format!(
             "CHANGE REPLICATION SOURCE TO SOURCE_HOST = '{}', SOURCE_PORT = {PORT}, SOURCE_USER \
              = 'replica'; START REPLICA;",
             a.socket_addr(PORT).ip()
         ))?;
         wait_until("the replica to connect semisynchronously", || {
-            Ok(source.status("Rpl_semi_sync_source_clients")? == "1")
+            Ok(source.query_status_variable("Rpl_semi_sync_source_clients")? == "1")
         })?;
         Ok(Database {
             replica: Some(replica),
@@ -97,25 +106,26 @@ impl Database {
     /// Reads all tables into the buffer pools and runs the load briefly.
     pub fn warm_up(&mut self) -> Result<()> {
         for instance in self.instances() {
-            run(instance.sysbench().arg("prewarm"))?;
+            run_and_capture_stdout(instance.sysbench_command().arg("prewarm"))?;
         }
-        self.measure(1).map(drop)
+        self.measure_tps(1).map(drop)
     }
 
     /// Runs the load for `seconds` and returns transactions per second. Returns only when the
-    /// servers are idle again, so that their background work does not slow the next column.
+    /// servers are idle again, so that their background work does not slow the next configuration.
     ///
     /// # Errors
     /// If a server has exited, or if any commit did not wait for the replica.
-    pub fn measure(&mut self, seconds: u64) -> Result<f64> {
-        let acks_before = self.semisync_acks()?;
-        let output = run(self
-            .source
-            .sysbench()
-            .args([&format!("--time={seconds}"), "run"]))?;
+    pub fn measure_tps(&mut self, seconds: u64) -> Result<f64> {
+        let acks_before = self.count_semisync_acks()?;
+        let output = run_and_capture_stdout(
+            self.source
+                .sysbench_command()
+                .args([&format!("--time={seconds}"), "run"]),
+        )?;
         let (transactions, tps) = parse_transactions(&output)
             .with_context(|| format!("cannot parse the output of sysbench: {output}"))?;
-        if let Some((before, after)) = acks_before.zip(self.semisync_acks()?) {
+        if let Some((before, after)) = acks_before.zip(self.count_semisync_acks()?) {
             // One acknowledgement covers a commit group, which has at most one commit per client.
             let acks = after - before;
             ensure!(
@@ -127,7 +137,7 @@ impl Database {
         self.wait_for_replica()?;
         self.flush_dirty_pages()?;
         for instance in self.replica.iter_mut().chain([&mut self.source]) {
-            instance.server.check()?;
+            instance.server.ensure_running()?;
         }
         Ok(tps)
     }
@@ -139,16 +149,16 @@ impl Database {
     /// InnoDB has no checkpoint statement, but it flushes at once if no dirty pages are allowed.
     fn flush_dirty_pages(&self) -> Result<()> {
         for instance in self.instances() {
-            instance.sql(
+            instance.run_sql(
                 "SET GLOBAL innodb_max_dirty_pages_pct_lwm = 0; SET GLOBAL \
                  innodb_max_dirty_pages_pct = 0;",
             )?;
         }
         for instance in self.instances() {
             wait_until("InnoDB to flush its dirty pages", || {
-                Ok(instance.status("Innodb_buffer_pool_pages_dirty")? == "0")
+                Ok(instance.query_status_variable("Innodb_buffer_pool_pages_dirty")? == "0")
             })?;
-            instance.sql(
+            instance.run_sql(
                 "SET GLOBAL innodb_max_dirty_pages_pct = DEFAULT; SET GLOBAL \
                  innodb_max_dirty_pages_pct_lwm = DEFAULT;",
             )?;
@@ -158,7 +168,7 @@ impl Database {
 
     /// Returns the number of commit groups that the replica has acknowledged, or `None` if there is
     /// no replica. Fails if replication is asynchronous or has ever fallen back to it.
-    fn semisync_acks(&self) -> Result<Option<u64>> {
+    fn count_semisync_acks(&self) -> Result<Option<u64>> {
         if self.replica.is_none() {
             return Ok(None);
         }
@@ -169,13 +179,15 @@ impl Database {
             ("Rpl_semi_sync_source_no_tx", "0"),
         ];
         for (name, expected) in expected {
-            let value = self.source.status(name)?;
+            let value = self.source.query_status_variable(name)?;
             ensure!(
                 value == expected,
                 "replication was not always semisynchronous: {name} is {value}, not {expected}"
             );
         }
-        let acks = self.source.status("Rpl_semi_sync_source_yes_tx")?;
+        let acks = self
+            .source
+            .query_status_variable("Rpl_semi_sync_source_yes_tx")?;
         Ok(Some(acks.parse()?))
     }
 
@@ -184,11 +196,11 @@ impl Database {
         let Some(replica) = &self.replica else {
             return Ok(());
         };
-        let status = self.source.sql("SHOW BINARY LOG STATUS;")?;
+        let status = self.source.run_sql("SHOW BINARY LOG STATUS;")?;
         let mut fields = status.split_whitespace();
         let (file, position) = (fields.next().zip(fields.next()))
             .with_context(|| format!("cannot parse the binary log status: {status}"))?;
-        let result = replica.sql(&format!(
+        let result = replica.run_sql(&format!(
             "SELECT SOURCE_POS_WAIT('{file}', {position}, {});",
             TIMEOUT.as_secs()
         ))?;
@@ -208,33 +220,42 @@ struct Instance {
 }
 
 impl Instance {
-    fn start(rig: &Rig, host: &Host, name: &str, data: &Path, more: &[&str]) -> Result<Instance> {
+    fn start(
+        rig: &Rig,
+        host: &Host,
+        name: &str,
+        data: &Path,
+        extra_options: &[&str],
+    ) -> Result<Instance> {
         let name = format!("mysqld-{name}");
         let socket = rig.path(&format!("{name}.sock"));
-        let mut command = mysqld(data)?;
+        let mut command = mysqld_command(data)?;
         command
             .arg(format!("--socket={}", socket.display()))
-            .args(more);
-        let log = rig.log(&name);
-        let server = host.inside(|| Server::start(&name, &mut command, log, Signal::TERM))?;
-        server.wait_for("`ready for connections`", TIMEOUT, |line| {
+            .args(extra_options);
+        let log = rig.log_path(&name);
+        let server =
+            host.run_in_namespace(|| Server::start(&name, &mut command, log, Signal::TERM))?;
+        server.wait_for_line("`ready for connections`", TIMEOUT, |line| {
             line.contains("mysqld: ready for connections")
         })?;
         Ok(Instance { server, socket })
     }
 
-    fn sql(&self, statements: &str) -> Result<String> {
-        let mut shell = Command::new(installation()?.program("mysql"));
+    fn run_sql(&self, statements: &str) -> Result<String> {
+        let mut shell = Command::new(find_installation()?.program_path("mysql"));
         shell
             .args(testbed::sql::MARIADB)
             .args(["--user=root", "--socket"])
             .arg(&self.socket);
-        Ok(testbed::run(&mut shell, statements)?.trim().to_owned())
+        Ok(testbed::run_checked(&mut shell, statements)?
+            .trim()
+            .to_owned())
     }
 
     /// Returns the value of a global status variable.
-    fn status(&self, name: &str) -> Result<String> {
-        let row = self.sql(&format!("SHOW GLOBAL STATUS LIKE '{name}';"))?;
+    fn query_status_variable(&self, name: &str) -> Result<String> {
+        let row = self.run_sql(&format!("SHOW GLOBAL STATUS LIKE '{name}';"))?;
         let (_, value) = row
             .split_once('\t')
             .with_context(|| format!("the server has no status variable {name}"))?;
@@ -242,7 +263,7 @@ impl Instance {
     }
 
     /// Returns a sysbench command line that lacks only the action.
-    fn sysbench(&self) -> Command {
+    fn sysbench_command(&self) -> Command {
         let mut command = Command::new("sysbench");
         command
             .args(["oltp_write_only", "--db-driver=mysql", "--mysql-user=root"])
@@ -254,25 +275,27 @@ impl Instance {
 }
 
 /// Creates the data directory that every server starts from, with sysbench's tables loaded.
-fn create_seed(rig: &Rig, data: &Path) -> Result<()> {
-    run(mysqld(data)?.args(["--initialize-insecure", "--skip-log-bin"]))?;
+fn create_template_data_dir(rig: &Rig, data: &Path) -> Result<()> {
+    run_and_capture_stdout(
+        mysqld_command(data)?.args(["--initialize-insecure", "--skip-log-bin"]),
+    )?;
     let options = ["--skip-log-bin", NO_NETWORK];
     let instance = Instance::start(rig, &rig.hosts().a, "seed", data, &options)?;
-    instance.sql(
+    instance.run_sql(
         "CREATE DATABASE sbtest; CREATE USER replica; GRANT REPLICATION SLAVE ON *.* TO replica;",
     )?;
-    run(instance.sysbench().arg("prepare"))?;
+    run_and_capture_stdout(instance.sysbench_command().arg("prepare"))?;
     drop(instance);
-    // Each copy must generate its own server UUID.
+    // Remove the server UUID, because each copy of this data directory must generate its own.
     Ok(fs::remove_file(data.join("auto.cnf"))?)
 }
 
-fn installation() -> Result<&'static Installation> {
+fn find_installation() -> Result<&'static Installation> {
     Installation::find().context(MYSQL_MISSING)
 }
 
-fn mysqld(data: &Path) -> Result<Command> {
-    let mut command = Command::new(installation()?.server());
+fn mysqld_command(data: &Path) -> Result<Command> {
+    let mut command = Command::new(find_installation()?.server_path());
     command
         .args(OPTIONS)
         .arg(format!("--datadir={}", data.display()));
@@ -297,9 +320,9 @@ fn parse_transactions(output: &str) -> Option<(u64, f64)> {
     let line = output
         .lines()
         .find_map(|line| line.trim().strip_prefix("transactions:"))?;
-    let mut words = line.split_whitespace();
-    let count = words.next()?.parse().ok()?;
-    Some((count, words.next()?.strip_prefix('(')?.parse().ok()?))
+    let mut fields = line.split_whitespace();
+    let count = fields.next()?.parse().ok()?;
+    Some((count, fields.next()?.strip_prefix('(')?.parse().ok()?))
 }
 
 #[cfg(test)]

@@ -13,17 +13,18 @@ pub enum Regime {
     /// machine.
     #[default]
     AsIs,
-    /// Hold `/dev/cpu_dma_latency` at 0 for every column, and start understudy with
+    /// Hold `/dev/cpu_dma_latency` at 0 in every configuration, and start understudy with
     /// `--low-latency`.
     LowLatency,
     /// Pin everything, including the servers, to one CPU.
     OneCpu,
 }
 
-/// A configuration that is measured alongside the others.
+/// A configuration in which a benchmark's workload is measured. The command line and the JSON
+/// output call it a column.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Column {
+pub enum BenchConfig {
     /// A directory on the backing file system.
     Plain,
     /// The FUSE layer without replication or activity log.
@@ -32,56 +33,56 @@ pub enum Column {
     Raw,
     /// The lower bound, computed from `fuse` and `raw`.
     Floor,
-    /// `understudy mount` and `understudy receive`.
+    /// A replicated pair with `ack = memory`: `understudy mount` and `understudy receive`.
     Ours,
-    /// `ours` with the binary of `--before`.
+    /// Like `ours`, but with the earlier binary given by `--before`.
     Before,
-    /// `ours` with `ack = fsync`.
+    /// A replicated pair with `ack = fsync`.
     Fsync,
-    /// `ours` over plain sockets instead of io_uring.
+    /// Like `ours`, but over ordinary sockets instead of io_uring.
     Sockets,
-    /// `fsync` over plain sockets instead of io_uring.
+    /// Like `fsync`, but over ordinary sockets instead of io_uring.
     FsyncSockets,
-    /// `fsync` with the binary of `--before`.
+    /// Like `fsync`, but with the earlier binary given by `--before`.
     FsyncBefore,
-    /// `ours` with `ack = async`.
+    /// A replicated pair with `ack = async`.
     Async,
-    /// Another program that does the same job.
+    /// A comparable product, such as rsync or the database's own replication.
     Peer,
 }
 
-impl Column {
+impl BenchConfig {
     /// Returns the name that is used in tables and JSON.
     pub fn name(self) -> &'static str {
         match self {
-            Column::Plain => "plain",
-            Column::Fuse => "fuse",
-            Column::Raw => "raw",
-            Column::Floor => "floor",
-            Column::Ours => "ours",
-            Column::Before => "before",
-            Column::Fsync => "fsync",
-            Column::Sockets => "sockets",
-            Column::FsyncSockets => "fsync-sockets",
-            Column::FsyncBefore => "fsync-before",
-            Column::Async => "async",
-            Column::Peer => "peer",
+            BenchConfig::Plain => "plain",
+            BenchConfig::Fuse => "fuse",
+            BenchConfig::Raw => "raw",
+            BenchConfig::Floor => "floor",
+            BenchConfig::Ours => "ours",
+            BenchConfig::Before => "before",
+            BenchConfig::Fsync => "fsync",
+            BenchConfig::Sockets => "sockets",
+            BenchConfig::FsyncSockets => "fsync-sockets",
+            BenchConfig::FsyncBefore => "fsync-before",
+            BenchConfig::Async => "async",
+            BenchConfig::Peer => "peer",
         }
     }
 
-    /// Returns true if the column needs the understudy binary.
+    /// Returns true if this configuration needs the understudy binary.
     pub fn needs_engine(self) -> bool {
         !matches!(
             self,
-            Column::Plain | Column::Raw | Column::Floor | Column::Peer
+            BenchConfig::Plain | BenchConfig::Raw | BenchConfig::Floor | BenchConfig::Peer
         )
     }
 
-    /// Returns the column that runs the same configuration with the binary of `--before`.
-    pub fn before(self) -> Option<Column> {
+    /// Returns the equivalent configuration that runs the earlier binary given by `--before`.
+    pub fn with_earlier_binary(self) -> Option<BenchConfig> {
         match self {
-            Column::Ours | Column::Sockets => Some(Column::Before),
-            Column::Fsync | Column::FsyncSockets => Some(Column::FsyncBefore),
+            BenchConfig::Ours | BenchConfig::Sockets => Some(BenchConfig::Before),
+            BenchConfig::Fsync | BenchConfig::FsyncSockets => Some(BenchConfig::FsyncBefore),
             _ => None,
         }
     }
@@ -95,8 +96,8 @@ pub struct Options {
     /// Benchmarks to run; `all` runs every one, and `list` prints their names.
     #[arg(required = true)]
     pub names: Vec<String>,
-    /// Number of rounds. Each round measures every column once, in rotating order. Default: 5; for
-    /// `failover`, 50, or 3 with --quick.
+    /// Number of rounds. Each round measures every configuration once, in rotating order. Default:
+    /// 5; for `failover`, 50, or 3 with --quick.
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub rounds: Option<u32>,
     /// Write the results of every round to this file as JSON.
@@ -112,9 +113,9 @@ pub struct Options {
     /// --quick.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=36_000))]
     pub pages_seconds: Option<u64>,
-    /// Measure these columns only.
+    /// Measure only these configurations.
     #[arg(long, value_enum, value_delimiter = ',')]
-    pub columns: Vec<Column>,
+    pub columns: Vec<BenchConfig>,
     /// Directory on the disk to measure. Its content is removed at the end. Default: `bench-data`
     /// in the target directory.
     #[arg(long)]
@@ -122,15 +123,15 @@ pub struct Options {
     /// The understudy binary. Default: the one in this program's directory.
     #[arg(long)]
     pub binary: Option<PathBuf>,
-    /// An earlier understudy binary, measured in the same rounds as columns `before` and
+    /// An earlier understudy binary, measured in the same rounds as the configurations `before` and
     /// `fsync-before`.
     #[arg(long)]
     pub before: Option<PathBuf>,
 }
 
 impl Options {
-    /// Returns true if `column` is selected for measurement.
-    pub fn includes_column(&self, column: Column) -> bool {
-        self.columns.is_empty() || self.columns.contains(&column)
+    /// Returns true if the command line selects this configuration for measurement.
+    pub fn includes_config(&self, config: BenchConfig) -> bool {
+        self.columns.is_empty() || self.columns.contains(&config)
     }
 }

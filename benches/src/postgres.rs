@@ -1,8 +1,8 @@
-//! PostgreSQL as the application in every column. In the `peer` column it uses its own synchronous
-//! streaming replication.
+//! PostgreSQL as the application in every benchmark configuration. In the `peer` configuration it
+//! uses its own synchronous streaming replication.
 
-use crate::hosts::{Host, run};
-use crate::options::Column;
+use crate::hosts::{Host, run_and_capture_stdout};
+use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
 use crate::rig::Rig;
 use anyhow::{Context, Result, bail};
@@ -18,8 +18,8 @@ const PORT: u16 = 5432;
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const SCALE: &str = "10";
 const CLIENTS: &str = "4";
-/// Settings for every column. Commits are fully durable, and checkpoints and vacuum never start on
-/// their own.
+/// PostgreSQL settings for every benchmark configuration. Commits are fully durable, and
+/// checkpoints and vacuum never start on their own.
 const SETTINGS: [&str; 6] = [
     "shared_buffers=256MB",
     "max_wal_size=8GB",
@@ -39,11 +39,13 @@ struct Installation {
 impl Installation {
     /// Finds the newest installed version.
     fn find() -> Result<Installation> {
-        let bin = testbed::sql::postgresql_program("")?.into();
+        let bin = testbed::sql::find_postgresql_program("")?.into();
         let id = |flag| -> Result<u32> {
-            Ok(run(Command::new("id").args([flag, "postgres"]))?
-                .trim()
-                .parse()?)
+            Ok(
+                run_and_capture_stdout(Command::new("id").args([flag, "postgres"]))?
+                    .trim()
+                    .parse()?,
+            )
         };
         Ok(Installation {
             bin,
@@ -52,7 +54,7 @@ impl Installation {
         })
     }
 
-    fn command(&self, name: &str) -> Command {
+    fn build_command(&self, name: &str) -> Command {
         let mut command = Command::new(self.bin.join(name));
         command
             .uid(self.uid)
@@ -74,7 +76,7 @@ impl Installation {
     }
 }
 
-/// A running database, with a standby in the `peer` column.
+/// A running database, with a standby in the `peer` configuration.
 pub struct Database {
     // Declared first so that it stops first; otherwise the primary would wait for it to catch up.
     standby: Option<Server>,
@@ -93,19 +95,21 @@ pub struct PgbenchResult {
 }
 
 impl Database {
-    /// Creates a database cluster in the directory of `column`, starts it and loads the pgbench
-    /// tables.
-    pub fn start(rig: &mut Rig, column: Column) -> Result<Database> {
+    /// Creates a database cluster in the directory of the given configuration, starts it and loads
+    /// the pgbench tables.
+    pub fn start(rig: &mut Rig, config: BenchConfig) -> Result<Database> {
         let install = Installation::find()?;
-        let data = rig.dir(column).join("pg");
-        let socket = rig.path(&format!("socket-{}", column.name()));
+        let data = rig.working_dir(config).join("pg");
+        let socket = rig.path(&format!("socket-{}", config.name()));
         install.create_owned_directory(&data)?;
         install.create_owned_directory(&socket)?;
-        run(install
-            .command("initdb")
-            .args(["--auth=trust", "--no-sync", "-D"])
-            .arg(&data))?;
-        let peer = column == Column::Peer;
+        run_and_capture_stdout(
+            install
+                .build_command("initdb")
+                .args(["--auth=trust", "--no-sync", "-D"])
+                .arg(&data),
+        )?;
+        let peer = config == BenchConfig::Peer;
         if peer {
             let mut rules = OpenOptions::new()
                 .append(true)
@@ -117,7 +121,7 @@ impl Database {
         } else {
             String::new()
         };
-        let name = format!("postgres-{}", column.name());
+        let name = format!("postgres-{}", config.name());
         let server = start_server(
             rig,
             &rig.hosts().a,
@@ -136,7 +140,7 @@ impl Database {
         if peer {
             database.add_standby(rig)?;
         }
-        run(database.client("pgbench").args([
+        run_and_capture_stdout(database.client_command("pgbench").args([
             "--initialize",
             "--quiet",
             "--scale",
@@ -147,13 +151,17 @@ impl Database {
     }
 
     /// Runs the standard pgbench transaction for `seconds`.
-    pub fn bench(&mut self, seconds: u64) -> Result<PgbenchResult> {
-        self.bench_with_clients(CLIENTS, seconds)
+    pub fn run_pgbench(&mut self, seconds: u64) -> Result<PgbenchResult> {
+        self.run_pgbench_with_clients(CLIENTS, seconds)
     }
 
-    /// Like [`Database::bench`], with the given number of clients.
-    pub fn bench_with_clients(&mut self, clients: &str, seconds: u64) -> Result<PgbenchResult> {
-        let mut pgbench = self.client("pgbench");
+    /// Like [`Database::run_pgbench`], with the given number of clients.
+    pub fn run_pgbench_with_clients(
+        &mut self,
+        clients: &str,
+        seconds: u64,
+    ) -> Result<PgbenchResult> {
+        let mut pgbench = self.client_command("pgbench");
         pgbench.args([
             "--no-vacuum",
             "--client",
@@ -164,33 +172,41 @@ impl Database {
             &seconds.to_string(),
             "postgres",
         ]);
-        let output = run(&mut pgbench)?;
-        self.server.check()?;
-        self.standby.as_mut().map_or(Ok(()), Server::check)?;
-        self.check_standby()?;
+        let output = run_and_capture_stdout(&mut pgbench)?;
+        self.server.ensure_running()?;
+        self.standby
+            .as_mut()
+            .map_or(Ok(()), Server::ensure_running)?;
+        self.check_standby_is_synchronous()?;
         parse_pgbench(&output)
             .with_context(|| format!("cannot parse the output of pgbench: {output}"))
     }
 
     /// Writes `rows` rows of 1 KiB, stops the server without a checkpoint, and returns the time
     /// from its restart until it accepts connections.
-    pub fn measure_recovery(&mut self, rig: &Rig, column: Column, rows: u64) -> Result<Duration> {
-        let data = rig.dir(column).join("pg");
-        self.sql("DROP TABLE IF EXISTS heavy")?;
+    pub fn measure_recovery(
+        &mut self,
+        rig: &Rig,
+        config: BenchConfig,
+        rows: u64,
+    ) -> Result<Duration> {
+        let data = rig.working_dir(config).join("pg");
+        self.run_sql("DROP TABLE IF EXISTS heavy")?;
         self.checkpoint()?;
-        self.sql(&format!(
+        self.run_sql(&format!(
             "CREATE TABLE heavy AS SELECT n, repeat(md5(n::text), 32) FROM generate_series(1, \
              {rows}) n"
         ))?;
-        run(self
-            .install
-            .command("pg_ctl")
-            .args(["kill", "QUIT", &self.server.pid().to_string()]))?;
-        while self.server.check().is_ok() {
+        run_and_capture_stdout(self.install.build_command("pg_ctl").args([
+            "kill",
+            "QUIT",
+            &self.server.pid().to_string(),
+        ]))?;
+        while self.server.ensure_running().is_ok() {
             std::thread::sleep(Duration::from_millis(10)); // The postmaster kills its remaining children after 5 s.
         }
         rig.flush_file_system()?;
-        if column != Column::Plain {
+        if config != BenchConfig::Plain {
             // Mimic a node that takes over: the backing file system has the pages cached, but the
             // mount does not.
             evict_page_cache(&data)?;
@@ -200,7 +216,7 @@ impl Database {
             rig,
             &rig.hosts().a,
             &self.install,
-            &format!("postgres-{}", column.name()),
+            &format!("postgres-{}", config.name()),
             &data,
             &self.socket,
             "",
@@ -210,7 +226,7 @@ impl Database {
 
     /// Flushes the changes of earlier transactions to disk.
     pub fn checkpoint(&self) -> Result<()> {
-        self.sql("CHECKPOINT").map(drop)
+        self.run_sql("CHECKPOINT").map(drop)
     }
 
     /// Copies the database cluster to host B and makes commits wait for the standby's flush, just
@@ -232,7 +248,7 @@ impl Database {
         let socket = rig.path("socket-standby");
         self.install.create_owned_directory(&data)?;
         self.install.create_owned_directory(&socket)?;
-        let mut copy = self.install.command("pg_basebackup");
+        let mut copy = self.install.build_command("pg_basebackup");
         copy.args([
             "--write-recovery-conf",
             "--no-sync",
@@ -242,7 +258,9 @@ impl Database {
             "-D",
         ])
         .arg(&data);
-        rig.hosts().b.inside(|| run(&mut copy))?;
+        rig.hosts()
+            .b
+            .run_in_namespace(|| run_and_capture_stdout(&mut copy))?;
         self.standby = Some(start_server(
             rig,
             &rig.hosts().b,
@@ -252,21 +270,22 @@ impl Database {
             &socket,
             "",
         )?);
-        self.sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")?;
-        self.sql("SELECT pg_reload_conf()")?;
+        self.run_sql("ALTER SYSTEM SET synchronous_standby_names = 'standby'")?;
+        self.run_sql("SELECT pg_reload_conf()")?;
         let deadline = Instant::now() + READY_TIMEOUT;
-        while self.check_standby().is_err() {
+        while self.check_standby_is_synchronous().is_err() {
             if Instant::now() > deadline {
-                return self.check_standby();
+                return self.check_standby_is_synchronous();
             }
             std::thread::sleep(Duration::from_millis(100)); // PostgreSQL offers no event to wait for.
         }
         Ok(())
     }
 
-    fn check_standby(&self) -> Result<()> {
+    fn check_standby_is_synchronous(&self) -> Result<()> {
         if self.standby.is_some() {
-            let state = self.sql("SELECT state || ' ' || sync_state FROM pg_stat_replication")?;
+            let state =
+                self.run_sql("SELECT state || ' ' || sync_state FROM pg_stat_replication")?;
             if state != "streaming sync" {
                 bail!("the standby is not synchronous: `{state}`");
             }
@@ -274,16 +293,17 @@ impl Database {
         Ok(())
     }
 
-    fn sql(&self, statement: &str) -> Result<String> {
-        let output = run(self
-            .client("psql")
-            .args(testbed::sql::PSQL)
-            .args(["-c", statement]))?;
+    fn run_sql(&self, statement: &str) -> Result<String> {
+        let output = run_and_capture_stdout(
+            self.client_command("psql")
+                .args(testbed::sql::PSQL)
+                .args(["-c", statement]),
+        )?;
         Ok(output.trim().to_owned())
     }
 
-    fn client(&self, name: &str) -> Command {
-        let mut command = self.install.command(name);
+    fn client_command(&self, name: &str) -> Command {
+        let mut command = self.install.build_command(name);
         command
             .env("PGHOST", &self.socket)
             .env("PGPORT", PORT.to_string());
@@ -312,7 +332,7 @@ fn start_server(
     socket: &Path,
     listen: &str,
 ) -> Result<Server> {
-    let mut command = install.command("postgres");
+    let mut command = install.build_command("postgres");
     command
         .arg("-D")
         .arg(data)
@@ -320,10 +340,10 @@ fn start_server(
         .arg(socket)
         .args(["-h", listen, "-p", &PORT.to_string()]);
     command.args(SETTINGS.iter().flat_map(|setting| ["-c", setting]));
-    let log = rig.log(name);
+    let log = rig.log_path(name);
     // SIGINT requests a fast shutdown.
-    let server = host.inside(|| Server::start(name, &mut command, log, Signal::INT))?;
-    server.wait_for("`ready to accept connections`", READY_TIMEOUT, |line| {
+    let server = host.run_in_namespace(|| Server::start(name, &mut command, log, Signal::INT))?;
+    server.wait_for_line("`ready to accept connections`", READY_TIMEOUT, |line| {
         line.contains("ready to accept")
     })?;
     Ok(server)

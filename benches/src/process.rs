@@ -64,7 +64,7 @@ impl Server {
     }
 
     /// Waits for an output line for which `is_match` returns true.
-    pub fn wait_for(
+    pub fn wait_for_line(
         &self,
         description: &str,
         timeout: Duration,
@@ -81,13 +81,13 @@ impl Server {
                 Err(RecvTimeoutError::Timeout) => bail!(
                     "{}: did not print {description} within {timeout:?}; {}",
                     self.name,
-                    self.tail()
+                    self.format_log_tail()
                 ),
                 Err(RecvTimeoutError::Disconnected) => {
                     bail!(
                         "{} exited before printing {description}; {}",
                         self.name,
-                        self.tail()
+                        self.format_log_tail()
                     )
                 }
             }
@@ -95,13 +95,13 @@ impl Server {
     }
 
     /// Fails if the server has exited, which would invalidate the measurement.
-    pub fn check(&mut self) -> Result<()> {
+    pub fn ensure_running(&mut self) -> Result<()> {
         match self.child.try_wait()? {
             None => Ok(()),
             Some(status) => bail!(
                 "{} exited ({status}) during the measurement; {}",
                 self.name,
-                self.tail()
+                self.format_log_tail()
             ),
         }
     }
@@ -114,11 +114,11 @@ impl Server {
     }
 
     /// Returns the output lines received since the last call.
-    pub fn new_lines(&self) -> Vec<String> {
+    pub fn take_new_lines(&self) -> Vec<String> {
         self.lines.try_iter().collect()
     }
 
-    fn tail(&self) -> String {
+    fn format_log_tail(&self) -> String {
         let text = fs::read_to_string(&self.log).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
         let last = lines[lines.len().saturating_sub(8)..].join(" | ");
@@ -176,7 +176,7 @@ pub struct MemoryUsage {
 }
 
 /// Reads the memory use of `pid`.
-pub fn memory(pid: u32) -> Result<MemoryUsage> {
+pub fn read_memory_usage(pid: u32) -> Result<MemoryUsage> {
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
     Ok(MemoryUsage {
         current: parse_field(&status, "VmRSS:")? * KIB_IN_MB,
@@ -185,7 +185,7 @@ pub fn memory(pid: u32) -> Result<MemoryUsage> {
 }
 
 /// Returns the user and system CPU time of `pid`, in seconds.
-pub fn cpu_seconds(pid: u32) -> Result<f64> {
+pub fn read_cpu_seconds(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     // The process name may contain spaces and parentheses, so count the fields from its end.
     let (_, fields) = stat
@@ -202,7 +202,7 @@ pub fn cpu_seconds(pid: u32) -> Result<f64> {
 
 /// Returns the CPU time of the live threads of `pid` in seconds, with nanosecond resolution. Ticks
 /// are too coarse for a process that uses less than one per sample.
-pub fn precise_cpu_seconds(pid: u32) -> Result<f64> {
+pub fn read_precise_cpu_seconds(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         // A thread may exit between the listing and the read.
@@ -219,7 +219,7 @@ pub fn precise_cpu_seconds(pid: u32) -> Result<f64> {
 }
 
 /// Returns the proportional set size (PSS) of `pid` in MB.
-pub fn proportional_memory(pid: u32) -> Result<f64> {
+pub fn read_proportional_memory(pid: u32) -> Result<f64> {
     Ok(parse_field(
         &fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?,
         "Pss:",
@@ -227,7 +227,7 @@ pub fn proportional_memory(pid: u32) -> Result<f64> {
 }
 
 /// Returns the number of context switches of all threads of `pid`.
-pub fn context_switches(pid: u32) -> Result<f64> {
+pub fn count_context_switches(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {
         // A thread may exit between the listing and the read.
@@ -241,7 +241,7 @@ pub fn context_switches(pid: u32) -> Result<f64> {
 }
 
 /// Returns the number of bytes that `pid` has caused to be written to disk.
-pub fn disk_bytes(pid: u32) -> Result<f64> {
+pub fn read_disk_bytes_written(pid: u32) -> Result<f64> {
     parse_field(
         &fs::read_to_string(format!("/proc/{pid}/io"))?,
         "write_bytes:",
@@ -249,10 +249,10 @@ pub fn disk_bytes(pid: u32) -> Result<f64> {
 }
 
 /// Returns the number of bytes that `host` has sent and received.
-pub fn wire_bytes(host: &Host) -> Result<f64> {
+pub fn read_network_bytes(host: &Host) -> Result<f64> {
     // /proc/thread-self/net shows the thread's network namespace, whereas /sys shows that of its
     // mount.
-    let text = host.inside(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
+    let text = host.run_in_namespace(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
     let line = text
         .lines()
         .find_map(|line| line.trim().strip_prefix("eth0:"))
@@ -279,11 +279,11 @@ mod tests {
     #[test]
     fn reads_counters_of_current_process() {
         let pid = std::process::id();
-        let memory = memory(pid).expect("read this process's memory use");
+        let memory = read_memory_usage(pid).expect("read this process's memory use");
         assert!(memory.current > 0.5 && memory.peak >= memory.current);
         assert!(
-            cpu_seconds(pid).is_ok()
-                && context_switches(pid).expect("read this process's context switches") > 0.0
+            read_cpu_seconds(pid).is_ok()
+                && count_context_switches(pid).expect("read this process's context switches") > 0.0
         );
     }
 }

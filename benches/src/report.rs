@@ -1,28 +1,28 @@
 //! Runs one benchmark and reports its results as a table on stdout and as JSON. Each round measures
-//! every column once, in an order that rotates between rounds.
+//! every configuration once, in an order that rotates between rounds.
 
 use crate::loads::Load;
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::{Rig, RunSettings};
-use crate::stats::{Aim, Bound, Metric, Reference, Round, Series, Summary};
+use crate::stats::{Bound, Metric, Reference, Round, Series, Summary, Target};
 use anyhow::{Context, Result};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
-const COLUMNS: [Column; 12] = [
-    Column::Plain,
-    Column::Fuse,
-    Column::Raw,
-    Column::Floor,
-    Column::Before,
-    Column::Sockets,
-    Column::Ours,
-    Column::FsyncBefore,
-    Column::FsyncSockets,
-    Column::Fsync,
-    Column::Async,
-    Column::Peer,
+const CONFIGS: [BenchConfig; 12] = [
+    BenchConfig::Plain,
+    BenchConfig::Fuse,
+    BenchConfig::Raw,
+    BenchConfig::Floor,
+    BenchConfig::Before,
+    BenchConfig::Sockets,
+    BenchConfig::Ours,
+    BenchConfig::FsyncBefore,
+    BenchConfig::FsyncSockets,
+    BenchConfig::Fsync,
+    BenchConfig::Async,
+    BenchConfig::Peer,
 ];
 
 /// The properties of the machine, which are reported once for all tables.
@@ -43,8 +43,8 @@ impl Machine {
     }
 
     /// Formats the first lines of the output.
-    pub fn heading(&self, setting: &RunSettings) -> String {
-        let options = &setting.options;
+    pub fn format_heading(&self, settings: &RunSettings) -> String {
+        let options = &settings.options;
         let quick_note = if options.quick {
             "; quick run: results are not meaningful"
         } else {
@@ -57,13 +57,13 @@ impl Machine {
             self.kernel,
             self.cpus,
             if self.cpus == 1 { "" } else { "s" },
-            regime_name(setting),
+            regime_name(settings),
         )
     }
 
     /// Returns the results of all benchmarks as JSON.
-    pub fn json(&self, setting: &RunSettings, benches: Vec<Value>) -> Value {
-        let options = &setting.options;
+    pub fn results_to_json(&self, settings: &RunSettings, benches: Vec<Value>) -> Value {
+        let options = &settings.options;
         json!({
             "schema": 1, "kernel": self.kernel, "cpus": self.cpus, "regime": options.regime,
             "quick": options.quick, "rounds": options.rounds, "benches": benches,
@@ -71,8 +71,8 @@ impl Machine {
     }
 }
 
-fn regime_name(setting: &RunSettings) -> String {
-    json!(setting.options.regime)
+fn regime_name(settings: &RunSettings) -> String {
+    json!(settings.options.regime)
         .as_str()
         .unwrap_or_default()
         .to_owned()
@@ -80,30 +80,36 @@ fn regime_name(setting: &RunSettings) -> String {
 
 /// Formats one benchmark as a table: the readings, their ratios to the plain directory, and the
 /// targets.
-pub fn format_table(name: &str, load: &dyn Load, series: &Series, setting: &RunSettings) -> String {
+pub fn format_table(
+    name: &str,
+    load: &dyn Load,
+    series: &Series,
+    settings: &RunSettings,
+) -> String {
     let mut out = format!(
         "\n{name} — {}\n{} rounds\n",
         load.description(),
         series.len()
     );
     for metric in load.metrics() {
-        out += &format_rows(metric, series);
+        out += &format_metric_rows(metric, series);
     }
-    for aim in load
-        .aims()
+    for target in load
+        .performance_targets()
         .iter()
-        .filter(|aim| aim.applies_to(setting.options.regime))
+        .filter(|target| target.applies_to(settings.options.regime))
     {
-        let _ = writeln!(out, "  {}", format_aim(aim, series));
+        let _ = writeln!(out, "  {}", format_target(target, series));
     }
     out
 }
 
-/// Formats one metric for every column that has it.
-fn format_rows(metric: &Metric, series: &Series) -> String {
+/// Formats one metric for every configuration that has measured it.
+fn format_metric_rows(metric: &Metric, series: &Series) -> String {
     let mut out = String::new();
-    for column in COLUMNS {
-        let Some(summary) = Summary::of(&series.values(column, metric.name)) else {
+    for config in CONFIGS {
+        let Some(summary) = Summary::from_values(&series.collect_readings(config, metric.name))
+        else {
             continue;
         };
         if out.is_empty() {
@@ -114,18 +120,22 @@ fn format_rows(metric: &Metric, series: &Series) -> String {
             };
             let _ = writeln!(out, "  {}{unit}", metric.name);
         }
-        let ratio_to = |other: Option<Column>| {
-            let other = other.filter(|other| *other != column)?;
-            let ratio = Summary::of(&series.ratios(metric.name, column, Reference::To(other)))?;
+        let ratio_to = |other: Option<BenchConfig>| {
+            let other = other.filter(|other| *other != config)?;
+            let ratio = Summary::from_values(&series.compute_ratios(
+                metric.name,
+                config,
+                Reference::To(other),
+            ))?;
             Some(format!("{} × {}", format_range(ratio), other.name()))
         };
-        let ratios: Vec<String> = [Some(Column::Plain), column.before()]
+        let ratios: Vec<String> = [Some(BenchConfig::Plain), config.with_earlier_binary()]
             .into_iter()
             .filter_map(ratio_to)
             .collect();
         let line = format!(
             "    {:<13} {:<28} {}",
-            column.name(),
+            config.name(),
             format_range(summary),
             ratios.join("   ")
         );
@@ -134,28 +144,32 @@ fn format_rows(metric: &Metric, series: &Series) -> String {
     out
 }
 
-fn format_aim(aim: &Aim, series: &Series) -> String {
-    let subject = match aim.reference {
-        Reference::To(other) => format!("{} / {}", aim.column.name(), other.name()),
-        Reference::Itself => aim.column.name().to_owned(),
+fn format_target(target: &Target, series: &Series) -> String {
+    let subject = match target.reference {
+        Reference::To(other) => format!("{} / {}", target.configuration.name(), other.name()),
+        Reference::Itself => target.configuration.name().to_owned(),
     };
-    let bound = match aim.bound {
+    let bound = match target.bound {
         Bound::AtMost(limit) => format!("≤ {limit}"),
         Bound::AtLeast(limit) => format!("≥ {limit}"),
     };
-    match Summary::of(&series.ratios(aim.metric, aim.column, aim.reference)) {
-        None => format!("aim: {}, {subject} {bound}: not measured", aim.metric),
+    match Summary::from_values(&series.compute_ratios(
+        target.metric,
+        target.configuration,
+        target.reference,
+    )) {
+        None => format!("aim: {}, {subject} {bound}: not measured", target.metric),
         Some(summary) => {
-            let reached = if aim.bound.is_met_by(aim.statistic(summary)) {
+            let reached = if target.bound.is_met_by(target.select_statistic(summary)) {
                 "yes"
             } else {
                 "no"
             };
             format!(
                 "aim: {}, {subject} = {}, {}{bound}: reached {reached}",
-                aim.metric,
+                target.metric,
                 format_range(summary),
-                if aim.uses_p95 { "p95 " } else { "" }
+                if target.uses_p95 { "p95 " } else { "" }
             )
         }
     }
@@ -183,84 +197,97 @@ fn format_value(value: f64) -> String {
 }
 
 /// Returns the results of one benchmark as JSON.
-pub fn bench_json(name: &str, load: &dyn Load, series: &Series, setting: &RunSettings) -> Value {
+pub fn benchmark_to_json(
+    name: &str,
+    load: &dyn Load,
+    series: &Series,
+    settings: &RunSettings,
+) -> Value {
     let metrics: Vec<Value> = load
         .metrics()
         .iter()
         .map(|metric| {
-            let columns: serde_json::Map<String, Value> = COLUMNS
+            let configs: serde_json::Map<String, Value> = CONFIGS
                 .iter()
-                .filter_map(|column| {
-                    let rounds = series.values(*column, metric.name);
-                    let summary = Summary::of(&rounds)?;
+                .filter_map(|config| {
+                    let rounds = series.collect_readings(*config, metric.name);
+                    let summary = Summary::from_values(&rounds)?;
                     Some((
-                        column.name().to_owned(),
+                        config.name().to_owned(),
                         json!({ "summary": summary, "rounds": rounds }),
                     ))
                 })
                 .collect();
-            json!({ "name": metric.name, "unit": metric.unit, "columns": columns })
+            json!({ "name": metric.name, "unit": metric.unit, "columns": configs })
         })
         .collect();
-    let aims: Vec<Value> = load
-        .aims()
+    let targets: Vec<Value> = load
+        .performance_targets()
         .iter()
-        .filter(|aim| aim.applies_to(setting.options.regime))
-        .map(|aim| aim_json(aim, series))
+        .filter(|target| target.applies_to(settings.options.regime))
+        .map(|target| target_to_json(target, series))
         .collect();
-    json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": aims })
+    json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": targets })
 }
 
-fn aim_json(aim: &Aim, series: &Series) -> Value {
-    let ratio = Summary::of(&series.ratios(aim.metric, aim.column, aim.reference));
-    let (comparison, bound) = match aim.bound {
+fn target_to_json(target: &Target, series: &Series) -> Value {
+    let ratio = Summary::from_values(&series.compute_ratios(
+        target.metric,
+        target.configuration,
+        target.reference,
+    ));
+    let (comparison, bound) = match target.bound {
         Bound::AtMost(limit) => ("at_most", limit),
         Bound::AtLeast(limit) => ("at_least", limit),
     };
-    let reference = match aim.reference {
-        Reference::To(column) => json!(column),
+    let reference = match target.reference {
+        Reference::To(config) => json!(config),
         Reference::Itself => Value::Null,
     };
     json!({
-        "metric": aim.metric, "column": aim.column, "reference": reference, "comparison": comparison,
-        "bound": bound, "ratio": ratio, "statistic": if aim.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| aim.bound.is_met_by(aim.statistic(summary))),
+        "metric": target.metric, "column": target.configuration, "reference": reference, "comparison": comparison,
+        "bound": bound, "ratio": ratio, "statistic": if target.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| target.bound.is_met_by(target.select_statistic(summary))),
     })
 }
 
 /// Writes to stdout. A closed pipe is returned as an error instead of causing a panic.
-pub fn print(text: &str) -> Result<()> {
+pub fn write_stdout(text: &str) -> Result<()> {
     use std::io::Write as _;
     let mut out = std::io::stdout().lock();
     out.write_all(text.as_bytes())?;
     Ok(out.flush()?)
 }
 
-/// Returns the columns to measure: those that the benchmark supports and the command line selects.
-/// The `floor` column is computed, not measured.
-pub fn selected_columns(load: &dyn Load, setting: &RunSettings) -> Vec<Column> {
-    let mut columns = load.columns().to_vec();
-    columns.retain(|column| setting.options.includes_column(*column));
-    if setting.options.before.is_some() && !load.needs().no_engines {
-        let earlier: BTreeSet<Column> = columns
+/// Returns the configurations to measure: those that the benchmark supports and the command line
+/// selects. The lower bound (`floor`) is computed, not measured.
+pub fn select_configs(load: &dyn Load, settings: &RunSettings) -> Vec<BenchConfig> {
+    let mut configs = load.supported_configs().to_vec();
+    configs.retain(|config| settings.options.includes_config(*config));
+    if settings.options.before.is_some() && !load.required_resources().no_engines {
+        let earlier: BTreeSet<BenchConfig> = configs
             .iter()
-            .filter_map(|column| column.before())
+            .filter_map(|config| config.with_earlier_binary())
             .collect();
-        columns.extend(earlier);
+        configs.extend(earlier);
     }
-    columns
+    configs
 }
 
 /// Measures all rounds of `load`.
-pub fn measure(name: &str, load: &mut dyn Load, setting: &RunSettings) -> Result<Series> {
-    let columns = selected_columns(load, setting);
-    let mut rig = Rig::new(setting, name, &columns, load.needs())?;
-    let count = setting
+pub fn measure_benchmark(
+    name: &str,
+    load: &mut dyn Load,
+    settings: &RunSettings,
+) -> Result<Series> {
+    let configs = select_configs(load, settings);
+    let mut rig = Rig::new(settings, name, &configs, load.required_resources())?;
+    let count = settings
         .options
         .rounds
-        .unwrap_or_else(|| load.default_rounds(setting.options.quick))
+        .unwrap_or_else(|| load.default_rounds(settings.options.quick))
         .min(load.max_rounds());
-    let series = run_rounds(name, load, &mut rig, &columns, count);
-    load.finish();
+    let series = run_rounds(name, load, &mut rig, &configs, count);
+    load.tear_down();
     series
 }
 
@@ -268,29 +295,29 @@ fn run_rounds(
     name: &str,
     load: &mut dyn Load,
     rig: &mut Rig,
-    columns: &[Column],
+    configs: &[BenchConfig],
     count: u32,
 ) -> Result<Series> {
-    for column in columns {
-        eprintln!("{name}: preparing {}", column.name());
-        load.prepare(rig, *column)
-            .with_context(|| format!("{name}, preparing {}", column.name()))?;
+    for config in configs {
+        eprintln!("{name}: preparing {}", config.name());
+        load.prepare_data(rig, *config)
+            .with_context(|| format!("{name}, preparing {}", config.name()))?;
     }
     let mut series = Series::default();
     for number in 0..count {
         let mut round = Round::new();
-        for offset in 0..columns.len() {
-            let column = columns[(offset + number as usize) % columns.len()];
-            eprintln!("{name}: round {} of {count}, {}", number + 1, column.name());
+        for offset in 0..configs.len() {
+            let config = configs[(offset + number as usize) % configs.len()];
+            eprintln!("{name}: round {} of {count}, {}", number + 1, config.name());
             rig.flush_file_system()?;
             let readings = load
-                .run(rig, column)
-                .with_context(|| format!("{name}, {}", column.name()))?;
-            rig.check(column)?;
-            round.insert(column, readings);
+                .run_workload(rig, config)
+                .with_context(|| format!("{name}, {}", config.name()))?;
+            rig.check_engines_healthy(config)?;
+            round.insert(config, readings);
         }
-        if let Some(floor) = load.floor(&round) {
-            round.insert(Column::Floor, floor);
+        if let Some(floor) = load.compute_lower_bound(&round) {
+            round.insert(BenchConfig::Floor, floor);
         }
         series.push(round);
     }

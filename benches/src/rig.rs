@@ -2,8 +2,8 @@
 //! an operator would.
 
 use crate::echo::{self, EchoClient, EchoServer};
-use crate::hosts::{Hosts, Relay, run};
-use crate::options::{Column, Options, Regime};
+use crate::hosts::{Hosts, Relay, run_and_capture_stdout};
+use crate::options::{BenchConfig, Options, Regime};
 use crate::process::{self, Server, Signal};
 use anyhow::{Context, Result, bail, ensure};
 use rustix::mount::UnmountFlags;
@@ -33,7 +33,7 @@ pub struct Needs {
     pub relay: bool,
     /// Start an echo server for raw network measurements.
     pub echo_server: bool,
-    /// Start no engines for any column, because the benchmark runs its own servers.
+    /// Start no engines for any configuration, because the benchmark runs its own servers.
     pub no_engines: bool,
     /// The understudy binary is needed despite `no_engines`, because the benchmark runs daemons.
     pub daemons: bool,
@@ -54,11 +54,11 @@ pub struct Rig {
     root: PathBuf,
     settings: RunSettings,
     // Field order matters: engines must stop before their relays, and relays before the hosts.
-    /// The unreplicated FUSE mount of the `fuse` column.
+    /// The unreplicated FUSE mount of the `fuse` configuration.
     pub fuse: Option<MountedEngine>,
-    /// The primary and secondary of the `ours` column.
+    /// The primary and secondary of the default replicated configuration (`ours`).
     pub pair: Option<Pair>,
-    /// The pairs of the other columns.
+    /// The pairs of the other replicated configurations.
     other_pairs: Vec<Pair>,
     echo: Option<EchoServer>,
     relays: Vec<Relay>,
@@ -70,16 +70,17 @@ pub struct Rig {
 const RELAY_PORT_OFFSET: u16 = 1000;
 
 impl Rig {
-    /// Creates the directories and hosts, and starts the engines that `columns` need.
+    /// Creates the directories and hosts, and starts the engines that the given configurations
+    /// need.
     pub fn new(
         settings: &RunSettings,
         bench: &str,
-        columns: &[Column],
+        configurations: &[BenchConfig],
         needs: Needs,
     ) -> Result<Rig> {
         let root = settings.base.join(bench);
         let pairs = [
-            OURS,
+            DEFAULT_PAIR,
             SOCKETS,
             BEFORE,
             FSYNC,
@@ -89,7 +90,7 @@ impl Rig {
         ];
         let replicas = pairs.iter().flat_map(|config| {
             [
-                config.column.name().to_owned() + "-a",
+                config.configuration.name().to_owned() + "-a",
                 config.replica.to_owned(),
             ]
         });
@@ -115,22 +116,22 @@ impl Rig {
             needs,
             hosts,
         };
-        if needs.echo_server && columns.contains(&Column::Raw) {
+        if needs.echo_server && configurations.contains(&BenchConfig::Raw) {
             rig.echo = Some(EchoServer::start(
                 &rig.hosts.b,
-                rig.log("echo"),
+                rig.log_path("echo"),
                 &rig.root.join("raw-b").join("echoed"),
             )?);
             rig.add_relay(echo::PORT, rig.hosts.b.socket_addr(echo::PORT))?;
         }
-        if columns.contains(&Column::Fuse) {
-            rig.fuse = Some(MountedEngine::passthrough(&rig)?);
+        if configurations.contains(&BenchConfig::Fuse) {
+            rig.fuse = Some(MountedEngine::start_passthrough(&rig)?);
         }
         for config in pairs {
-            if columns.contains(&config.column) && !needs.no_engines {
+            if configurations.contains(&config.configuration) && !needs.no_engines {
                 rig.add_relay(config.port, rig.hosts.b.socket_addr(config.port))?;
                 let pair = Pair::start(&rig, config)?;
-                if config.column == Column::Ours {
+                if config.configuration == BenchConfig::Ours {
                     rig.pair = Some(pair)
                 } else {
                     rig.other_pairs.push(pair)
@@ -151,7 +152,7 @@ impl Rig {
             self.settings
                 .options
                 .pages_seconds
-                .unwrap_or(self.size(40, 10)),
+                .unwrap_or(self.select_full_or_quick(40, 10)),
         )
     }
 
@@ -161,11 +162,11 @@ impl Rig {
     }
 
     /// Returns `quick` if `--quick` was given, and `full` otherwise.
-    pub fn size<T>(&self, full: T, quick: T) -> T {
+    pub fn select_full_or_quick<T>(&self, full: T, quick: T) -> T {
         if self.is_quick() { quick } else { full }
     }
 
-    /// Returns the CPU regime.
+    /// Returns the CPU setting of the run: unchanged, low latency, or pinned to one CPU.
     pub fn regime(&self) -> Regime {
         self.settings.options.regime
     }
@@ -181,16 +182,16 @@ impl Rig {
     }
 
     /// Returns the path of a server's log file.
-    pub fn log(&self, name: &str) -> PathBuf {
+    pub fn log_path(&self, name: &str) -> PathBuf {
         self.root.join("logs").join(name)
     }
 
-    /// Returns the working directory of `column`.
-    pub fn dir(&self, column: Column) -> PathBuf {
-        self.root.join(match column {
-            Column::Plain | Column::Fuse => column.name().to_owned(),
-            Column::Floor => "raw-a".to_owned(),
-            _ => format!("{}-a", column.name()),
+    /// Returns the working directory of a benchmark configuration.
+    pub fn working_dir(&self, configuration: BenchConfig) -> PathBuf {
+        self.root.join(match configuration {
+            BenchConfig::Plain | BenchConfig::Fuse => configuration.name().to_owned(),
+            BenchConfig::Floor => "raw-a".to_owned(),
+            _ => format!("{}-a", configuration.name()),
         })
     }
 
@@ -233,7 +234,7 @@ impl Rig {
         }
     }
 
-    /// Flushes dirty pages, so that one column's writeback does not slow down the next.
+    /// Flushes dirty pages, so that the writeback of one configuration does not slow down the next.
     pub fn flush_file_system(&self) -> Result<()> {
         let root = fs::File::open(&self.root)?;
         rustix::fs::syncfs(&root).context("cannot flush the file system")
@@ -241,15 +242,18 @@ impl Rig {
 
     /// Fails if an engine has exited or the pair is no longer in sync, which would invalidate the
     /// measurement.
-    pub fn check(&mut self, column: Column) -> Result<()> {
-        match column {
-            Column::Fuse => self.fuse.as_mut().map_or(Ok(()), MountedEngine::check),
-            Column::Ours => self.pair.as_mut().map_or(Ok(()), Pair::check),
+    pub fn check_engines_healthy(&mut self, configuration: BenchConfig) -> Result<()> {
+        match configuration {
+            BenchConfig::Fuse => self
+                .fuse
+                .as_mut()
+                .map_or(Ok(()), MountedEngine::check_running),
+            BenchConfig::Ours => self.pair.as_mut().map_or(Ok(()), Pair::check_in_sync),
             _ => self
                 .other_pairs
                 .iter_mut()
-                .filter(|pair| pair.config.column == column)
-                .try_for_each(Pair::check),
+                .filter(|pair| pair.config.configuration == configuration)
+                .try_for_each(Pair::check_in_sync),
         }
     }
 }
@@ -271,7 +275,7 @@ impl Drop for Rig {
 pub struct PairConfig {
     /// The port on which `receive` listens on host B.
     pub port: u16,
-    column: Column,
+    configuration: BenchConfig,
     ack: &'static str,
     /// The transport that both engines must report; `None` for the binary of `--before`.
     transport: Option<&'static str>,
@@ -282,9 +286,9 @@ pub struct PairConfig {
 }
 
 /// The default configuration.
-pub const OURS: PairConfig = PairConfig {
+pub const DEFAULT_PAIR: PairConfig = PairConfig {
     port: 7400,
-    column: Column::Ours,
+    configuration: BenchConfig::Ours,
     ack: "memory",
     transport: Some("io_uring"),
     nodes: ["primary", "secondary"],
@@ -292,31 +296,31 @@ pub const OURS: PairConfig = PairConfig {
 };
 const SOCKETS: PairConfig = PairConfig {
     port: 7403,
-    column: Column::Sockets,
+    configuration: BenchConfig::Sockets,
     transport: Some("plain"),
     nodes: ["sockets-primary", "sockets-secondary"],
     replica: "sockets-b",
-    ..OURS
+    ..DEFAULT_PAIR
 };
 const BEFORE: PairConfig = PairConfig {
     port: 7402,
-    column: Column::Before,
+    configuration: BenchConfig::Before,
     transport: None,
     nodes: ["before-primary", "before-secondary"],
     replica: "before-b",
-    ..OURS
+    ..DEFAULT_PAIR
 };
 const FSYNC: PairConfig = PairConfig {
     port: 7401,
-    column: Column::Fsync,
+    configuration: BenchConfig::Fsync,
     ack: "fsync",
     nodes: ["fsync-primary", "fsync-secondary"],
     replica: "fsync-b",
-    ..OURS
+    ..DEFAULT_PAIR
 };
 const FSYNC_SOCKETS: PairConfig = PairConfig {
     port: 7405,
-    column: Column::FsyncSockets,
+    configuration: BenchConfig::FsyncSockets,
     transport: Some("plain"),
     nodes: ["fsync-sockets-primary", "fsync-sockets-secondary"],
     replica: "fsync-sockets-b",
@@ -324,7 +328,7 @@ const FSYNC_SOCKETS: PairConfig = PairConfig {
 };
 const FSYNC_BEFORE: PairConfig = PairConfig {
     port: 7406,
-    column: Column::FsyncBefore,
+    configuration: BenchConfig::FsyncBefore,
     transport: None,
     nodes: ["fsync-before-primary", "fsync-before-secondary"],
     replica: "fsync-before-b",
@@ -332,11 +336,11 @@ const FSYNC_BEFORE: PairConfig = PairConfig {
 };
 const ASYNC: PairConfig = PairConfig {
     port: 7404,
-    column: Column::Async,
+    configuration: BenchConfig::Async,
     ack: "async",
     nodes: ["async-primary", "async-secondary"],
     replica: "async-b",
-    ..OURS
+    ..DEFAULT_PAIR
 };
 
 impl PairConfig {
@@ -381,9 +385,9 @@ pub struct Pair {
 }
 
 impl MountedEngine {
-    /// Mounts the FUSE layer without replication over the directory of the `fuse` column.
-    pub fn passthrough(rig: &Rig) -> Result<MountedEngine> {
-        let dir = rig.dir(Column::Fuse);
+    /// Mounts the FUSE layer without replication over the directory of the `fuse` configuration.
+    pub fn start_passthrough(rig: &Rig) -> Result<MountedEngine> {
+        let dir = rig.working_dir(BenchConfig::Fuse);
         let mut command = understudy_command(rig, "fuse");
         command.arg("mount").arg(&dir).arg("--passthrough");
         MountedEngine::start(rig, "the FUSE mount", command, "fuse", dir)
@@ -396,18 +400,18 @@ impl MountedEngine {
         log: &str,
         dir: PathBuf,
     ) -> Result<MountedEngine> {
-        let log = rig.log(log);
+        let log = rig.log_path(log);
         let server = rig
             .hosts()
             .a
-            .inside(|| Server::start(name, &mut command, log, Signal::TERM))?;
+            .run_in_namespace(|| Server::start(name, &mut command, log, Signal::TERM))?;
         let mounted = MountedEngine {
             server: Some(server),
             dir,
         };
         mounted
             .server()
-            .wait_for("`ready`", READY_TIMEOUT, is_ready)?;
+            .wait_for_line("`ready`", READY_TIMEOUT, is_ready)?;
         let kind = rustix::fs::statfs(&mounted.dir)
             .with_context(|| format!("{name}: statfs of its directory failed"))?
             .f_type;
@@ -430,11 +434,11 @@ impl MountedEngine {
     }
 
     /// Fails if the engine has exited.
-    pub fn check(&mut self) -> Result<()> {
+    pub fn check_running(&mut self) -> Result<()> {
         self.server
             .as_mut()
             .expect("the server is taken only on drop")
-            .check()
+            .ensure_running()
     }
 }
 
@@ -453,9 +457,11 @@ impl Pair {
     pub fn start(rig: &Rig, config: PairConfig) -> Result<Pair> {
         let key = rig.path("key");
         if !key.exists() {
-            run(understudy_command(rig, config.nodes[0])
-                .arg("keygen")
-                .arg(&key))?;
+            run_and_capture_stdout(
+                understudy_command(rig, config.nodes[0])
+                    .arg("keygen")
+                    .arg(&key),
+            )?;
         }
         let secondary = start_secondary(rig, &key, config)?;
         let replica = rig.path(config.replica);
@@ -471,13 +477,13 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Fails if an engine has fallen back to another transport than its column names.
+    /// Fails if an engine has fallen back to another transport than its configuration specifies.
     fn check_transport(&self, rig: &Rig) -> Result<()> {
         let Some(expected) = self.config.transport else {
             return Ok(());
         };
         for node in self.config.nodes {
-            let status = status(rig, node)?;
+            let status = query_status(rig, node)?;
             let transport = status
                 .pointer("/transport")
                 .or_else(|| status.pointer("/modules/0/transport"));
@@ -491,7 +497,7 @@ impl Pair {
 
     /// Starts the primary and waits until its directory is mounted.
     fn start_primary(rig: &Rig, config: PairConfig) -> Result<MountedEngine> {
-        let dir = rig.dir(config.column);
+        let dir = rig.working_dir(config.configuration);
         let mut command = understudy_command(rig, config.nodes[0]);
         command.arg("mount").arg(&dir).arg("--to").arg(
             rig.hosts()
@@ -513,13 +519,13 @@ impl Pair {
     /// Empties the secondary's directory and state, so that the next start copies everything. The
     /// pair must not be running.
     pub fn reset_replica(rig: &Rig) -> Result<()> {
-        for name in [OURS.replica, "secondary-state"] {
+        for name in [DEFAULT_PAIR.replica, "secondary-state"] {
             let path = rig.path(name);
             if path.exists() {
                 fs::remove_dir_all(&path)?;
             }
         }
-        Ok(fs::create_dir(rig.path(OURS.replica))?)
+        Ok(fs::create_dir(rig.path(DEFAULT_PAIR.replica))?)
     }
 
     /// Returns the PID of the secondary's engine.
@@ -532,10 +538,10 @@ impl Pair {
     }
 
     /// Returns the peak memory use of the primary and the secondary, in MB.
-    pub fn peak_memory(&self) -> Result<[f64; 2]> {
+    pub fn read_peak_memory(&self) -> Result<[f64; 2]> {
         Ok([
-            process::memory(self.primary.pid())?.peak,
-            process::memory(self.secondary_pid()?)?.peak,
+            process::read_memory_usage(self.primary.pid())?.peak,
+            process::read_memory_usage(self.secondary_pid()?)?.peak,
         ])
     }
 
@@ -547,7 +553,7 @@ impl Pair {
             .kill()?;
         self.primary
             .server()
-            .wait_for("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
+            .wait_for_line("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
     }
 
     /// Stops the secondary cleanly and waits until the primary is degraded.
@@ -559,7 +565,7 @@ impl Pair {
         );
         self.primary
             .server()
-            .wait_for("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
+            .wait_for_line("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
     }
 
     /// Restarts the secondary. Returns the time from the connection until the pair is in sync.
@@ -574,7 +580,7 @@ impl Pair {
     pub fn start_resync(&mut self, rig: &Rig) -> Result<()> {
         self.secondary = Some(start_secondary(rig, &rig.path("key"), self.config)?);
         let server = self.primary.server();
-        server.wait_for("resync", CONNECT_TIMEOUT, |line| {
+        server.wait_for_line("resync", CONNECT_TIMEOUT, |line| {
             json_field(line, "reason_code").is_some_and(|code| code == "resync")
         })
     }
@@ -583,7 +589,7 @@ impl Pair {
     pub fn wait_in_sync(&self) -> Result<()> {
         self.primary
             .server()
-            .wait_for("state PRIM (in sync)", RESYNC_TIMEOUT, |line| {
+            .wait_for_line("state PRIM (in sync)", RESYNC_TIMEOUT, |line| {
                 is_state(line, "PRIM")
             })
     }
@@ -593,7 +599,7 @@ impl Pair {
     pub fn is_in_sync(&self) -> bool {
         self.primary
             .server()
-            .new_lines()
+            .take_new_lines()
             .iter()
             .any(|line| is_state(line, "PRIM"))
     }
@@ -639,12 +645,13 @@ impl Pair {
     pub fn wait_until_idle(&self, rig: &Rig) -> Result<()> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
-            let output = run(understudy_command(rig, self.config.nodes[0]).args([
-                "resync",
-                "bench",
-                "--estimate",
-                "--json",
-            ]))?;
+            let output =
+                run_and_capture_stdout(understudy_command(rig, self.config.nodes[0]).args([
+                    "resync",
+                    "bench",
+                    "--estimate",
+                    "--json",
+                ]))?;
             let estimate: Value = serde_json::from_str(&output)
                 .with_context(|| format!("cannot parse the resync estimate: {output}"))?;
             let count = |field: &str| estimate[field].as_u64().unwrap_or(u64::MAX);
@@ -662,8 +669,8 @@ impl Pair {
     }
 
     /// Returns the counters from the primary's status.
-    pub fn counters(&self, rig: &Rig) -> Result<Value> {
-        let status = status(rig, self.config.nodes[0])?;
+    pub fn query_counters(&self, rig: &Rig) -> Result<Value> {
+        let status = query_status(rig, self.config.nodes[0])?;
         let counters = status
             .pointer("/counters")
             .or_else(|| status.pointer("/modules/0/counters"));
@@ -673,22 +680,24 @@ impl Pair {
     }
 
     /// Runs `understudy verify` to completion.
-    pub fn verify(&self, rig: &Rig) -> Result<()> {
-        run(understudy_command(rig, self.config.nodes[0]).args(["verify", "bench", "--json"]))
-            .map(drop)
+    pub fn run_verify(&self, rig: &Rig) -> Result<()> {
+        run_and_capture_stdout(
+            understudy_command(rig, self.config.nodes[0]).args(["verify", "bench", "--json"]),
+        )
+        .map(drop)
     }
 
     /// Fails if an engine has exited or the primary has become degraded.
-    pub fn check(&mut self) -> Result<()> {
-        self.primary.check()?;
+    pub fn check_in_sync(&mut self) -> Result<()> {
+        self.primary.check_running()?;
         self.secondary
             .as_mut()
             .context("the secondary is not running")?
-            .check()?;
+            .ensure_running()?;
         let degraded_line = self
             .primary
             .server()
-            .new_lines()
+            .take_new_lines()
             .into_iter()
             .find(|line| is_state(line, "ALONE"));
         if let Some(line) = degraded_line {
@@ -721,8 +730,9 @@ impl Pair {
 }
 
 /// Returns the output of `understudy status --json` on `node`.
-fn status(rig: &Rig, node: &str) -> Result<Value> {
-    let output = run(understudy_command(rig, node).args(["status", "bench", "--json"]))?;
+fn query_status(rig: &Rig, node: &str) -> Result<Value> {
+    let output =
+        run_and_capture_stdout(understudy_command(rig, node).args(["status", "bench", "--json"]))?;
     serde_json::from_str(&output).with_context(|| format!("cannot parse the status: {output}"))
 }
 
@@ -738,12 +748,12 @@ fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> 
         .arg(key)
         .args(["--name", "bench", "--json"])
         .args(config.transport_args());
-    let log = rig.log(config.nodes[1]);
+    let log = rig.log_path(config.nodes[1]);
     let server = rig
         .hosts()
         .b
-        .inside(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
-    server.wait_for("`ready`", READY_TIMEOUT, is_ready)?;
+        .run_in_namespace(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
+    server.wait_for_line("`ready`", READY_TIMEOUT, is_ready)?;
     Ok(server)
 }
 

@@ -36,7 +36,7 @@ impl RunDir {
         fs::create_dir_all(parent)
             .with_context(|| format!("cannot create {}", parent.display()))?;
         let parent = parent.canonicalize()?;
-        remove_stale(&parent)?;
+        remove_stale_run_dirs(&parent)?;
         let path = parent.join(format!("run-{}", std::process::id()));
         fs::create_dir(&path)?;
         let lock = File::create(path.join(LOCK_FILE))?;
@@ -54,7 +54,7 @@ impl Drop for RunDir {
 }
 
 /// Removes the directories left by killed runs, which are those whose lock is free.
-fn remove_stale(parent: &Path) -> Result<()> {
+fn remove_stale_run_dirs(parent: &Path) -> Result<()> {
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
         let is_run_dir = entry.file_name().to_string_lossy().starts_with("run-");
@@ -71,7 +71,7 @@ fn remove_stale(parent: &Path) -> Result<()> {
 
 /// Runs the inner process with the same arguments and cleans up after it. Called in the outer
 /// process.
-pub fn run_inside(parent: &Path, binary: &Path) -> Result<u8> {
+pub fn run_in_namespaces(parent: &Path, binary: &Path) -> Result<u8> {
     if !rustix::process::getuid().is_root() {
         bail!("namespaces and mounts require root; run the benchmarks as root");
     }
@@ -124,7 +124,7 @@ fn exit_code(status: ExitStatus, interrupted: bool) -> u8 {
 
 /// Initialises the inner process: ties its lifetime to the outer process, and mounts the data where
 /// every user can access it. Returns the mount point.
-pub fn enter(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
+pub fn init_inner_process(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
     std::thread::spawn(|| {
         // Nothing is ever written to the pipe. The read returns when the outer process closes it or
         // dies.
@@ -157,13 +157,13 @@ pub fn enter(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
 
 const CPU_DMA_LATENCY: &str = "/dev/cpu_dma_latency";
 
-/// Keeps the CPU regime in effect until it is dropped.
+/// Keeps the CPU setting of the run (such as low latency) in effect until it is dropped.
 pub struct RegimeGuard {
     _latency: Option<File>,
 }
 
 /// Applies `regime`. Call this before starting any thread or process that must inherit it.
-pub fn set_regime(regime: Regime) -> Result<RegimeGuard> {
+pub fn apply_cpu_regime(regime: Regime) -> Result<RegimeGuard> {
     match regime {
         Regime::AsIs => Ok(RegimeGuard { _latency: None }),
         Regime::LowLatency => {

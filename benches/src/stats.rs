@@ -1,19 +1,19 @@
-//! Readings, the ratios between columns, and the performance targets ("aims") that they are checked
-//! against.
+//! Readings, the ratios between benchmark configurations, and the performance targets that they are
+//! checked against.
 //!
-//! Absolute results are unstable on a machine with two noisy cores, but two columns measured
+//! Absolute results are unstable on a machine with two noisy cores, but two configurations measured
 //! seconds apart in the same round share most of the noise. A ratio is therefore computed for every
 //! round, and the median of these ratios is the result.
 
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::options::Regime;
 use std::collections::BTreeMap;
 
-/// The results of one column in one round, by metric name.
+/// The results of one benchmark configuration in one round, by metric name.
 pub type Readings = BTreeMap<&'static str, f64>;
 
-/// The results of all columns in one round.
-pub type Round = BTreeMap<Column, Readings>;
+/// The results of all benchmark configurations in one round.
+pub type Round = BTreeMap<BenchConfig, Readings>;
 
 /// A quantity that a benchmark reports.
 #[derive(Clone, Copy, Debug)]
@@ -45,40 +45,45 @@ impl Bound {
 
 /// The lowest acceptable rate over io_uring, relative to plain sockets.
 pub const SOCKET_RATE: Bound = Bound::AtLeast(0.95);
-/// The same target for a latency.
+/// The highest acceptable latency over io_uring, relative to plain sockets.
 pub const SOCKET_LATENCY: Bound = Bound::AtMost(1.05);
 
-/// The baseline that a column is compared with.
+/// The baseline that a benchmark configuration is compared with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reference {
-    /// Another column of the same round.
-    To(Column),
+    /// Another configuration, measured in the same round.
+    To(BenchConfig),
     /// No baseline: the bound applies to the reading itself.
     Itself,
 }
 
 /// A performance target.
 #[derive(Clone, Copy, Debug)]
-pub struct Aim {
+pub struct Target {
     /// The name of the metric.
     pub metric: &'static str,
-    pub column: Column,
+    pub configuration: BenchConfig,
     /// The baseline that the reading is divided by.
     pub reference: Reference,
     /// The limit for the result.
     pub bound: Bound,
-    /// The regimes in which the target applies; empty means all.
+    /// The CPU settings under which the target applies; empty means all.
     pub regimes: &'static [Regime],
     /// Check the 95th percentile of the rounds instead of their median.
     pub uses_p95: bool,
 }
 
-impl Aim {
-    /// Returns a target for the `ours` column that applies in every regime.
-    pub const fn ours(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
-        Aim {
+impl Target {
+    /// Returns a target for the default replicated configuration that applies under every CPU
+    /// setting.
+    pub const fn for_default_configuration(
+        metric: &'static str,
+        reference: Reference,
+        bound: Bound,
+    ) -> Target {
+        Target {
             metric,
-            column: Column::Ours,
+            configuration: BenchConfig::Ours,
             reference,
             bound,
             regimes: &[],
@@ -86,38 +91,48 @@ impl Aim {
         }
     }
 
-    /// Like [`Aim::ours`], for the `fsync` column.
-    pub const fn fsync(metric: &'static str, reference: Reference, bound: Bound) -> Aim {
-        Aim {
-            column: Column::Fsync,
-            ..Aim::ours(metric, reference, bound)
+    /// Returns a target for the configuration with `ack = "fsync"` that applies under every CPU
+    /// setting.
+    pub const fn for_fsync_configuration(
+        metric: &'static str,
+        reference: Reference,
+        bound: Bound,
+    ) -> Target {
+        Target {
+            configuration: BenchConfig::Fsync,
+            ..Target::for_default_configuration(metric, reference, bound)
         }
     }
 
-    /// Returns the target for io_uring: `column` (`ours` or `fsync`) reaches 0.95 of the speed of
-    /// the same configuration over plain sockets. `bound` is [`SOCKET_RATE`] or [`SOCKET_LATENCY`].
-    pub const fn io_uring(metric: &'static str, column: Column, bound: Bound) -> Aim {
-        let sockets = match column {
-            Column::Fsync => Column::FsyncSockets,
-            _ => Column::Sockets,
+    /// Returns the target for io_uring: the given configuration (`ours` or `fsync`) reaches 0.95 of
+    /// its speed over plain sockets. `bound` is [`SOCKET_RATE`] or [`SOCKET_LATENCY`].
+    pub const fn for_io_uring_against_sockets(
+        metric: &'static str,
+        configuration: BenchConfig,
+        bound: Bound,
+    ) -> Target {
+        let sockets = match configuration {
+            BenchConfig::Fsync => BenchConfig::FsyncSockets,
+            _ => BenchConfig::Sockets,
         };
-        Aim {
-            column,
-            ..Aim::ours(metric, Reference::To(sockets), bound)
+        Target {
+            configuration,
+            ..Target::for_default_configuration(metric, Reference::To(sockets), bound)
         }
     }
 
-    /// Returns a target for the 95th percentile of the `ours` column's own reading.
-    pub const fn p95(metric: &'static str, bound: Bound) -> Aim {
-        Aim {
+    /// Returns a target for the 95th percentile of the default replicated configuration's own
+    /// reading.
+    pub const fn for_95th_percentile(metric: &'static str, bound: Bound) -> Target {
+        Target {
             uses_p95: true,
-            ..Aim::ours(metric, Reference::Itself, bound)
+            ..Target::for_default_configuration(metric, Reference::Itself, bound)
         }
     }
 
     /// Returns the statistic that is checked against the bound. The maximum stands in for the 95th
     /// percentile if there are too few rounds.
-    pub fn statistic(&self, summary: Summary) -> f64 {
+    pub fn select_statistic(&self, summary: Summary) -> f64 {
         if self.uses_p95 {
             summary.p95.unwrap_or(summary.max)
         } else {
@@ -150,7 +165,7 @@ pub struct Summary {
 
 impl Summary {
     /// Summarises `values`. Returns `None` if there are none.
-    pub fn of(values: &[f64]) -> Option<Summary> {
+    pub fn from_values(values: &[f64]) -> Option<Summary> {
         let mut sorted = values.to_vec();
         sorted.sort_by(f64::total_cmp);
         let (min, max) = (*sorted.first()?, *sorted.last()?);
@@ -188,23 +203,28 @@ impl Series {
         self.rounds.push(round);
     }
 
-    /// Returns the readings of one metric in one column, by round. Rounds without a reading are
-    /// omitted.
-    pub fn values(&self, column: Column, metric: &str) -> Vec<f64> {
+    /// Returns the readings of one metric in one configuration, by round. Rounds without a reading
+    /// are omitted.
+    pub fn collect_readings(&self, configuration: BenchConfig, metric: &str) -> Vec<f64> {
         self.rounds
             .iter()
-            .filter_map(|round| reading(round, column, metric))
+            .filter_map(|round| find_reading(round, configuration, metric))
             .collect()
     }
 
-    /// Returns the per-round ratios of `column` to `reference`.
-    pub fn ratios(&self, metric: &str, column: Column, reference: Reference) -> Vec<f64> {
+    /// Returns the per-round ratios of one configuration's readings to `reference`.
+    pub fn compute_ratios(
+        &self,
+        metric: &str,
+        configuration: BenchConfig,
+        reference: Reference,
+    ) -> Vec<f64> {
         let ratio = |round| {
-            let value = reading(round, column, metric)?;
+            let value = find_reading(round, configuration, metric)?;
             match reference {
                 Reference::Itself => Some(value),
                 Reference::To(other) => {
-                    let base = reading(round, other, metric)?;
+                    let base = find_reading(round, other, metric)?;
                     (base > 0.0).then_some(value / base)
                 }
             }
@@ -213,18 +233,18 @@ impl Series {
     }
 }
 
-fn reading(round: &Round, column: Column, metric: &str) -> Option<f64> {
-    round.get(&column)?.get(metric).copied()
+fn find_reading(round: &Round, configuration: BenchConfig, metric: &str) -> Option<f64> {
+    round.get(&configuration)?.get(metric).copied()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn round(plain: f64, ours: f64) -> Round {
+    fn build_round(plain: f64, ours: f64) -> Round {
         Round::from([
-            (Column::Plain, Readings::from([("rate", plain)])),
-            (Column::Ours, Readings::from([("rate", ours)])),
+            (BenchConfig::Plain, Readings::from([("rate", plain)])),
+            (BenchConfig::Ours, Readings::from([("rate", ours)])),
         ])
     }
 
@@ -232,11 +252,12 @@ mod tests {
     fn ratios_are_computed_per_round_before_median() {
         let mut series = Series::default();
         for (plain, ours) in [(100.0, 50.0), (10.0, 6.0), (1000.0, 400.0)] {
-            series.push(round(plain, ours));
+            series.push(build_round(plain, ours));
         }
-        let ratios = series.ratios("rate", Column::Ours, Reference::To(Column::Plain));
+        let ratios =
+            series.compute_ratios("rate", BenchConfig::Ours, Reference::To(BenchConfig::Plain));
         assert_eq!(
-            Summary::of(&ratios),
+            Summary::from_values(&ratios),
             Some(Summary {
                 median: 0.5,
                 min: 0.4,
@@ -249,19 +270,19 @@ mod tests {
     #[test]
     fn round_without_reference_has_no_ratio() {
         let mut series = Series::default();
-        series.push(round(0.0, 5.0));
+        series.push(build_round(0.0, 5.0));
         assert!(
             series
-                .ratios("rate", Column::Ours, Reference::To(Column::Plain))
+                .compute_ratios("rate", BenchConfig::Ours, Reference::To(BenchConfig::Plain))
                 .is_empty()
         );
         assert!(
             series
-                .ratios("rate", Column::Ours, Reference::To(Column::Fuse))
+                .compute_ratios("rate", BenchConfig::Ours, Reference::To(BenchConfig::Fuse))
                 .is_empty()
         );
         assert_eq!(
-            series.ratios("rate", Column::Ours, Reference::Itself),
+            series.compute_ratios("rate", BenchConfig::Ours, Reference::Itself),
             [5.0]
         );
     }
@@ -269,16 +290,17 @@ mod tests {
     #[test]
     fn even_count_median_is_mean_of_middle_values() {
         assert_eq!(
-            Summary::of(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median),
+            Summary::from_values(&[4.0, 1.0, 2.0, 3.0]).map(|s| s.median),
             Some(2.5)
         );
-        assert_eq!(Summary::of(&[]), None);
+        assert_eq!(Summary::from_values(&[]), None);
     }
 
     #[test]
     fn p95_uses_nearest_rank_from_twenty_rounds() {
-        let rounds =
-            |n: u32| Summary::of(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95);
+        let rounds = |n: u32| {
+            Summary::from_values(&(1..=n).map(f64::from).collect::<Vec<_>>()).and_then(|s| s.p95)
+        };
         assert_eq!(
             (rounds(19), rounds(20), rounds(50), rounds(100)),
             (None, Some(19.0), Some(48.0), Some(95.0))

@@ -206,7 +206,7 @@ The witness prints `ready` on standard output once the port is open. On SIGTERM,
 #[command(after_help = WITNESS_EXAMPLES)]
 pub struct WitnessArgs {
     /// Address and port on which to listen for the clusters' nodes
-    #[arg(long, value_name = "IP:PORT", value_parser = address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_address)]
     pub listen: SocketAddr,
     /// Directory with one key file (mode 0600) for each cluster
     #[arg(long, value_name = "DIR")]
@@ -280,13 +280,13 @@ pub enum DemoPart {
         /// Data directory
         dir: PathBuf,
         /// Address on which to listen for clients
-        #[arg(long, value_parser = address)]
+        #[arg(long, value_parser = parse_socket_address)]
         listen: SocketAddr,
     },
     /// Run clients of the ledger application, and print acknowledgements on standard output
     Client {
         /// Address of the application
-        #[arg(value_parser = address)]
+        #[arg(value_parser = parse_socket_address)]
         to: SocketAddr,
         /// Number of concurrent clients
         #[arg(long)]
@@ -297,7 +297,7 @@ pub enum DemoPart {
         /// Database product
         product: String,
         /// Address of the database server
-        #[arg(value_parser = address)]
+        #[arg(value_parser = parse_socket_address)]
         to: SocketAddr,
         /// Number of concurrent clients
         #[arg(long)]
@@ -348,7 +348,7 @@ pub enum DemoPart {
     },
 }
 
-fn address(text: &str) -> Result<SocketAddr, String> {
+fn parse_socket_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
         "expected an IP address and a port, such as 10.0.0.2:7400 or [fd00::2]:7400 (host names \
          are not resolved)"
@@ -356,7 +356,7 @@ fn address(text: &str) -> Result<SocketAddr, String> {
     })
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+fn parse_duration(text: &str) -> Result<Duration, String> {
     match humantime::parse_duration(text) {
         Ok(time) if !time.is_zero() => Ok(time),
         _ => Err("expected a duration with a unit, such as 500ms, 1s or 2m".into()),
@@ -364,7 +364,7 @@ fn duration(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a rate in bytes per second: an integer with an optional unit and an optional `/s`.
-fn rate(text: &str) -> Result<u64, String> {
+fn parse_rate(text: &str) -> Result<u64, String> {
     const UNITS: [(&str, u64); 9] = [
         ("KiB", 1 << 10),
         ("MiB", 1 << 20),
@@ -394,16 +394,18 @@ fn rate(text: &str) -> Result<u64, String> {
     }
 }
 
-/// Parses a size in bytes with the same units as [`rate`]. It may be 0.
-fn budget(text: &str) -> Result<u64, String> {
+/// Parses a size in bytes with the same units as [`parse_rate`]. It may be 0.
+fn parse_space_budget(text: &str) -> Result<u64, String> {
     match text.trim() {
         "0" | "0B" => Ok(0),
         text if text.ends_with("/s") => Err("expected a size, such as 10GiB or 500MB, or 0".into()),
-        text => rate(text).map_err(|_| "expected a size, such as 10GiB or 500MB, or 0".into()),
+        text => {
+            parse_rate(text).map_err(|_| "expected a size, such as 10GiB or 500MB, or 0".into())
+        }
     }
 }
 
-fn pattern(text: &str) -> Result<String, String> {
+fn parse_exclude_pattern(text: &str) -> Result<String, String> {
     if text.starts_with('/') && text.len() > 1 {
         Ok(text.into())
     } else {
@@ -411,7 +413,7 @@ fn pattern(text: &str) -> Result<String, String> {
     }
 }
 
-fn name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.chars().any(char::is_control) {
         Err("expected a name without control characters".into())
     } else {

@@ -4,11 +4,11 @@ use super::*;
 use clap::CommandFactory;
 use fsrepl::node::options::Ack;
 
-fn parse(arguments: &[&str]) -> Cli {
+fn parse_valid_args(arguments: &[&str]) -> Cli {
     Cli::try_parse_from([&["understudy"], arguments].concat()).expect("the arguments are valid")
 }
 
-fn parse_error(arguments: &[&str]) -> String {
+fn expect_parse_error(arguments: &[&str]) -> String {
     Cli::try_parse_from([&["understudy"], arguments].concat())
         .expect_err("the arguments are invalid")
         .to_string()
@@ -21,7 +21,7 @@ fn command_definition_is_valid() {
 
 #[test]
 fn default_directories_are_stable() {
-    let cli = parse(&["status"]);
+    let cli = parse_valid_args(&["status"]);
     assert_eq!(cli.global.config, PathBuf::from("/etc/understudy"));
     assert_eq!(cli.global.state, PathBuf::from("/var/lib/understudy"));
     assert_eq!(cli.global.run, PathBuf::from("/run/understudy"));
@@ -30,14 +30,14 @@ fn default_directories_are_stable() {
 
 #[test]
 fn global_options_may_follow_the_command() {
-    let cli = parse(&["status", "data", "--json", "--run", "/tmp/run"]);
+    let cli = parse_valid_args(&["status", "data", "--json", "--run", "/tmp/run"]);
     assert!(cli.global.json);
     assert_eq!(cli.global.run, PathBuf::from("/tmp/run"));
 }
 
 #[test]
 fn mount_parses_all_options() {
-    let cli = parse(&[
+    let cli = parse_valid_args(&[
         "mount",
         "/srv/a b",
         "--to",
@@ -73,7 +73,7 @@ fn mount_parses_all_options() {
 #[test]
 fn mount_has_expected_defaults() {
     let Command::Mount(args) =
-        parse(&["mount", "d", "--to", "10.0.0.2:7400", "--insecure"]).command
+        parse_valid_args(&["mount", "d", "--to", "10.0.0.2:7400", "--insecure"]).command
     else {
         panic!("expected the mount command")
     };
@@ -88,15 +88,15 @@ fn mount_has_expected_defaults() {
 #[test]
 fn passthrough_needs_no_peer() {
     assert!(
-        matches!(parse(&["mount", "d", "--passthrough"]).command, Command::Mount(args) if args.passthrough)
+        matches!(parse_valid_args(&["mount", "d", "--passthrough"]).command, Command::Mount(args) if args.passthrough)
     );
 }
 
 #[test]
-fn protection_must_be_chosen_once() {
-    assert!(parse_error(&["mount", "d", "--to", "10.0.0.2:1"]).contains("--key"));
+fn exactly_one_of_key_and_insecure_is_required() {
+    assert!(expect_parse_error(&["mount", "d", "--to", "10.0.0.2:1"]).contains("--key"));
     assert!(
-        parse_error(&[
+        expect_parse_error(&[
             "mount",
             "d",
             "--to",
@@ -107,9 +107,9 @@ fn protection_must_be_chosen_once() {
         ])
         .contains("--insecure")
     );
-    assert!(parse_error(&["receive", "d", "--listen", "10.0.0.2:1"]).contains("--key"));
+    assert!(expect_parse_error(&["receive", "d", "--listen", "10.0.0.2:1"]).contains("--key"));
     assert!(
-        parse_error(&[
+        expect_parse_error(&[
             "receive",
             "d",
             "--listen",
@@ -133,7 +133,7 @@ fn invalid_values_are_rejected_during_parsing() {
         ("--ack", "never", "memory"),
         ("--name", "", "name"),
     ] {
-        let error = parse_error(&[&base[..], &[option, value]].concat());
+        let error = expect_parse_error(&[&base[..], &[option, value]].concat());
         assert!(error.contains(expected), "{option} {value}: {error}");
     }
 }
@@ -141,7 +141,7 @@ fn invalid_values_are_rejected_during_parsing() {
 #[test]
 fn config_check_takes_files_or_a_node() {
     let Command::Config(args) =
-        parse(&["config", "check", "a/cluster.toml", "b/module.toml"]).command
+        parse_valid_args(&["config", "check", "a/cluster.toml", "b/module.toml"]).command
     else {
         panic!("config")
     };
@@ -150,11 +150,11 @@ fn config_check_takes_files_or_a_node() {
     };
     assert_eq!((check.files.len(), check.node), (2, None));
     assert!(matches!(
-        parse(&["config", "check", "--json"]).command,
+        parse_valid_args(&["config", "check", "--json"]).command,
         Command::Config(_)
     ));
-    assert!(parse_error(&["config", "check", "x.toml", "--node", "a"]).contains("--node"));
-    assert!(parse_error(&["config", "chekc"]).contains("check"));
+    assert!(expect_parse_error(&["config", "check", "x.toml", "--node", "a"]).contains("--node"));
+    assert!(expect_parse_error(&["config", "chekc"]).contains("check"));
 }
 
 #[test]
@@ -230,7 +230,7 @@ fn help_mentions_essential_options() {
 #[test]
 fn module_commands_parse_their_options() {
     let Command::Stop(args) =
-        parse(&["stop", "db", "--node", "b", "--timeout", "10s", "--dry-run"]).command
+        parse_valid_args(&["stop", "db", "--node", "b", "--timeout", "10s", "--dry-run"]).command
     else {
         panic!("expected the stop command")
     };
@@ -243,33 +243,35 @@ fn module_commands_parse_their_options() {
         ("db", Some("b"), Duration::from_secs(10))
     );
     assert!(args.pace.dry_run && !args.pace.no_wait);
-    let Command::Promote(args) = parse(&["promote", "db", "--accept", "outdated"]).command else {
+    let Command::Promote(args) =
+        parse_valid_args(&["promote", "db", "--accept", "outdated"]).command
+    else {
         panic!("expected the promote command")
     };
     assert_eq!(args.accept, Some(Accept::Outdated));
-    assert!(parse_error(&["promote", "db", "--accept", "all"]).contains("inconsistent"));
-    let Command::Failover(args) = parse(&["failover", "off", "db"]).command else {
+    assert!(expect_parse_error(&["promote", "db", "--accept", "all"]).contains("inconsistent"));
+    let Command::Failover(args) = parse_valid_args(&["failover", "off", "db"]).command else {
         panic!("expected the failover command")
     };
     assert_eq!((args.to, args.order.module.as_str()), (Switch::Off, "db"));
     for before in [&[][..], &["--state", "/var/lib/x"]] {
         let Command::Wait(args) =
-            parse(&[before, &["wait", "db", "--state", "prim"]].concat()).command
+            parse_valid_args(&[before, &["wait", "db", "--state", "prim"]].concat()).command
         else {
             panic!("expected the wait command")
         };
         assert_eq!(args.target_state(), Some(TargetState::Prim));
     }
-    assert!(parse_error(&["wait", "db", "--state", "RUNNING"]).contains("SECOND or UP"));
-    assert!(parse_error(&["--state", "/var/lib/x", "wait", "db"]).contains("--state"));
-    assert!(parse_error(&["wait", "db"]).contains("--state"));
-    assert!(parse_error(&["swap", "db", "--node", "b"]).contains("--node"));
-    assert!(parse_error(&["status", "--watch", "--check"]).contains("--check"));
+    assert!(expect_parse_error(&["wait", "db", "--state", "RUNNING"]).contains("SECOND or UP"));
+    assert!(expect_parse_error(&["--state", "/var/lib/x", "wait", "db"]).contains("--state"));
+    assert!(expect_parse_error(&["wait", "db"]).contains("--state"));
+    assert!(expect_parse_error(&["swap", "db", "--node", "b"]).contains("--node"));
+    assert!(expect_parse_error(&["status", "--watch", "--check"]).contains("--check"));
 }
 
 #[test]
 fn setup_arguments_are_validated_during_parsing() {
-    let Command::Init(args) = parse(&[
+    let Command::Init(args) = parse_valid_args(&[
         "init",
         "--name",
         "shop",
@@ -289,19 +291,20 @@ fn setup_arguments_are_validated_during_parsing() {
     );
     for bad in ["a", "a=", "=10.0.0.1", "a=host", "a=10.0.0.1,"] {
         assert!(
-            parse_error(&["init", "--name", "shop", "--node", bad]).contains("alpha=10.0.0.1"),
+            expect_parse_error(&["init", "--name", "shop", "--node", bad])
+                .contains("alpha=10.0.0.1"),
             "{bad}"
         );
     }
     assert!(
-        parse_error(&["module", "create", "db", "--from", "mirror", "--set", "x"])
+        expect_parse_error(&["module", "create", "db", "--from", "mirror", "--set", "x"])
             .contains("KEY=VALUE")
     );
 }
 
 #[test]
 fn witness_requires_address_and_keys() {
-    let cli = parse(&[
+    let cli = parse_valid_args(&[
         "witness",
         "--listen",
         "10.0.0.9:7409",
@@ -313,16 +316,16 @@ fn witness_requires_address_and_keys() {
     };
     assert_eq!(args.listen, "10.0.0.9:7409".parse().expect("valid address"));
     assert_eq!(args.keys, PathBuf::from("/etc/understudy/witness"));
-    assert!(parse_error(&["witness", "--keys", "/k"]).contains("--listen"));
+    assert!(expect_parse_error(&["witness", "--keys", "/k"]).contains("--listen"));
     assert!(
-        parse_error(&["witness", "--listen", "somewhere", "--keys", "/k"])
+        expect_parse_error(&["witness", "--listen", "somewhere", "--keys", "/k"])
             .contains("10.0.0.2:7400")
     );
 }
 
 #[test]
 fn rates_are_parsed_with_units() {
-    let rate = |word| match parse(&[
+    let rate = |word| match parse_valid_args(&[
         "mount",
         "/d",
         "--to",
@@ -347,7 +350,7 @@ fn rates_are_parsed_with_units() {
         "99999999999GiB/s",
         "-1MiB/s",
     ] {
-        let message = parse_error(&[
+        let message = expect_parse_error(&[
             "mount",
             "/d",
             "--to",
@@ -361,7 +364,7 @@ fn rates_are_parsed_with_units() {
 
 #[test]
 fn verify_accepts_only_valid_option_combinations() {
-    let Command::Verify(args) = parse(&[
+    let Command::Verify(args) = parse_valid_args(&[
         "verify",
         "data",
         "--repair",
@@ -374,8 +377,8 @@ fn verify_accepts_only_valid_option_combinations() {
         panic!("expected the verify command")
     };
     assert!(args.repair && args.direct && args.max_rate == Some(1 << 20) && !args.no_wait);
-    parse_error(&["verify", "data", "--stop", "--repair"]);
-    parse_error(&["verify", "data", "--source", "node2"]);
-    parse_error(&["verify", "data", "--no-preserve"]);
-    parse_error(&["resync", "data", "--no-preserve"]);
+    expect_parse_error(&["verify", "data", "--stop", "--repair"]);
+    expect_parse_error(&["verify", "data", "--source", "node2"]);
+    expect_parse_error(&["verify", "data", "--no-preserve"]);
+    expect_parse_error(&["resync", "data", "--no-preserve"]);
 }

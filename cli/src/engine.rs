@@ -27,7 +27,7 @@ pub fn load_auth(key: Option<&Path>) -> Result<Auth, Failure> {
 }
 
 /// Creates a key file. An existing file is never overwritten.
-pub fn keygen(file: &Path) -> Result<(), Failure> {
+pub fn generate_key_file(file: &Path) -> Result<(), Failure> {
     KeyRing::generate_file(file).map(|_| ()).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
@@ -39,16 +39,16 @@ pub fn keygen(file: &Path) -> Result<(), Failure> {
 }
 
 /// Returns the names of the replicas whose engines are running on this node.
-pub fn list(run: &Path) -> Result<Vec<String>, Failure> {
-    Ok(fsrepl::node::control::list(run))
+pub fn list_running_engines(run: &Path) -> Result<Vec<String>, Failure> {
+    Ok(fsrepl::node::control::list_running_engines(run))
 }
 
 /// Sends a request to the engine `name` and returns its response.
-pub fn call<A: DeserializeOwned>(
+pub fn call_engine<A: DeserializeOwned>(
     run: &Path,
     name: &str,
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    fsrepl::node::control::call(run, name, request, timeout)
+    fsrepl::node::control::call_engine(run, name, request, timeout)
 }

@@ -6,7 +6,7 @@ pub mod unit;
 
 /// Replaces control characters with spaces, so that a name or path cannot break a message into
 /// several lines.
-pub fn one_line(text: &str) -> String {
+pub fn to_single_line(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { ' ' } else { c })
         .collect()

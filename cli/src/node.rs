@@ -18,13 +18,13 @@ use std::time::{Duration, Instant};
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Sends a request to this node's daemon and waits for the response.
-pub fn call<A: DeserializeOwned>(
+pub fn call_daemon<A: DeserializeOwned>(
     global: &Global,
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
     let directory = cluster::daemon::socket_directory(&global.run);
-    control::call(&directory, cluster::daemon::SOCKET, request, timeout)
+    control::call_engine(&directory, cluster::daemon::SOCKET, request, timeout)
         .map_err(|failure| reword_for_daemon(failure, global))
 }
 
@@ -63,7 +63,7 @@ pub fn is_daemon_down(failure: &Failure) -> bool {
 
 /// Returns the node's name, or `None` if its daemon is not running.
 pub fn running_node_name(global: &Global) -> Result<Option<String>, Failure> {
-    match call::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT) {
+    match call_daemon::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT) {
         Ok(pong) => Ok(Some(pong.node)),
         Err(failure) if is_daemon_down(&failure) => Ok(None),
         Err(failure) => Err(failure),
@@ -89,11 +89,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// this machine.
 pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
     // The units use only the default directories.
-    let known = || systemctl(&["cat", unit]).is_ok_and(|output| output.status.success());
+    let known = || run_systemctl(&["cat", unit]).is_ok_and(|output| output.status.success());
     if !global.uses_default_dirs() || !Path::new("/run/systemd/system").is_dir() || !known() {
         return Ok(false);
     }
-    let output = systemctl(&["enable", "--now", unit]).map(|output| {
+    let output = run_systemctl(&["enable", "--now", unit]).map(|output| {
         (
             output.status.success(),
             String::from_utf8_lossy(&output.stderr).trim().to_owned(),
@@ -101,12 +101,12 @@ pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
     });
     match output {
         Ok((true, _)) => Ok(true),
-        Ok((false, cause)) => Err(not_started(unit, cause)),
-        Err(cause) => Err(not_started(unit, cause.to_string())),
+        Ok((false, cause)) => Err(unit_start_failure(unit, cause)),
+        Err(cause) => Err(unit_start_failure(unit, cause.to_string())),
     }
 }
 
-/// Like [`start_unit`], but without systemd starts a child process with `args`. The child is ready
+/// Like [`start_unit`], but without systemd starts a child process with `argv`. The child is ready
 /// when this returns.
 pub fn start_unit_or_child(
     global: &Global,
@@ -149,7 +149,7 @@ pub fn start_unit_or_child(
     })
 }
 
-fn not_started(unit: &str, cause: String) -> Failure {
+fn unit_start_failure(unit: &str, cause: String) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("{unit} failed to start"),
@@ -181,7 +181,7 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
     let deadline = Instant::now() + REQUEST_TIMEOUT;
     let mut signalled = false;
     loop {
-        let daemon = call::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT);
+        let daemon = call_daemon::<Pong>(global, &Request::Ping {}, REQUEST_TIMEOUT);
         if daemon
             .as_ref()
             .is_ok_and(|daemon| daemon.config_digest == wanted.digest)
@@ -205,7 +205,7 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
     }
 }
 
-fn systemctl(argv: &[&str]) -> std::io::Result<Output> {
+fn run_systemctl(argv: &[&str]) -> std::io::Result<Output> {
     Command::new("systemctl")
         .args(argv)
         .stdin(Stdio::null())
@@ -213,8 +213,11 @@ fn systemctl(argv: &[&str]) -> std::io::Result<Output> {
 }
 
 /// Returns the status of one module, or of all modules.
-pub fn status(global: &Global, module: Option<&str>) -> Result<ClusterStatus, Failure> {
-    call(
+pub fn fetch_cluster_status(
+    global: &Global,
+    module: Option<&str>,
+) -> Result<ClusterStatus, Failure> {
+    call_daemon(
         global,
         &Request::Status {
             module: module.map(str::to_owned),
@@ -225,8 +228,8 @@ pub fn status(global: &Global, module: Option<&str>) -> Result<ClusterStatus, Fa
 
 /// Returns the status of the module `name`. If there is none, the failure lists the existing
 /// modules.
-pub fn module(global: &Global, name: &str) -> Result<ModuleStatus, Failure> {
-    let cluster = status(global, Some(name))?;
+pub fn fetch_module_status(global: &Global, name: &str) -> Result<ModuleStatus, Failure> {
+    let cluster = fetch_cluster_status(global, Some(name))?;
     if let Some(module) = cluster
         .modules
         .into_iter()
@@ -234,7 +237,7 @@ pub fn module(global: &Global, name: &str) -> Result<ModuleStatus, Failure> {
     {
         return Ok(module);
     }
-    let all = status(global, None)?;
+    let all = fetch_cluster_status(global, None)?;
     let known: Vec<String> = all.modules.into_iter().map(|module| module.name).collect();
     let hint = match known.is_empty() {
         true => "create one with `understudy module create`, then run `understudy config push`"

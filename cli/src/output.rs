@@ -3,7 +3,7 @@
 use crate::stream::LossyWriter;
 use clap::CommandFactory;
 use clap::error::ErrorKind;
-pub use cli::one_line;
+pub use cli::to_single_line;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use serde::Serialize;
@@ -17,22 +17,22 @@ pub const SCHEMA: u32 = 1;
 
 /// Writes and flushes text. Errors are ignored, because a reader that has exited must not stop a
 /// running engine.
-pub fn text(text: &str) {
+pub fn print_text(text: &str) {
     let mut out = std::io::stdout().lock();
     let _ = out.write_all(text.as_bytes());
     let _ = out.flush();
 }
 
 /// Writes one line.
-pub fn line(line: &str) {
-    text(&format!("{line}\n"));
+pub fn print_line(line: &str) {
+    print_text(&format!("{line}\n"));
 }
 
 /// Writes one JSON object, with its schema version.
-pub fn object(value: &impl Serialize) {
+pub fn print_json(value: &impl Serialize) {
     let mut value = json!(value);
     value["schema"] = SCHEMA.into();
-    line(&value.to_string());
+    print_line(&value.to_string());
 }
 
 /// The stream of an engine's state lines. The reader may be gone or stalled; sequence numbers
@@ -41,11 +41,14 @@ static STATES: LossyWriter = LossyWriter::new(false);
 
 /// Prints the one-line error of a failed command.
 pub fn print_failure(failure: &Failure) {
-    crate::stream::line(&format!("understudy: {}", one_line(&failure.to_string())));
+    crate::stream::write_log_line(&format!(
+        "understudy: {}",
+        to_single_line(&failure.to_string())
+    ));
 }
 
 /// Returns a reporter that prints an engine's events as text or JSON.
-pub fn reporter(json: bool) -> Reporter {
+pub fn create_event_reporter(json: bool) -> Reporter {
     let printer = Mutex::new(Printer { json, seq: 0 });
     Arc::new(move |event| {
         let mut printer = printer.lock().unwrap_or_else(PoisonError::into_inner);
@@ -73,36 +76,37 @@ impl Printer {
     fn render(&mut self, event: &EngineEvent, now: SystemTime) -> Option<String> {
         match event {
             EngineEvent::Notice(_) => None,
-            EngineEvent::Ready if self.json => {
-                Some(json!({"schema": SCHEMA, "event": "ready", "time": time(now)}).to_string())
-            }
+            EngineEvent::Ready if self.json => Some(
+                json!({"schema": SCHEMA, "event": "ready", "time": format_timestamp(now)})
+                    .to_string(),
+            ),
             EngineEvent::Ready => Some("ready".into()),
             EngineEvent::State(change) => {
                 self.seq += 1;
                 Some(if self.json {
-                    self.state_json(change, now).to_string()
+                    self.render_state_json(change, now).to_string()
                 } else {
-                    state_text(change, now)
+                    render_state_text(change, now)
                 })
             }
         }
     }
 
-    fn state_json(&self, change: &StateLine, now: SystemTime) -> Value {
+    fn render_state_json(&self, change: &StateLine, now: SystemTime) -> Value {
         json!({
-            "schema": SCHEMA, "event": "state", "time": time(now), "seq": self.seq,
+            "schema": SCHEMA, "event": "state", "time": format_timestamp(now), "seq": self.seq,
             "state": change.state, "data": change.data,
             "reason": change.reason, "reason_code": change.reason_code,
         })
     }
 }
 
-fn state_text(change: &StateLine, now: SystemTime) -> String {
+fn render_state_text(change: &StateLine, now: SystemTime) -> String {
     let (state, data) = (state_name(change.state), data_state_name(change.data));
     format!(
         "{} {state} {data}  {} [{}]",
-        time(now),
-        one_line(&change.reason),
+        format_timestamp(now),
+        to_single_line(&change.reason),
         change.reason_code
     )
 }
@@ -127,7 +131,7 @@ pub fn data_state_name(data: DataState) -> &'static str {
 }
 
 /// Formats a time as RFC 3339 in UTC, with milliseconds.
-pub fn time(at: SystemTime) -> String {
+pub fn format_timestamp(at: SystemTime) -> String {
     humantime::format_rfc3339_millis(at).to_string()
 }
 
@@ -137,7 +141,7 @@ pub fn time(at: SystemTime) -> String {
 pub fn handle_clap_error(error: &clap::Error) -> EngineResult {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
-            text(&error.render().to_string());
+            print_text(&error.render().to_string());
             Ok(())
         }
         _ => Err(usage_failure(error)),
@@ -200,7 +204,7 @@ mod tests {
     use clap::Parser;
     use std::time::{Duration, UNIX_EPOCH};
 
-    fn change() -> EngineEvent {
+    fn sample_state_event() -> EngineEvent {
         EngineEvent::State(StateLine {
             state: State::Alone,
             data: DataState::Uptodate,
@@ -210,7 +214,7 @@ mod tests {
         })
     }
 
-    fn at() -> SystemTime {
+    fn sample_time() -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(1_700_000_000_123)
     }
 
@@ -221,18 +225,22 @@ mod tests {
             seq: 0,
         };
         assert_eq!(
-            printer.render(&EngineEvent::Ready, at()).as_deref(),
+            printer
+                .render(&EngineEvent::Ready, sample_time())
+                .as_deref(),
             Some("ready")
         );
         assert_eq!(
-            printer.render(&change(), at()).as_deref(),
+            printer
+                .render(&sample_state_event(), sample_time())
+                .as_deref(),
             Some(
                 "2023-11-14T22:13:20.123Z ALONE uptodate  no answer from 10.0.0.2:7400 for 1 s \
                  [peer_lost]"
             )
         );
         assert_eq!(
-            printer.render(&EngineEvent::Notice("a word".into()), at()),
+            printer.render(&EngineEvent::Notice("a word".into()), sample_time()),
             None
         );
     }
@@ -240,17 +248,22 @@ mod tests {
     #[test]
     fn json_lines_have_the_documented_keys() {
         let mut printer = Printer { json: true, seq: 0 };
-        let ready: Value =
-            serde_json::from_str(&printer.render(&EngineEvent::Ready, at()).expect("a line"))
-                .expect("JSON");
+        let ready: Value = serde_json::from_str(
+            &printer
+                .render(&EngineEvent::Ready, sample_time())
+                .expect("a line"),
+        )
+        .expect("JSON");
         assert_eq!(
             ready,
             json!({"schema": 1, "event": "ready", "time": "2023-11-14T22:13:20.123Z"})
         );
         for seq in 1..=3 {
-            let line = printer.render(&change(), at()).expect("a line");
-            assert!(!line.contains('\n'));
-            let state: Value = serde_json::from_str(&line).expect("JSON");
+            let json_line = printer
+                .render(&sample_state_event(), sample_time())
+                .expect("a line");
+            assert!(!json_line.contains('\n'));
+            let state: Value = serde_json::from_str(&json_line).expect("JSON");
             assert_eq!(state["seq"], seq);
             assert_eq!(state["event"], "state");
             assert_eq!(state["state"], "ALONE");
@@ -274,7 +287,7 @@ mod tests {
         }
     }
 
-    fn line(argv: &[&str]) -> String {
+    fn usage_error_line(argv: &[&str]) -> String {
         let error = crate::args::Cli::try_parse_from(argv).expect_err("invalid usage");
         let failure = handle_clap_error(&error).expect_err("not help");
         assert_eq!(failure.kind.exit_code(), 2);
@@ -301,7 +314,7 @@ mod tests {
             ],
             &["understudy", "status", "--frobnicate"],
         ] {
-            let line = line(argv);
+            let line = usage_error_line(argv);
             assert!(!line.contains('\n'), "{line:?}");
             assert!(line.ends_with("--help`"), "{line:?}");
         }
@@ -319,7 +332,7 @@ mod tests {
 
     #[test]
     fn usage_error_lists_missing_arguments() {
-        let line = line(&["understudy", "mount", "/d"]);
+        let line = usage_error_line(&["understudy", "mount", "/d"]);
         assert!(
             line.contains("--to <IP:PORT>") && line.contains("--key <FILE>"),
             "{line}"
@@ -328,7 +341,8 @@ mod tests {
 
     #[test]
     fn invalid_address_error_shows_an_example() {
-        let line = line(&["understudy", "mount", "/d", "--to", "nowhere", "--insecure"]);
+        let line =
+            usage_error_line(&["understudy", "mount", "/d", "--to", "nowhere", "--insecure"]);
         assert!(
             line.contains("nowhere") && line.contains("10.0.0.2:7400"),
             "{line}"

@@ -6,7 +6,7 @@ pub mod cluster;
 use crate::engine::api::{
     ConflictCopyInfo, DataAtRisk, PendingCopy, Resync, ResyncPhase, Status, VerifyStatus,
 };
-use crate::output::{data_state_name, one_line, state_name};
+use crate::output::{data_state_name, state_name, to_single_line};
 pub use ::cluster::health::format_bytes;
 use ::cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
@@ -18,14 +18,18 @@ use std::time::{Duration, SystemTime};
 const LABEL_WIDTH: usize = 11;
 
 /// Renders one replica, without the blank line that separates blocks.
-pub fn replica(status: &Status, now: SystemTime) -> String {
+pub fn render_replica(status: &Status, now: SystemTime) -> String {
     let role = if status.role.is_empty() {
         String::new()
     } else {
         format!("  ({})", status.role)
     };
-    let mut lines = vec![format!("{}  {}{role}", status.name, state_and_data(status))];
-    lines.push(row(
+    let mut lines = vec![format!(
+        "{}  {}{role}",
+        status.name,
+        format_state_and_data(status)
+    )];
+    lines.push(format_row(
         "reason",
         &format!(
             "{} [{}], {}",
@@ -34,25 +38,28 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
             format_since(&status.since, now)
         ),
     ));
-    lines.push(row("directory", &status.directory.display().to_string()));
-    lines.push(row("peer", status.peer.as_deref().unwrap_or("none")));
+    lines.push(format_row(
+        "directory",
+        &status.directory.display().to_string(),
+    ));
+    lines.push(format_row("peer", status.peer.as_deref().unwrap_or("none")));
     lines.extend(
         status
             .transport
             .as_ref()
-            .map(|transport| row("transport", &transport.to_string())),
+            .map(|transport| format_row("transport", &transport.to_string())),
     );
     lines.extend(
         status
             .resync
             .as_ref()
-            .map(|resync| row("resync", &resync_progress(resync))),
+            .map(|resync| format_row("resync", &format_resync_progress(resync))),
     );
     lines.extend(
         status
             .verify
             .as_ref()
-            .map(|verify| row("verify", &verify_line(verify))),
+            .map(|verify| format_row("verify", &format_verify_line(verify))),
     );
     let is_unrepaired = |verify: &VerifyStatus| {
         !verify.running && verify.left_count.unwrap_or(verify.difference_count) > 0
@@ -60,13 +67,13 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
     if status.verify.as_ref().is_some_and(is_unrepaired) {
         let hint = "either copy may be the damaged one; inspect both before you repair \
              (`understudy verify --help`)";
-        lines.push(row("", hint));
+        lines.push(format_row("", hint));
     }
     if let Some(snapshot) = &status.consistent {
-        lines.push(row("snapshot", &snapshot_summary(snapshot)));
+        lines.push(format_row("snapshot", &format_snapshot_summary(snapshot)));
     }
     if status.crash_consistent {
-        lines.push(row("data", CRASH_CONSISTENT));
+        lines.push(format_row("data", CRASH_CONSISTENT));
     }
     let ack = status
         .ack
@@ -80,23 +87,26 @@ pub fn replica(status: &Status, now: SystemTime) -> String {
     let generation = status
         .generation
         .map_or_else(|| "?".to_owned(), |generation| generation.to_string());
-    lines.push(row("details", &format!("{ack}generation {generation}")));
+    lines.push(format_row(
+        "details",
+        &format!("{ack}generation {generation}"),
+    ));
     let counters: Vec<String> = status
         .counters
         .iter()
         .map(|(name, count)| format!("{} {count}", name.replace('_', " ")))
         .collect();
-    lines.push(row("counters", &counters.join(", ")));
+    lines.push(format_row("counters", &counters.join(", ")));
     join_lines(&lines)
 }
 
 /// Renders a replica that does not respond.
-pub fn unreachable_replica(name: &str, error: &str) -> String {
-    join_lines(&[name.to_owned(), row("problem", error)])
+pub fn render_unreachable_replica(name: &str, error: &str) -> String {
+    join_lines(&[name.to_owned(), format_row("problem", error)])
 }
 
 /// Returns the replica's state and data state.
-pub fn state_and_data(status: &Status) -> String {
+pub fn format_state_and_data(status: &Status) -> String {
     format!(
         "{}  {}",
         state_name(status.state),
@@ -105,7 +115,7 @@ pub fn state_and_data(status: &Status) -> String {
 }
 
 /// Describes the estimated work of a resync in one line.
-pub fn estimate(estimate: &Estimate) -> String {
+pub fn format_resync_estimate(estimate: &Estimate) -> String {
     if estimate.everything {
         return "everything: all names and content are compared, and the differences are sent"
             .into();
@@ -125,10 +135,10 @@ pub fn estimate(estimate: &Estimate) -> String {
 }
 
 /// Describes the progress of a verify, for display next to its progress bar.
-pub fn verify_progress(verify_status: &VerifyStatus) -> String {
+pub fn format_verify_progress(verify_status: &VerifyStatus) -> String {
     let mut line = format!(
         "{}, {} compared",
-        verify_phase(verify_status),
+        format_verify_phase(verify_status),
         format_bytes(verify_status.bytes_done)
     );
     if verify_status.rate_bytes_per_second > 0 {
@@ -143,28 +153,28 @@ pub fn verify_progress(verify_status: &VerifyStatus) -> String {
     line + &format!(", {} differences", verify_status.difference_count)
 }
 
-fn verify_phase(verify_status: &VerifyStatus) -> String {
+fn format_verify_phase(verify_status: &VerifyStatus) -> String {
     format!("{:?}", verify_status.phase).to_lowercase()
 }
 
-fn verify_line(verify: &VerifyStatus) -> String {
+fn format_verify_line(verify: &VerifyStatus) -> String {
     let done = verify.objects_done;
     match verify.running {
         true => format!(
             "{done} of {} objects, {}",
             verify.objects_total,
-            verify_progress(verify)
+            format_verify_progress(verify)
         ),
         false => format!(
             "{}: {done} objects, {} differences",
-            verify_phase(verify),
+            format_verify_phase(verify),
             verify.difference_count
         ),
     }
 }
 
 /// Lists the differences that a verify found, one per line, followed by a summary.
-pub fn verify_report(result: &VerifyStatus) -> String {
+pub fn render_verify_report(result: &VerifyStatus) -> String {
     let mut lines: Vec<String> = result
         .differences
         .iter()
@@ -204,9 +214,11 @@ fn describe_difference(found: &Difference) -> String {
 }
 
 /// Returns one row for each file.
-pub fn newest_files(files: &[fsrepl::conflict_copy::NewestFile]) -> impl Iterator<Item = String> {
+pub fn render_newest_files(
+    files: &[fsrepl::conflict_copy::NewestFile],
+) -> impl Iterator<Item = String> {
     files.iter().enumerate().map(|(index, file)| {
-        row(
+        format_row(
             if index == 0 { "newest" } else { "" },
             &format!(
                 "{} {:>10}  {}",
@@ -218,7 +230,7 @@ pub fn newest_files(files: &[fsrepl::conflict_copy::NewestFile]) -> impl Iterato
     })
 }
 
-pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
+pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
     let name = tree.module.as_deref().unwrap_or("?");
     let (id, files) = (&tree.id, tree.files);
     let (description, dirs_label) = match (tree.moving, tree.whole) {
@@ -228,10 +240,10 @@ pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
     };
     let mut lines = vec![
         format!("{name}  {id}"),
-        row("created", &tree.time),
-        row("reason", &tree.reason),
+        format_row("created", &tree.time),
+        format_row("reason", &tree.reason),
     ];
-    lines.push(row(
+    lines.push(format_row(
         "contents",
         &format!(
             "{description}: {files} files, {} {dirs_label}, {}",
@@ -239,7 +251,7 @@ pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
             format_bytes(tree.bytes)
         ),
     ));
-    lines.extend(newest_files(&tree.newest_files));
+    lines.extend(render_newest_files(&tree.newest_files));
     let renamed = &tree.renamed_in;
     if !renamed.is_empty() {
         let more = if renamed.len() > 3 {
@@ -247,7 +259,7 @@ pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
         } else {
             String::new()
         };
-        lines.push(row(
+        lines.push(format_row(
             "names",
             &format!(
                 "were added, moved or removed in {}{more}",
@@ -260,12 +272,15 @@ pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
         .as_ref()
         .map(|node| format!(" on {node}"))
         .unwrap_or_default();
-    lines.push(row("location", &format!("{}{node}", tree.path.display())));
-    lines.push(row(
+    lines.push(format_row(
+        "location",
+        &format!("{}{node}", tree.path.display()),
+    ));
+    lines.push(format_row(
         "export",
         &format!("`understudy kept {name} export {id} DIR` copies it to DIR{node}"),
     ));
-    lines.push(row(
+    lines.push(format_row(
         "remove",
         &format!("`understudy kept {name} remove {id}` deletes it permanently"),
     ));
@@ -273,7 +288,7 @@ pub fn conflict_copy(tree: &ConflictCopyInfo) -> String {
 }
 
 /// Describes a conflict copy that the replica `name` has yet to make.
-pub fn pending_copy(name: &str, node: Option<&str>, copy: &PendingCopy) -> String {
+pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &PendingCopy) -> String {
     let node = node.map(|node| format!(" on {node}")).unwrap_or_default();
     let state = copy
         .error
@@ -282,42 +297,42 @@ pub fn pending_copy(name: &str, node: Option<&str>, copy: &PendingCopy) -> Strin
     let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
     join_lines(&[
         format!("{name}  outstanding conflict copy"),
-        row("of", &format!("{}{node}", copy.path.display())),
-        row("state", state),
-        row("inspect", &command),
+        format_row("of", &format!("{}{node}", copy.path.display())),
+        format_row("state", state),
+        format_row("inspect", &command),
     ])
 }
 
-/// Describes a directory in which a waiver would discard data.
-pub fn data_at_risk(node: &str, data: &DataAtRisk) -> String {
+/// Describes a directory in which waiving the conflict copy would discard data.
+pub fn render_data_at_risk(node: &str, data: &DataAtRisk) -> String {
     let mut lines = vec![
         format!("{} on {node}", data.path.display()),
-        row(
+        format_row(
             "contents",
             &format!("{} files, {}", data.files, format_bytes(data.bytes)),
         ),
-        row(
+        format_row(
             "discarded",
             "every file or change in it that the primary lacks",
         ),
     ];
-    lines.extend(newest_files(&data.newest_files));
+    lines.extend(render_newest_files(&data.newest_files));
     join_lines(&lines)
 }
 
 /// Describes a pre-resync snapshot in one line.
-fn snapshot_summary(snapshot: &SnapshotStatus) -> String {
+fn format_snapshot_summary(snapshot: &SnapshotStatus) -> String {
     match &snapshot.reason {
         Some(reason) => format!("the secondary has no pre-resync snapshot: {reason}"),
         None => format!(
             "the secondary's state before the resync of {} is preserved; it is {}",
             snapshot.since,
-            consistency(snapshot)
+            consistency_label(snapshot)
         ),
     }
 }
 
-fn consistency(snapshot: &SnapshotStatus) -> &'static str {
+fn consistency_label(snapshot: &SnapshotStatus) -> &'static str {
     if snapshot.crash_consistent {
         CRASH_CONSISTENT
     } else {
@@ -326,24 +341,24 @@ fn consistency(snapshot: &SnapshotStatus) -> &'static str {
 }
 
 /// Renders the pre-resync snapshot of replica `name`.
-pub fn pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String {
+pub fn render_pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String {
     let mut lines = vec![
         format!("{name}  pre-resync snapshot"),
-        row("created", &state.since),
+        format_row("created", &state.since),
     ];
     if let Some(reason) = &state.reason {
-        lines.push(row("discarded", reason));
+        lines.push(format_row("discarded", reason));
     } else {
-        lines.push(row("data", consistency(state)));
+        lines.push(format_row("data", consistency_label(state)));
         let used = state
             .bytes
             .map(|used| format!("{} of ", format_bytes(used)))
             .unwrap_or_default();
-        lines.push(row(
+        lines.push(format_row(
             "budget",
             &format!("{used}{}", format_bytes(state.budget_bytes)),
         ));
-        lines.push(row(
+        lines.push(format_row(
             "restore",
             &format!("run `understudy kept {name} restore` if the resync can never be completed"),
         ));
@@ -352,10 +367,13 @@ pub fn pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String {
 }
 
 fn join_lines(lines: &[String]) -> String {
-    lines.iter().map(|line| one_line(line) + "\n").collect()
+    lines
+        .iter()
+        .map(|line| to_single_line(line) + "\n")
+        .collect()
 }
 
-fn row(label: &str, value: &str) -> String {
+fn format_row(label: &str, value: &str) -> String {
     format!("  {label:<LABEL_WIDTH$}{value}")
 }
 
@@ -376,7 +394,7 @@ pub fn format_age(seconds: u64) -> String {
 }
 
 /// Describes the progress of a resync in one line.
-pub fn resync_progress(resync: &Resync) -> String {
+pub fn format_resync_progress(resync: &Resync) -> String {
     let phase = if resync.phase == ResyncPhase::Names {
         "names"
     } else {
@@ -411,7 +429,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn from<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
+    fn parse_response<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
         serde_json::from_value(value.clone()).expect("a valid response")
     }
 
@@ -430,7 +448,7 @@ mod tests {
             "counters": {"operations_sent": 12},
         });
         assert_eq!(
-            replica(&from(&status), now()),
+            render_replica(&parse_response(&status), now()),
             "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to \
              date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  \
              resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s \
@@ -441,15 +459,17 @@ mod tests {
 
     #[test]
     fn missing_fields_and_control_characters_are_handled() {
-        let block = replica(
-            &from(&json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null})),
+        let block = render_replica(
+            &parse_response(
+                &json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null}),
+            ),
             now(),
         );
         assert!(block.starts_with("a b  WAIT  inconsistent\n"), "{block}");
         assert!(block.contains("peer       none"));
         assert!(!block.contains("resync"));
         assert_eq!(
-            unreachable_replica("a", "it did not answer"),
+            render_unreachable_replica("a", "it did not answer"),
             "a\n  problem    it did not answer\n"
         );
     }
@@ -464,7 +484,7 @@ mod tests {
             ],
         });
         assert_eq!(
-            verify_report(&from(&result)),
+            render_verify_report(&parse_response(&result)),
             "/a b: differs in content at 4096+8192, 1048576+100\n\
              /c: differs in mode, xattr user.x\n\
              and 1 more\n\
@@ -472,7 +492,8 @@ mod tests {
         );
         let status = json!({"name": "a", "state": "PRIM", "verify": result});
         assert!(
-            replica(&from(&status), now()).contains("verify     done: 12 objects, 3 differences\n")
+            render_replica(&parse_response(&status), now())
+                .contains("verify     done: 12 objects, 3 differences\n")
         );
     }
 

@@ -23,23 +23,23 @@ pub enum Replica {
 
 impl Replica {
     /// Resolves `target` and an optional `--directory` to a replica.
-    pub fn find(
+    pub fn resolve_target(
         target: &str,
         directory: Option<&str>,
         global: &Global,
     ) -> Result<Replica, Failure> {
-        let running = engine::list(&global.run)?;
-        let status = match node::status(global, Some(target)) {
+        let running = engine::list_running_engines(&global.run)?;
+        let status = match node::fetch_cluster_status(global, Some(target)) {
             Ok(status) => Some(status),
             Err(failure) if node::is_daemon_down(&failure) => None,
             Err(failure) => return Err(failure),
         };
         let Some(module) = status.as_ref().and_then(|status| status.module(target)) else {
-            let name = self::resolve_running(target, &running);
+            let name = self::resolve_running_replica(target, &running);
             if status.is_some() && !running.contains(&name) {
-                // It is neither a module nor an engine. This call fails with an error that lists
-                // the existing modules.
-                node::module(global, target)?;
+                // The target is neither a module nor an engine. This call fails with an error that
+                // lists the existing modules.
+                node::fetch_module_status(global, target)?;
             }
             if let Some(directory) = directory {
                 let reason = format!(
@@ -77,14 +77,17 @@ impl Replica {
 
     /// Returns the engines of a module's other directories that a request to `self` does not reach.
     /// Without a daemon, the module's name addresses only the engine of its first directory.
-    pub fn siblings(&self, global: &Global) -> Result<Vec<Replica>, Failure> {
+    pub fn list_sibling_replicas(&self, global: &Global) -> Result<Vec<Replica>, Failure> {
         let Replica::Local(name) = self else {
             return Ok(Vec::new());
         };
         let prefix = format!("{name}:");
-        let engines = engine::list(&global.run)?.into_iter().filter(|engine| {
-            engine.starts_with(&prefix) && cluster::engine::is_daemon_managed(&global.run, engine)
-        });
+        let engines = engine::list_running_engines(&global.run)?
+            .into_iter()
+            .filter(|engine| {
+                engine.starts_with(&prefix)
+                    && cluster::engine::is_daemon_managed(&global.run, engine)
+            });
         Ok(engines.map(Replica::Local).collect())
     }
 
@@ -96,7 +99,7 @@ impl Replica {
         global: &Global,
     ) -> Result<A, Failure> {
         match self {
-            Replica::Local(name) => engine::call(&global.run, name, &request, timeout),
+            Replica::Local(name) => engine::call_engine(&global.run, name, &request, timeout),
             Replica::Module(name, directory) => {
                 let engine_request = EngineRequest {
                     module: name.clone(),
@@ -104,7 +107,7 @@ impl Replica {
                     directory: directory.clone(),
                     request,
                 };
-                node::call(
+                node::call_daemon(
                     global,
                     &cluster::api::Request::Engine(engine_request),
                     timeout,
@@ -116,8 +119,8 @@ impl Replica {
 }
 
 /// Returns the canonical path of `dir`, without symlinks or dot components.
-pub fn canonical_directory(dir: &Path) -> Result<PathBuf, Failure> {
-    canonical(dir).map_err(|error| {
+pub fn canonicalize_directory(dir: &Path) -> Result<PathBuf, Failure> {
+    canonicalize_mount_point(dir).map_err(|error| {
         let hint = match error.kind() {
             io::ErrorKind::NotFound => "create the directory, or correct the path",
             _ => "specify a directory that this user can access",
@@ -132,7 +135,7 @@ pub fn canonical_directory(dir: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// Canonicalises `dir`. If it is the dead mount of a killed engine, only its parent is resolved.
-fn canonical(dir: &Path) -> io::Result<PathBuf> {
+fn canonicalize_mount_point(dir: &Path) -> io::Result<PathBuf> {
     match dir.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotConnected => {
             let absolute = std::path::absolute(dir)?;
@@ -152,11 +155,11 @@ pub fn replica_name(given: Option<&str>, dir: &Path) -> String {
 
 /// Returns the name of the running replica that `target` refers to by name or directory, or
 /// `target` itself if there is none.
-pub fn resolve_running(target: &str, running: &[String]) -> String {
+pub fn resolve_running_replica(target: &str, running: &[String]) -> String {
     if running.iter().any(|name| name == target) {
         return target.into();
     }
-    match canonical(Path::new(target)) {
+    match canonicalize_mount_point(Path::new(target)) {
         Ok(dir) if running.iter().any(|name| Path::new(name) == dir) => {
             dir.to_string_lossy().into_owned()
         }
@@ -174,22 +177,22 @@ mod tests {
         let real = tmp.path().canonicalize().expect("it exists");
         std::fs::create_dir(real.join("data")).expect("made");
         std::os::unix::fs::symlink("data", real.join("link")).expect("made");
-        let dir = canonical_directory(&real.join("./link/../link")).expect("it exists");
+        let dir = canonicalize_directory(&real.join("./link/../link")).expect("it exists");
         assert_eq!(dir, real.join("data"));
         assert_eq!(replica_name(None, &dir), dir.to_string_lossy());
         assert_eq!(replica_name(Some("db"), &dir), "db");
         let names = vec![dir.to_string_lossy().into_owned(), "db".to_owned()];
         assert_eq!(
-            resolve_running(&real.join("link").to_string_lossy(), &names),
+            resolve_running_replica(&real.join("link").to_string_lossy(), &names),
             names[0]
         );
-        assert_eq!(resolve_running("db", &names), "db");
-        assert_eq!(resolve_running("unknown", &names), "unknown");
+        assert_eq!(resolve_running_replica("db", &names), "db");
+        assert_eq!(resolve_running_replica("unknown", &names), "unknown");
     }
 
     #[test]
-    fn a_missing_directory_is_named() {
-        let failure = canonical_directory(Path::new("/nowhere/at/all"))
+    fn error_names_the_missing_directory() {
+        let failure = canonicalize_directory(Path::new("/nowhere/at/all"))
             .expect_err("the directory is missing");
         assert_eq!(failure.kind.exit_code(), 1);
         assert!(failure.to_string().contains("/nowhere/at/all"));

@@ -143,7 +143,7 @@ pub fn init_logging() {
     let log = tracing_subscriber::fmt()
         .compact()
         .with_env_filter(filter)
-        .with_ansi(colours(&io::stderr()));
+        .with_ansi(should_use_colours(&io::stderr()));
     // The subscriber would report its own errors with `eprintln!`, which can panic.
     log.log_internal_errors(false)
         .with_writer(|| LogWriter)
@@ -151,17 +151,17 @@ pub fn init_logging() {
 }
 
 /// Returns true if colours should be used on `stream`.
-pub fn colours(stream: &impl IsTerminal) -> bool {
+pub fn should_use_colours(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
 /// Enables size-based rotation of the file behind stderr.
-pub fn enable_rotation() {
+pub fn enable_log_rotation() {
     ROTATES.store(true, Relaxed);
 }
 
-/// Writes a plain line to the log.
-pub fn line(text: &str) {
+/// Writes a line to the log without a timestamp or level.
+pub fn write_log_line(text: &str) {
     write(format!("{text}\n").as_bytes());
 }
 
@@ -193,7 +193,7 @@ mod tests {
     use std::fs::File;
     use std::io::Read;
 
-    fn lost(stream: &LossyWriter) -> u64 {
+    fn dropped_line_count(stream: &LossyWriter) -> u64 {
         stream.state.lock().expect("no panic").lost
     }
 
@@ -213,7 +213,7 @@ mod tests {
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
         write(&stream, &writer, "three\n");
-        assert_eq!(lost(&stream), 3);
+        assert_eq!(dropped_line_count(&stream), 3);
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         write(&stream, &writer, "four\n");
         drop(writer);
@@ -234,11 +234,11 @@ mod tests {
         for _ in 0..100 {
             write(&stream, &writer, &line);
         }
-        assert!(lost(&stream) > 50);
+        assert!(dropped_line_count(&stream) > 50);
         let mut some = vec![0; 40_000];
         reader.read_exact(&mut some).expect("read");
         write(&stream, &writer, "the last\n");
-        assert_eq!(lost(&stream), 0);
+        assert_eq!(dropped_line_count(&stream), 0);
         drop(writer);
         let mut output = String::new();
         reader.read_to_string(&mut output).expect("read");

@@ -21,7 +21,7 @@ struct FakeDaemon {
 
 type Shared = Arc<Mutex<FakeDaemon>>;
 
-fn states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
+fn make_node_states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
     all.iter()
         .map(|(state, readiness, code)| {
             (state.to_string(), readiness.to_string(), code.to_string())
@@ -29,11 +29,11 @@ fn states(all: &[(&str, &str, &str)]) -> Vec<(String, String, String)> {
         .collect()
 }
 
-fn daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, &str)]) -> Shared {
-    let response = Ok(accepted_by(&["a", "b"]));
+fn make_fake_daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, &str)]) -> Shared {
+    let response = Ok(make_accepted_response(&["a", "b"]));
     Arc::new(Mutex::new(FakeDaemon {
-        states: states(before),
-        states_after: states(states_after),
+        states: make_node_states(before),
+        states_after: make_node_states(states_after),
         response,
         requests: Vec::new(),
         commanded: false,
@@ -42,7 +42,7 @@ fn daemon(before: &[(&str, &str, &str)], states_after: &[(&str, &str, &str)]) ->
 }
 
 /// Returns a response in which `nodes` accepted the command.
-fn accepted_by(nodes: &[&str]) -> Value {
+fn make_accepted_response(nodes: &[&str]) -> Value {
     let nodes: Vec<Value> = nodes
         .iter()
         .map(|node| json!({ "node": node, "follows": "it stops" }))
@@ -57,7 +57,7 @@ const SWAPPED: [(&str, &str, &str); 2] =
     [("SECOND", "ready", "in_sync"), ("PRIM", "ready", "in_sync")];
 
 impl FakeDaemon {
-    fn status(&self) -> Value {
+    fn build_status_json(&self) -> Value {
         let nodes: Vec<Value> = ["a", "b"]
             .iter()
             .zip(&self.states)
@@ -71,18 +71,18 @@ impl FakeDaemon {
                               "can_fail_over": { "now": self.states[0].0 == "PRIM", "reason": "r", "reason_code": "c" } }] })
     }
 
-    fn respond(&mut self, verb: &str, args: &Value) -> Result<Value, Failure> {
-        self.requests.push((verb.to_owned(), args.clone()));
-        match verb {
+    fn respond_to_request(&mut self, command_name: &str, args: &Value) -> Result<Value, Failure> {
+        self.requests.push((command_name.to_owned(), args.clone()));
+        match command_name {
             "status" => {
-                let mut status = self.status();
+                let mut status = self.build_status_json();
                 if args["module"].as_str().is_some_and(|name| name != "db") {
                     status["modules"] = json!([]);
                 }
                 Ok(status)
             }
             "log" => Ok(
-                json!({ "schema": 1, "position": u64::from(self.commanded), "events": self.events(args) }),
+                json!({ "schema": 1, "position": u64::from(self.commanded), "events": self.build_log_events(args) }),
             ),
             "engine" => {
                 Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
@@ -91,7 +91,7 @@ impl FakeDaemon {
         }
     }
 
-    fn events(&self, args: &Value) -> Value {
+    fn build_log_events(&self, args: &Value) -> Value {
         if !self.commanded || args["after"] != 0 || args["node"] != "a" {
             return json!([]);
         }
@@ -112,7 +112,7 @@ impl FakeDaemon {
 }
 
 /// Serves the fake daemon until the returned server is dropped.
-fn serve(run: &Path, daemon: &Shared) -> ControlServer {
+fn serve_fake_daemon(run: &Path, daemon: &Shared) -> ControlServer {
     let shared = daemon.clone();
     let directory = cluster::daemon::socket_directory(run);
     std::fs::create_dir_all(&directory).expect("made");
@@ -120,13 +120,13 @@ fn serve(run: &Path, daemon: &Shared) -> ControlServer {
         shared
             .lock()
             .expect("not poisoned")
-            .respond(request["verb"].as_str().expect("a verb"), &request["args"])
+            .respond_to_request(request["verb"].as_str().expect("a verb"), &request["args"])
     };
     ControlServer::start(&directory, cluster::daemon::SOCKET, handler)
         .expect("the control server starts")
 }
 
-fn understudy(run: &Path, args: &[&str]) -> Output {
+fn run_understudy(run: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command
         .arg("--run")
@@ -137,7 +137,7 @@ fn understudy(run: &Path, args: &[&str]) -> Output {
     command.output().expect("the binary runs")
 }
 
-fn text(bytes: &[u8]) -> String {
+fn decode_output(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
@@ -145,9 +145,9 @@ fn text(bytes: &[u8]) -> String {
 /// stdout. A failure must print exactly one line to stderr.
 fn run_and_expect(daemon: &Shared, args: &[&str], code: i32, expected: &str) -> String {
     let run = tempfile::tempdir().expect("a directory");
-    let _control = serve(run.path(), daemon);
-    let output = understudy(run.path(), args);
-    let (stdout, stderr) = (text(&output.stdout), text(&output.stderr));
+    let _control = serve_fake_daemon(run.path(), daemon);
+    let output = run_understudy(run.path(), args);
+    let (stdout, stderr) = (decode_output(&output.stdout), decode_output(&output.stderr));
     assert_eq!(
         output.status.code(),
         Some(code),
@@ -165,20 +165,25 @@ fn run_and_expect(daemon: &Shared, args: &[&str], code: i32, expected: &str) -> 
     stdout
 }
 
-fn requests_for(daemon: &Shared, verb: &str) -> Vec<Value> {
+fn recorded_requests_for(daemon: &Shared, command_name: &str) -> Vec<Value> {
     daemon
         .lock()
         .expect("not poisoned")
         .requests
         .iter()
-        .filter(|(name, _)| name == verb)
+        .filter(|(name, _)| name == command_name)
         .map(|(_, args)| args.clone())
         .collect()
 }
 
 #[test]
 fn start_waits_until_all_nodes_are_ready() {
-    let stdout = run_and_expect(&daemon(&STOPPED, &IN_SYNC), &["start", "db"], 0, "");
+    let stdout = run_and_expect(
+        &make_fake_daemon(&STOPPED, &IN_SYNC),
+        &["start", "db"],
+        0,
+        "",
+    );
     assert!(
         stdout.starts_with("db: PRIM on a, SECOND on b (") && stdout.lines().count() == 1,
         "{stdout}"
@@ -187,8 +192,8 @@ fn start_waits_until_all_nodes_are_ready() {
 
 #[test]
 fn json_output_has_one_object_per_line() {
-    let daemon = daemon(&IN_SYNC, &SWAPPED);
-    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    let daemon = make_fake_daemon(&IN_SYNC, &SWAPPED);
+    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
     let stdout = run_and_expect(&daemon, &["--json", "swap", "db"], 0, "");
     let lines: Vec<Value> = stdout
         .lines()
@@ -204,7 +209,7 @@ fn json_output_has_one_object_per_line() {
 
 #[test]
 fn refusal_exits_with_3_and_the_reason() {
-    let daemon = daemon(&IN_SYNC, &IN_SYNC);
+    let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     daemon.lock().expect("not poisoned").response =
         Err((FailureKind::Refused, "the secondary is not ready".into()));
     run_and_expect(&daemon, &["swap", "db"], 3, "the secondary is not ready");
@@ -223,7 +228,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("WAIT", "not_ready", "looking"),
     ];
     run_and_expect(
-        &daemon(&STOPPED, &looking),
+        &make_fake_daemon(&STOPPED, &looking),
         &["start", "db", "--timeout", "300ms"],
         4,
         "start db has not completed",
@@ -233,7 +238,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("WAIT", "not_ready", "first_start"),
     ];
     run_and_expect(
-        &daemon(&STOPPED, &first),
+        &make_fake_daemon(&STOPPED, &first),
         &["start", "db"],
         3,
         "cannot proceed without intervention: WAIT on a: because first_start",
@@ -243,7 +248,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("STOP", "not_ready", "exhausted"),
     ];
     run_and_expect(
-        &daemon(&STOPPED, &gave_up),
+        &make_fake_daemon(&STOPPED, &gave_up),
         &["start", "db"],
         1,
         "STOP on a: because exhausted",
@@ -252,7 +257,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
 
 #[test]
 fn node_that_missed_the_command_is_named() {
-    let one = daemon(
+    let one = make_fake_daemon(
         &STOPPED,
         &[
             ("ALONE", "ready", "alone"),
@@ -273,14 +278,14 @@ fn node_that_missed_the_command_is_named() {
 
 #[test]
 fn no_wait_and_dry_run_return_immediately() {
-    let daemon = daemon(&IN_SYNC, &IN_SYNC);
+    let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     run_and_expect(
         &daemon,
         &["stop", "db", "--no-wait"],
         0,
         "db: stop requested on a, b",
     );
-    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
     run_and_expect(
         &daemon,
         &["stop", "db", "--dry-run"],
@@ -294,35 +299,40 @@ fn no_wait_and_dry_run_return_immediately() {
         "db on b: expected result: checks are off",
     );
     assert!(
-        requests_for(&daemon, "checks").is_empty(),
+        recorded_requests_for(&daemon, "checks").is_empty(),
         "a switch without dry-run support must not be sent"
     );
     assert_eq!(
-        requests_for(&daemon, "stop").last().expect("asked")["dry_run"],
+        recorded_requests_for(&daemon, "stop")
+            .last()
+            .expect("asked")["dry_run"],
         true
     );
 }
 
 #[test]
-fn promotion_states_the_accepted_loss() {
+fn promotion_reports_the_accepted_data_loss() {
     let serves = [
         ("ALONE", "ready", "alone"),
         ("STOP", "not_ready", "stopped"),
     ];
-    let daemon = daemon(
+    let daemon = make_fake_daemon(
         &[
             ("WAIT", "not_ready", "outdated"),
             ("STOP", "not_ready", "stopped"),
         ],
         &serves,
     );
-    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
     let stdout = run_and_expect(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
     assert!(
         stdout.starts_with("accepted as lost: everything that b wrote"),
         "{stdout}"
     );
-    assert_eq!(requests_for(&daemon, "promote")[0]["accept"], "outdated");
+    assert_eq!(
+        recorded_requests_for(&daemon, "promote")[0]["accept"],
+        "outdated"
+    );
 }
 
 #[test]
@@ -331,14 +341,14 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
         ("WAIT", "not_ready", "outdated"),
         ("STOP", "not_ready", "stopped"),
     ];
-    let daemon = daemon(&waits, &waits);
+    let daemon = make_fake_daemon(&waits, &waits);
     let promote = |options: &[&str], code, expected| {
         let args = [&["promote", "db", "--accept", "outdated"], options].concat();
         let stdout = run_and_expect(&daemon, &args, code, expected);
         assert!(!stdout.contains("accepted as lost"), "{stdout}");
     };
     let pending = "lost if the promotion succeeds: everything that b wrote";
-    daemon.lock().expect("not poisoned").response = Ok(accepted_by(&["a"]));
+    daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
     promote(&["--dry-run"], 0, pending);
     promote(&["--no-wait"], 0, pending);
     promote(&["--timeout", "1s"], 4, pending);
@@ -347,15 +357,15 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
 }
 
 #[test]
-fn switches_take_effect_immediately() {
-    let daemon = daemon(&IN_SYNC, &IN_SYNC);
+fn failover_off_and_reset_return_without_waiting() {
+    let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     run_and_expect(
         &daemon,
         &["failover", "off", "db"],
         0,
         "db on a, b: automatic failover is off",
     );
-    assert_eq!(requests_for(&daemon, "failover")[0]["on"], false);
+    assert_eq!(recorded_requests_for(&daemon, "failover")[0]["on"], false);
     run_and_expect(
         &daemon,
         &["drain", "db"],
@@ -367,13 +377,14 @@ fn switches_take_effect_immediately() {
 
 #[test]
 fn status_reflects_the_daemon() {
-    let healthy = daemon(&IN_SYNC, &IN_SYNC);
+    let healthy = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     let status: ClusterStatus =
         serde_json::from_str(&run_and_expect(&healthy, &["status", "--json"], 0, ""))
             .expect("JSON");
     assert_eq!(
         status,
-        serde_json::from_value(healthy.lock().expect("not poisoned").status()).expect("a status")
+        serde_json::from_value(healthy.lock().expect("not poisoned").build_status_json())
+            .expect("a status")
     );
     run_and_expect(
         &healthy,
@@ -389,14 +400,14 @@ fn status_reflects_the_daemon() {
         "UNDERSTUDY OK - db: PRIM on a, SECOND on b |",
     );
     run_and_expect(
-        &daemon(&STOPPED, &STOPPED),
+        &make_fake_daemon(&STOPPED, &STOPPED),
         &["status", "--check"],
         1,
         "UNDERSTUDY WARNING",
     );
     let waits = [("WAIT", "not_ready", "outdated"); 2];
     run_and_expect(
-        &daemon(&waits, &waits),
+        &make_fake_daemon(&waits, &waits),
         &["status", "--check", "db"],
         2,
         "UNDERSTUDY CRITICAL - db is down: no node is serving it.",
@@ -404,8 +415,8 @@ fn status_reflects_the_daemon() {
 }
 
 #[test]
-fn a_wait_is_for_this_node_unless_another_is_named() {
-    let daemon = daemon(&IN_SYNC, &IN_SYNC);
+fn wait_command_defaults_to_the_local_node() {
+    let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     run_and_expect(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
     run_and_expect(
         &daemon,
@@ -429,14 +440,14 @@ fn a_wait_is_for_this_node_unless_another_is_named() {
 
 #[test]
 fn engine_requests_go_to_the_primary() {
-    let daemon = daemon(&SWAPPED, &SWAPPED);
+    let daemon = make_fake_daemon(&SWAPPED, &SWAPPED);
     run_and_expect(
         &daemon,
         &["sync", "db"],
         0,
         "db is flushed to disk on both nodes",
     );
-    assert_eq!(requests_for(&daemon, "engine")[0]["verb"], "sync");
+    assert_eq!(recorded_requests_for(&daemon, "engine")[0]["verb"], "sync");
     run_and_expect(&daemon, &["sync", "nothing"], 2, "specify one of: db");
 }
 
@@ -451,8 +462,8 @@ fn missing_daemon_exits_with_6_and_a_hint() {
         &["reload"],
         &["shutdown"],
     ] {
-        let output = understudy(run.path(), args);
-        let stderr = text(&output.stderr);
+        let output = run_understudy(run.path(), args);
+        let stderr = decode_output(&output.stderr);
         assert_eq!(output.status.code(), Some(6), "{args:?}: {stderr}");
         assert!(
             stderr.starts_with(
@@ -461,11 +472,11 @@ fn missing_daemon_exits_with_6_and_a_hint() {
             "{stderr}"
         );
     }
-    let output = understudy(run.path(), &["status", "--check"]);
+    let output = run_understudy(run.path(), &["status", "--check"]);
     assert_eq!(
         (
             output.status.code(),
-            text(&output.stdout).starts_with("UNDERSTUDY UNKNOWN - ")
+            decode_output(&output.stdout).starts_with("UNDERSTUDY UNKNOWN - ")
         ),
         (Some(3), true)
     );
@@ -477,11 +488,11 @@ fn init_and_module_create_work_without_a_daemon() {
     let config = dir.path().join("config");
     let config_arg = config.to_str().expect("plain").to_owned();
     let understudy = |args: &[&str]| {
-        let output = understudy(dir.path(), &[&["--config", &config_arg], args].concat());
+        let output = run_understudy(dir.path(), &[&["--config", &config_arg], args].concat());
         (
             output.status.code(),
-            text(&output.stdout),
-            text(&output.stderr),
+            decode_output(&output.stdout),
+            decode_output(&output.stderr),
         )
     };
     let init = [
@@ -553,8 +564,13 @@ fn support_bundle_needs_no_daemon_and_has_no_secrets() {
     let args = [
         "--config", paths[0], "--state", paths[1], "support", paths[2],
     ];
-    let output = understudy(dir.path(), &args);
-    assert_eq!(output.status.code(), Some(0), "{}", text(&output.stderr));
+    let output = run_understudy(dir.path(), &args);
+    assert_eq!(
+        output.status.code(),
+        Some(0),
+        "{}",
+        decode_output(&output.stderr)
+    );
     let bundle = std::fs::read_to_string(&file).expect("made");
     assert!(
         bundle.contains("modules/db/module.toml")
@@ -563,7 +579,7 @@ fn support_bundle_needs_no_daemon_and_has_no_secrets() {
         "{bundle}"
     );
     assert_eq!(
-        understudy(dir.path(), &args).status.code(),
+        run_understudy(dir.path(), &args).status.code(),
         Some(1),
         "an existing file must not be overwritten"
     );

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-fn understudy(run: &Path, args: &[&str]) -> Output {
+fn run_understudy(run: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command
         .arg("--run")
@@ -16,8 +16,8 @@ fn understudy(run: &Path, args: &[&str]) -> Output {
     command.output().expect("the binary runs")
 }
 
-fn assert_fails(run: &Path, args: &[&str], code: i32, expected: &str) {
-    let output = understudy(run, args);
+fn assert_command_fails(run: &Path, args: &[&str], code: i32, expected: &str) {
+    let output = run_understudy(run, args);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(code), "{args:?}: {stderr}");
     assert!(output.stdout.is_empty(), "{args:?}");
@@ -33,22 +33,22 @@ fn every_failure_prints_one_line_with_its_exit_code() {
     let tmp = tempfile::tempdir().expect("a directory");
     let run = tmp.path();
     let peer = ["--to", "127.0.0.1:1"];
-    assert_fails(run, &[], 2, "no command");
-    assert_fails(run, &["swap"], 2, "swap");
-    assert_fails(run, &["mount", "/"], 2, "--to");
-    assert_fails(
+    assert_command_fails(run, &[], 2, "no command");
+    assert_command_fails(run, &["swap"], 2, "swap");
+    assert_command_fails(run, &["mount", "/"], 2, "--to");
+    assert_command_fails(
         run,
         &[&["mount", "/nowhere/at all", "--insecure"], &peer[..]].concat(),
         1,
         "/nowhere/at all",
     );
-    assert_fails(
+    assert_command_fails(
         run,
         &[&["mount", "/", "--key", "/nowhere/key"], &peer[..]].concat(),
         2,
         "keygen",
     );
-    assert_fails(
+    assert_command_fails(
         run,
         &[
             "receive",
@@ -60,19 +60,19 @@ fn every_failure_prints_one_line_with_its_exit_code() {
         1,
         "/nowhere",
     );
-    assert_fails(run, &["man", "frobnicate"], 2, "frobnicate");
-    assert_fails(
+    assert_command_fails(run, &["man", "frobnicate"], 2, "frobnicate");
+    assert_command_fails(
         run,
         &["status"],
         6,
         "no daemon or replica is running on this node",
     );
-    assert_fails(run, &["status", "--json", "data"], 6, "data");
-    assert_fails(run, &["sync", "data"], 6, "data");
+    assert_command_fails(run, &["status", "--json", "data"], 6, "data");
+    assert_command_fails(run, &["sync", "data"], 6, "data");
 }
 
 #[test]
-fn help_version_pages_and_scripts_succeed() {
+fn help_version_man_and_completions_succeed() {
     let tmp = tempfile::tempdir().expect("a directory");
     for args in [
         &["--help"][..],
@@ -84,7 +84,7 @@ fn help_version_pages_and_scripts_succeed() {
         &["man"],
         &["man", "receive"],
     ] {
-        let output = understudy(tmp.path(), args);
+        let output = run_understudy(tmp.path(), args);
         assert_eq!(output.status.code(), Some(0), "{args:?}");
         assert!(
             !output.stdout.is_empty() && output.stderr.is_empty(),
@@ -99,13 +99,13 @@ fn a_key_file_is_private_and_never_overwritten() {
     let file = tmp.path().join("pair.key");
     let name = file.to_str().expect("plain");
     assert_eq!(
-        understudy(tmp.path(), &["keygen", name]).status.code(),
+        run_understudy(tmp.path(), &["keygen", name]).status.code(),
         Some(0)
     );
     let before = std::fs::read(&file).expect("made");
     let mode = std::fs::metadata(&file).expect("made").permissions().mode();
     assert_eq!(mode & 0o7777, 0o600);
-    assert_fails(tmp.path(), &["keygen", name], 1, name);
+    assert_command_fails(tmp.path(), &["keygen", name], 1, name);
     assert_eq!(std::fs::read(&file).expect("still there"), before);
 }
 
@@ -118,7 +118,7 @@ fn config_errors_are_listed_with_one_failure() {
         "schema = 1\nnmae = \"c\"\n",
     )
     .expect("written");
-    let output = understudy(tmp.path(), &["--config", dir, "config", "check"]);
+    let output = run_understudy(tmp.path(), &["--config", dir, "config", "check"]);
     let (stdout, stderr) = (
         String::from_utf8_lossy(&output.stdout),
         String::from_utf8_lossy(&output.stderr),
@@ -133,7 +133,7 @@ fn config_errors_are_listed_with_one_failure() {
         stderr.lines().count() == 1 && stderr.contains("(and 3 more)"),
         "{stderr}"
     );
-    let output = understudy(tmp.path(), &["--config", dir, "--json", "config", "check"]);
+    let output = run_understudy(tmp.path(), &["--config", dir, "--json", "config", "check"]);
     let json = String::from_utf8_lossy(&output.stdout);
     assert_eq!(output.status.code(), Some(2));
     assert!(

@@ -19,7 +19,10 @@ use std::thread::{JoinHandle, spawn};
 type Client = BufReader<StreamOwned<ServerConnection, TcpStream>>;
 
 /// Serves one client with `session`, which returns the data that it received.
-fn serve(config: &Arc<ServerConfig>, session: fn(Client) -> String) -> (u16, JoinHandle<String>) {
+fn spawn_tls_server(
+    config: &Arc<ServerConfig>,
+    session: fn(Client) -> String,
+) -> (u16, JoinHandle<String>) {
     let (listener, config) = (TcpListener::bind("127.0.0.1:0").unwrap(), config.clone());
     let port = listener.local_addr().unwrap().port();
     let served = move || {
@@ -32,16 +35,16 @@ fn serve(config: &Arc<ServerConfig>, session: fn(Client) -> String) -> (u16, Joi
     (port, spawn(served))
 }
 
-fn line(client: &mut Client) -> String {
+fn read_client_line(client: &mut Client) -> String {
     let mut line = String::new();
     client.read_line(&mut line).unwrap();
     line
 }
 
-fn web(mut client: Client) -> String {
+fn serve_http_request(mut client: Client) -> String {
     let (mut head, mut length) = (String::new(), 0);
     while !head.ends_with("\r\n\r\n") {
-        let line = line(&mut client);
+        let line = read_client_line(&mut client);
         if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
             length = value.trim().parse().unwrap();
         }
@@ -56,11 +59,11 @@ fn web(mut client: Client) -> String {
     head + &String::from_utf8(body).unwrap()
 }
 
-fn mail(mut client: Client) -> String {
+fn serve_smtp_session(mut client: Client) -> String {
     let (mut received, mut content) = (String::new(), false);
     client.get_mut().write_all(b"220 here\r\n").unwrap();
     loop {
-        let line = line(&mut client);
+        let line = read_client_line(&mut client);
         received.push_str(&line);
         let reply = match line.trim_end() {
             "." if content => "250 taken",
@@ -78,7 +81,7 @@ fn mail(mut client: Client) -> String {
     }
 }
 
-fn understudy(home: &Path, args: &[&str]) -> Output {
+fn run_understudy(home: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command
         .arg("--config")
@@ -110,7 +113,7 @@ fn webhook_and_mail_are_delivered_over_tls() {
     );
 
     assert!(
-        understudy(
+        run_understudy(
             home,
             &[
                 "init",
@@ -125,7 +128,7 @@ fn webhook_and_mail_are_delivered_over_tls() {
         .status
         .success()
     );
-    let refused = understudy(home, &["notify", "test"]);
+    let refused = run_understudy(home, &["notify", "test"]);
     assert_eq!(
         refused.status.code(),
         Some(2),
@@ -133,8 +136,10 @@ fn webhook_and_mail_are_delivered_over_tls() {
         String::from_utf8_lossy(&refused.stderr)
     );
 
-    let ((web_port, web_request), (mail_port, mail_session)) =
-        (serve(&config, web), serve(&config, mail));
+    let ((web_port, web_request), (mail_port, mail_session)) = (
+        spawn_tls_server(&config, serve_http_request),
+        spawn_tls_server(&config, serve_smtp_session),
+    );
     let file = home.join("cluster.toml");
     let notify = format!(
         "[notify]\n\
@@ -145,7 +150,7 @@ fn webhook_and_mail_are_delivered_over_tls() {
          mail_to = [\"ops@example.org\"]\n"
     );
     fs::write(&file, fs::read_to_string(&file).unwrap() + &notify).unwrap();
-    let output = understudy(home, &["notify", "test"]);
+    let output = run_understudy(home, &["notify", "test"]);
     assert!(
         output.status.success(),
         "{}{}",
@@ -165,8 +170,8 @@ fn webhook_and_mail_are_delivered_over_tls() {
         "{mail_session}"
     );
 
-    // Both servers have exited.
-    let failed = understudy(home, &["notify", "test"]);
+    // The web and mail servers have exited after one client each, so delivery now fails.
+    let failed = run_understudy(home, &["notify", "test"]);
     assert_eq!(failed.status.code(), Some(1));
     assert_eq!(String::from_utf8_lossy(&failed.stdout).lines().count(), 2);
 }

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-fn witness(home: &Path, extra: &[&str]) -> Command {
+fn build_witness_command(home: &Path, extra: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_understudy"));
     command
         .args(["witness", "--listen", "127.0.0.1:0", "--keys"])
@@ -19,7 +19,7 @@ fn witness(home: &Path, extra: &[&str]) -> Command {
     command
 }
 
-fn first_line(child: &mut Child) -> String {
+fn read_first_stdout_line(child: &mut Child) -> String {
     let mut line = String::new();
     BufReader::new(child.stdout.as_mut().expect("a pipe"))
         .read_line(&mut line)
@@ -39,8 +39,10 @@ fn witness_starts_stops_and_keeps_one_record_per_key() {
         .expect("runs");
     assert!(keygen.status.success());
     for (extra, ready) in [(&[][..], "ready\n"), (&["--json"], "{")] {
-        let mut child = witness(home.path(), extra).spawn().expect("runs");
-        let line = first_line(&mut child);
+        let mut child = build_witness_command(home.path(), extra)
+            .spawn()
+            .expect("runs");
+        let line = read_first_stdout_line(&mut child);
         assert!(line.starts_with(ready) && line.contains("ready"), "{line}");
         let pid = rustix::process::Pid::from_child(&child);
         rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("sent");
@@ -66,7 +68,9 @@ fn witness_starts_stops_and_keeps_one_record_per_key() {
 #[test]
 fn missing_key_directory_is_a_usage_error() {
     let home = tempfile::tempdir().expect("a directory");
-    let output = witness(home.path(), &[]).output().expect("runs");
+    let output = build_witness_command(home.path(), &[])
+        .output()
+        .expect("runs");
     assert_eq!(output.status.code(), Some(2));
     assert!(String::from_utf8_lossy(&output.stderr).contains("--keys"));
 }

@@ -104,7 +104,7 @@ pub struct ArbiterSettings {
     pub profile: Profile,
 }
 
-/// The requester's knowledge of the loss of its peer.
+/// The information that the requesting node has about when it lost contact with its peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerLoss {
     /// The peer may have been lost long ago, without this node having noticed.
@@ -124,7 +124,8 @@ pub enum ArbiterDecision {
         /// as past generations.
         superseded: Vec<Generation>,
     },
-    /// The request was refused because another history has won.
+    /// The request was refused, because the peer has newer data or another generation has already
+    /// been granted.
     Refused {
         /// The reason, for the operator.
         reason: String,
@@ -167,7 +168,7 @@ impl QuorumHandle {
                 QuorumHandle::Witness(Arc::new(WitnessClient::new(*address, keys.clone())))
             }
             QuorumClient::Etcd(settings) => {
-                QuorumHandle::Witness(Arc::new(WitnessClient::etcd(settings.clone())))
+                QuorumHandle::Witness(Arc::new(WitnessClient::with_etcd(settings.clone())))
             }
             QuorumClient::Tiebreaker { address } => QuorumHandle::Tiebreaker(*address),
         }
@@ -226,21 +227,24 @@ impl ClusterArbiter {
         self.quorum.witness()
     }
 
-    /// Requests permission to begin generation `next` of the replicated set `set`. `party` must
-    /// already have recorded this intent on disk.
+    /// Requests permission to begin generation `next` of the replicated set `set`. The requesting
+    /// node, `candidate`, must already have recorded this intent on disk.
     ///
     /// Blocks until there is a decision, the suspend timeout expires, or `is_cancelled` returns
     /// true. `is_peer_alive` reports whether the peer's heartbeats are being received.
-    pub fn decide(
+    pub fn request_new_generation(
         &self,
         set: Uuid,
-        party: Candidate,
+        candidate: Candidate,
         next: Generation,
         loss: PeerLoss,
         is_peer_alive: &dyn Fn() -> bool,
         is_cancelled: &dyn Fn() -> bool,
     ) -> ArbiterDecision {
-        let query = ConsentRequest { from: party, next };
+        let query = ConsentRequest {
+            from: candidate,
+            next,
+        };
         let start = Instant::now();
         let (event_sender, event_receiver) = unbounded();
         let round = Round::new(self, set, event_sender);
@@ -258,15 +262,16 @@ impl ClusterArbiter {
         loop {
             let now = start.elapsed();
             if now.saturating_sub(last_iteration) > stall_threshold {
-                // This process was paused.
-                request = request.restarted_late(now);
+                // The loop was delayed, so this process was paused and its measurement of the
+                // peer's silence is stale.
+                request = request.restart_after_pause(now);
             }
             last_iteration = now;
-            let (sends, decision) = request.step(now, event);
+            let (sends, decision) = request.handle_event(now, event);
             if let Some(decision) = decision {
                 return decision.into();
             }
-            sends.into_iter().for_each(|send| round.send(send));
+            sends.into_iter().for_each(|send| round.send_message(send));
             if is_cancelled() {
                 return ArbiterDecision::Cancelled;
             }
@@ -325,10 +330,10 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn send(&self, send: ArbitrationMessage) {
+    fn send_message(&self, outgoing: ArbitrationMessage) {
         let (timeout, set) = (self.timeout, self.set);
         let quorum = self.arbiter.peers.len();
-        match (send, &self.arbiter.quorum) {
+        match (outgoing, &self.arbiter.quorum) {
             (ArbitrationMessage::Peer(peer_query), _) => {
                 let message = Arc::new(Message::ConsentRequest {
                     module: self.arbiter.module.clone(),
@@ -336,7 +341,9 @@ impl<'a> Round<'a> {
                 });
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
-                    self.spawn_request(network, move || query_peer(&peer, &message, timeout));
+                    self.spawn_request(network, move || {
+                        request_peer_consent(&peer, &message, timeout)
+                    });
                 }
                 if self.arbiter.fencer.is_some() {
                     self.ping_peer();
@@ -344,8 +351,9 @@ impl<'a> Round<'a> {
             }
             (ArbitrationMessage::Fence(query), _) => {
                 let fencer = self.arbiter.fencer.as_ref();
-                if fencer.is_some_and(|fencer| fencer.poll(query)) {
-                    // The receiver lives as long as this round.
+                if fencer.is_some_and(|fencer| fencer.poll_peer_fenced(query)) {
+                    // Sending cannot fail, because the channel's receiver lives as long as this
+                    // arbitration round.
                     let _ = self.event_sender.send(ArbitrationEvent::Fenced);
                 }
             }
@@ -375,8 +383,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// An engine receives no heartbeats, and consent takes as long as the peer's disk does. Pings
-    /// keep a peer that is merely slow from being fenced.
+    /// Pings the peer on every network, so that a peer that is merely slow is not fenced. This is
+    /// needed because an engine receives no heartbeats, and the peer's consent takes as long as its
+    /// disk write does.
     fn ping_peer(&self) {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {
@@ -412,7 +421,11 @@ impl<'a> Round<'a> {
     }
 }
 
-fn query_peer(peer: &Client, message: &Message, timeout: Duration) -> Option<ArbitrationEvent> {
+fn request_peer_consent(
+    peer: &Client,
+    message: &Message,
+    timeout: Duration,
+) -> Option<ArbitrationEvent> {
     match peer.request(message, timeout) {
         Ok(Message::ConsentResponse {
             next,

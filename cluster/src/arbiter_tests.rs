@@ -11,26 +11,26 @@ use std::sync::atomic::AtomicUsize;
 const SET: Uuid = Uuid::from_u128(77);
 const LONG: Duration = Duration::from_secs(60);
 
-fn keys(number: u8) -> SharedKeys {
+fn test_keys(number: u8) -> SharedKeys {
     KeyRing::new(vec![Key::new([number; 16], [number; 32])])
         .unwrap()
         .into()
 }
 
-fn node(number: u16) -> NodeIdentity {
+fn node_identity(number: u16) -> NodeIdentity {
     NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
 }
 
-fn generation(number: u128) -> Generation {
+fn numbered_generation(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
 /// Returns an in-sync primary that has lost its secondary and intends to begin generation 2.
-fn primary() -> Candidate {
-    let mut replica = Replica::first(generation(1));
+fn primary_candidate() -> Candidate {
+    let mut replica = Replica::first_primary(numbered_generation(1));
     replica.begin_mirroring();
     replica.lease_holder = LeaseHolder::Quorum;
-    replica.record_intent(generation(2));
+    replica.record_intent(numbered_generation(2));
     Candidate {
         node: NodeId(1),
         replica,
@@ -39,16 +39,16 @@ fn primary() -> Candidate {
     }
 }
 
-fn settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> ArbiterSettings {
+fn arbiter_settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> ArbiterSettings {
     let profile = Profile {
         suspend_timeout: LONG,
         ..Profile::LAN
     };
     ArbiterSettings {
-        local: node(1),
+        local: node_identity(1),
         peer: NodeId(2),
         peer_addresses,
-        keys: keys(1),
+        keys: test_keys(1),
         serials: Default::default(),
         module: "db".into(),
         quorum,
@@ -70,31 +70,35 @@ fn start_peer(respond: impl Fn(&ConsentRequest) -> Message + Send + Sync + 'stat
     Server::start(
         &["127.0.0.3:0".parse().unwrap()],
         &[],
-        node(2),
-        (keys(1), Default::default()),
+        node_identity(2),
+        (test_keys(1), Default::default()),
         Arc::new(handler),
         Arc::new(|_, _| {}),
     )
     .unwrap()
 }
 
-fn unresponsive_listener() -> (TcpListener, SocketAddr) {
+fn bind_unresponsive_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
 }
 
-fn decide(settings: ArbiterSettings) -> ArbiterDecision {
-    decide_with(&ClusterArbiter::new(settings), primary(), generation(2))
+fn arbitrate_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
+    arbitrate_for_candidate(
+        &ClusterArbiter::new(settings),
+        primary_candidate(),
+        numbered_generation(2),
+    )
 }
 
-/// Runs a decision that is never cancelled.
-fn decide_with(
+/// Requests generation `next` from the arbiter and waits for the decision, without ever cancelling.
+fn arbitrate_for_candidate(
     arbiter: &ClusterArbiter,
     candidate: Candidate,
     next: Generation,
 ) -> ArbiterDecision {
-    arbiter.decide(
+    arbiter.request_new_generation(
         SET,
         candidate,
         next,
@@ -109,11 +113,11 @@ fn peer_consent_over_any_working_network_suffices() {
     let server = start_peer(|query| Message::ConsentResponse {
         next: query.next,
         answer: ConsentResponse::Yes {
-            abandoned: vec![generation(9)],
+            abandoned: vec![numbered_generation(9)],
         },
     });
-    let (_silent, dead) = unresponsive_listener();
-    let decision = decide(settings(
+    let (_silent, dead) = bind_unresponsive_listener();
+    let decision = arbitrate_as_primary(arbiter_settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -123,7 +127,7 @@ fn peer_consent_over_any_working_network_suffices() {
         decision,
         ArbiterDecision::Granted {
             by: Granter::Peer,
-            superseded: vec![generation(9)]
+            superseded: vec![numbered_generation(9)]
         }
     );
 }
@@ -135,7 +139,7 @@ fn peer_with_newer_data_refuses() {
         answer: ConsentResponse::No(LeadRefusal::Newer),
     });
     // The tiebreaker is unreachable, so only the peer can decide, however late it responds.
-    let decision = decide(settings(
+    let decision = arbitrate_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -151,7 +155,7 @@ fn request_is_retried_until_a_matching_response() {
     let server = start_peer(move |query| match counted.fetch_add(1, Ordering::SeqCst) {
         0 => Message::error("busy", "not yet"),
         1 => Message::ConsentResponse {
-            next: generation(5),
+            next: numbered_generation(5),
             answer: ConsentResponse::Yes { abandoned: vec![] },
         },
         _ => Message::ConsentResponse {
@@ -159,7 +163,7 @@ fn request_is_retried_until_a_matching_response() {
             answer: ConsentResponse::Yes { abandoned: vec![] },
         },
     });
-    let decision = decide(settings(
+    let decision = arbitrate_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -186,18 +190,18 @@ fn witness_decides_when_the_peer_is_unreachable() {
     let ring = KeyRing::generate_file(&keys_dir.join("demo")).unwrap();
     let server =
         witness::WitnessServer::start("127.0.0.1:0".parse().unwrap(), &keys_dir, &state).unwrap();
-    let (_silent, dead) = unresponsive_listener();
+    let (_silent, dead) = bind_unresponsive_listener();
     let quorum = QuorumClient::Witness {
         address: server.address().unwrap(),
         keys: ring.into(),
     };
-    let arbiter = ClusterArbiter::new(settings(vec![dead], quorum));
+    let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], quorum));
     // The witness has no record of the module, so it grants nothing.
     let waits = AtomicUsize::new(0);
-    let decision = arbiter.decide(
+    let decision = arbiter.request_new_generation(
         SET,
-        primary(),
-        generation(2),
+        primary_candidate(),
+        numbered_generation(2),
         PeerLoss::default(),
         &|| false,
         &|| waits.fetch_add(1, Ordering::SeqCst) > 20,
@@ -215,12 +219,12 @@ fn witness_decides_when_the_peer_is_unreachable() {
     let register = WitnessRequest::Register {
         incarnation,
         version: 0,
-        generation: generation(1),
+        generation: numbered_generation(1),
         primary: NodeId(1),
         in_sync,
     };
     witness.send_request(SET, &register, LONG).unwrap();
-    let decision = decide_with(&arbiter, primary(), generation(2));
+    let decision = arbitrate_for_candidate(&arbiter, primary_candidate(), numbered_generation(2));
     assert_eq!(
         decision,
         ArbiterDecision::Granted {
@@ -230,17 +234,17 @@ fn witness_decides_when_the_peer_is_unreachable() {
     );
     // A second claim based on the same generation is refused, because that generation has been
     // superseded.
-    let mut rival = primary();
+    let mut rival = primary_candidate();
     rival.node = NodeId(2);
-    let decision = decide_with(&arbiter, rival, generation(3));
+    let decision = arbitrate_for_candidate(&arbiter, rival, numbered_generation(3));
     assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
 }
 
 #[test]
 fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
     testbed::require_root();
-    let (_silent, dead) = unresponsive_listener();
-    let decision = decide(settings(
+    let (_silent, dead) = bind_unresponsive_listener();
+    let decision = arbitrate_as_primary(arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "127.0.0.1".parse().unwrap(),
@@ -253,31 +257,31 @@ fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
             superseded: vec![]
         }
     );
-    let mut short = settings(
+    let mut short = arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
         },
     );
     short.profile.suspend_timeout = Duration::from_millis(300);
-    assert_eq!(decide(short), ArbiterDecision::SuspendTimeout);
+    assert_eq!(arbitrate_as_primary(short), ArbiterDecision::SuspendTimeout);
 }
 
 #[test]
 fn unreachable_peer_without_quorum_is_granted_locally() {
-    let (_silent, dead) = unresponsive_listener();
+    let (_silent, dead) = bind_unresponsive_listener();
     assert_eq!(
-        decide(settings(vec![dead], QuorumClient::None)),
+        arbitrate_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
         ArbiterDecision::Granted {
             by: Granter::NoQuorum,
             superseded: vec![]
         }
     );
-    let mut lease_holder = primary();
+    let mut lease_holder = primary_candidate();
     lease_holder.replica.lease_holder = LeaseHolder::Here;
-    let arbiter = ClusterArbiter::new(settings(vec![dead], QuorumClient::None));
+    let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        decide_with(&arbiter, lease_holder, generation(2)),
+        arbitrate_for_candidate(&arbiter, lease_holder, numbered_generation(2)),
         ArbiterDecision::Granted {
             by: Granter::LocalLease,
             superseded: vec![]

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// Replaces the file at `path` with mode 0600. The content is on stable storage when this returns.
 /// After an error, the file has either the old or the new content.
-pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let dir = path
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
@@ -27,7 +27,7 @@ pub fn replace(path: &Path, content: &[u8]) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Like [`replace`], for files that must also be writable on a full disk.
+/// Like [`replace_file`], for files that must also be writable on a full disk.
 ///
 /// The previous content is kept in a spare file, which the next call overwrites. That needs no free
 /// space, provided that the content needs no additional blocks and the file system is not

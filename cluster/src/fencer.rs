@@ -103,35 +103,42 @@ impl Fencer {
         })
     }
 
-    /// Returns the delay that applies to this node.
+    /// Returns how long this node waits before it runs the fence agent.
     pub fn delay(&self) -> Duration {
-        fence::delay_of(self.local, self.peer, self.config.delay)
+        fence::local_fence_delay(self.local, self.peer, self.config.delay)
     }
 
     /// Returns true if the peer is fenced. Otherwise starts the agent in the background if it is
     /// due. Never waits for the agent or for another process.
-    pub fn poll(self: &Arc<Self>, query: FenceQuery) -> bool {
-        // The query's age refers to this moment, however long the files take to read.
+    pub fn poll_peer_fenced(self: &Arc<Self>, query: FenceQuery) -> bool {
+        // Read the clock first: `query.since_contact` is relative to this moment, however long the
+        // state files take to read.
         let now = monotonic_now();
-        if self.is_confirmed(query.since_contact, now) {
+        if self.is_power_off_confirmed(query.since_contact, now) {
             return true;
         }
-        let lock = self.open_lock();
-        // After any other error the agent may run twice, which is better than not at all.
+        let lock = self.open_lock_file();
+        // If locking fails for another reason, continue without the lock. The fence agent may then
+        // run twice, which is better than not at all.
         if let Ok(Err(TryLockError::WouldBlock)) = lock.as_ref().map(File::try_lock) {
             return false;
         }
-        let step = fence::next_step(self.read_latest().map(|record| record.attempt), query, now);
+        let step = fence::decide_fence_step(
+            self.read_latest_record().map(|record| record.attempt),
+            query,
+            now,
+        );
         if step == FenceStep::Run {
             let (fencer, started) = (self.clone(), self.begin_attempt());
             let spawned = std::thread::Builder::new()
                 .name("fence".into())
-                .spawn(move || drop(fencer.complete_attempt(started)));
+                .spawn(move || drop(fencer.run_attempt(started)));
             if let Err(err) = spawned {
                 self.end_attempt(started, Some(format!("failed to start a thread: {err}")));
             }
         }
-        // A child that is being forked shares the descriptor, so closing it would not be enough.
+        // Unlock explicitly: a child that is being forked shares the descriptor, so closing it
+        // would not release the lock.
         drop(lock.and_then(|lock| lock.unlock()));
         step == FenceStep::Fenced
     }
@@ -139,20 +146,20 @@ impl Fencer {
     /// Fences the peer for an `--accept` override and waits for the result. An earlier run of the
     /// agent does not count, because the peer may since have rebooted and started the module.
     pub fn fence_now(&self, since_contact: Duration) -> Result<(), String> {
-        if self.is_confirmed(since_contact, monotonic_now()) {
+        if self.is_power_off_confirmed(since_contact, monotonic_now()) {
             return Ok(());
         }
-        self.complete_attempt(self.begin_attempt())
+        self.run_attempt(self.begin_attempt())
     }
 
     /// Returns the result of fencing within the last `since_contact`, if there is one.
     pub fn status(&self, since_contact: Duration) -> Option<FenceStatus> {
         let now = monotonic_now();
-        if self.is_confirmed(since_contact, now) {
+        if self.is_power_off_confirmed(since_contact, now) {
             return Some(FenceStatus::Fenced);
         }
         let record = self
-            .read_latest()
+            .read_latest_record()
             .filter(|record| now.saturating_sub(record.attempt.started) <= since_contact)?;
         match record.attempt.state {
             AttemptState::Succeeded => Some(FenceStatus::Fenced),
@@ -160,23 +167,24 @@ impl Fencer {
         }
     }
 
-    fn is_confirmed(&self, since_contact: Duration, now: Moment) -> bool {
-        let record = Record::read(&state_file(&self.run, self.peer, CONFIRMED));
+    fn is_power_off_confirmed(&self, since_contact: Duration, now: Moment) -> bool {
+        let record = Record::read(&state_file_path(&self.run, self.peer, CONFIRMED));
         let query = FenceQuery {
             since_contact,
             may_run: false,
         };
-        fence::next_step(record.map(|record| record.attempt), query, now) == FenceStep::Fenced
+        fence::decide_fence_step(record.map(|record| record.attempt), query, now)
+            == FenceStep::Fenced
     }
 
-    fn open_lock(&self) -> io::Result<File> {
-        let path = state_file(&self.run, self.peer, "lock");
+    fn open_lock_file(&self) -> io::Result<File> {
+        let path = state_file_path(&self.run, self.peer, "lock");
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         File::options().create(true).append(true).open(path)
     }
 
-    fn read_latest(&self) -> Option<Record> {
-        let shared = Record::read(&state_file(&self.run, self.peer, AGENT));
+    fn read_latest_record(&self) -> Option<Record> {
+        let shared = Record::read(&state_file_path(&self.run, self.peer, AGENT));
         // On a tie the last element wins, and the copy in memory is never the older one.
         [shared, self.latest.lock().clone()]
             .into_iter()
@@ -184,8 +192,8 @@ impl Fencer {
             .max_by_key(|record| record.attempt.started)
     }
 
-    fn store(&self, record: Record) {
-        if let Err(err) = record.write(&state_file(&self.run, self.peer, AGENT)) {
+    fn store_record(&self, record: Record) {
+        if let Err(err) = record.write(&state_file_path(&self.run, self.peer, AGENT)) {
             tracing::warn!(%err, "failed to share the fencing state; the agent may run again");
         }
         *self.latest.lock() = Some(record);
@@ -198,18 +206,18 @@ impl Fencer {
         };
         // The error of a failed attempt stays in the status while its retry runs.
         let error = self
-            .read_latest()
+            .read_latest_record()
             .and_then(|record| match record.attempt.state {
                 AttemptState::Failed { ended } if started < ended + fence::RETRY_INTERVAL * 2 => {
                     record.error
                 }
                 _ => None,
             });
-        self.store(Record::new(Attempt { started, state }, error));
+        self.store_record(Record::new(Attempt { started, state }, error));
         started
     }
 
-    fn complete_attempt(&self, started: Moment) -> Result<(), String> {
+    fn run_attempt(&self, started: Moment) -> Result<(), String> {
         tracing::warn!(peer = self.peer_name, "fencing the peer");
         let result = run_agent(&self.config, &self.module, &self.peer_name);
         self.end_attempt(started, result.clone().err());
@@ -226,18 +234,18 @@ impl Fencer {
             tracing::warn!(peer = self.peer_name, "the peer is fenced");
             AttemptState::Succeeded
         };
-        self.store(Record::new(Attempt { started, state }, error));
+        self.store_record(Record::new(Attempt { started, state }, error));
     }
 }
 
 /// Records the operator's statement that `peer` is powered off. It counts like a successful run
 /// of the agent until the next contact with the peer.
-pub fn confirm(run: &Path, peer: NodeId) -> io::Result<()> {
+pub fn confirm_peer_powered_off(run: &Path, peer: NodeId) -> io::Result<()> {
     let attempt = Attempt {
         started: monotonic_now(),
         state: AttemptState::Succeeded,
     };
-    Record::new(attempt, None).write(&state_file(run, peer, CONFIRMED))
+    Record::new(attempt, None).write(&state_file_path(run, peer, CONFIRMED))
 }
 
 /// Runs the agent against `node` and waits for it. An error means that the node may still be on.
@@ -250,10 +258,10 @@ pub fn run_agent(config: &Fence, module: &str, node: &str) -> Result<(), String>
         ],
         working_dir: "/".into(),
     };
-    plan.run_checked(&plan.name(), config.timeout)
+    plan.run_checked(&plan.program_name(), config.timeout)
 }
 
-fn state_file(run: &Path, peer: NodeId, extension: &str) -> PathBuf {
+fn state_file_path(run: &Path, peer: NodeId, extension: &str) -> PathBuf {
     run.join(format!("node/fence-{}.{extension}", peer.0))
 }
 

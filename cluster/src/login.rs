@@ -5,7 +5,7 @@
 //! without storing it. The MAC also covers the user's password hash, so changing the password or
 //! removing the user ends the user's sessions on all nodes.
 
-use crate::config::is_name;
+use crate::config::is_valid_name;
 use crate::net::SharedKeys;
 use crate::{Moment, durable};
 use argon2::Argon2;
@@ -104,10 +104,10 @@ impl Users {
         let text = format!(
             "# Console users, managed in the console. Passwords are Argon2 hashes.\n{users}"
         );
-        durable::replace(&config.join(USERS_FILE), text.as_bytes())
+        durable::replace_file(&config.join(USERS_FILE), text.as_bytes())
     }
 
-    fn find(&self, name: &str) -> Option<&User> {
+    fn find_user(&self, name: &str) -> Option<&User> {
         self.user.iter().find(|user| user.name == name)
     }
 
@@ -117,18 +117,18 @@ impl Users {
     /// # Errors
     /// Returns a message for the user if the name or password is invalid or the user limit is
     /// reached.
-    pub fn set(
+    pub fn add_or_update(
         &mut self,
         name: &str,
         role: Option<Role>,
         password: Option<&str>,
     ) -> Result<(), String> {
-        if !is_name(name) || name == LINK_USER {
+        if !is_valid_name(name) || name == LINK_USER {
             return Err(format!(
                 "`{name}` is not a valid user name: use letters, digits, `.`, `_` and `-`"
             ));
         }
-        let password = match (password, self.find(name)) {
+        let password = match (password, self.find_user(name)) {
             (Some(text), _) if text.chars().count() < MIN_PASSWORD_CHARS => {
                 return Err(format!(
                     "the password is too short: it needs at least {} characters",
@@ -140,9 +140,9 @@ impl Users {
             (None, None) => return Err("a new user needs a password".into()),
         };
         let role = role
-            .or_else(|| Some(self.find(name)?.role))
+            .or_else(|| Some(self.find_user(name)?.role))
             .unwrap_or(Role::Viewer);
-        if self.user.len() >= MAX_USERS && self.find(name).is_none() {
+        if self.user.len() >= MAX_USERS && self.find_user(name).is_none() {
             return Err(format!("the limit of {} users is reached", MAX_USERS));
         }
         self.user.retain(|user| user.name != name);
@@ -177,8 +177,8 @@ pub struct ConsoleAccess {
     users: RwLock<Users>,
     /// True if another node may have an older version of the users.
     pub needs_push: AtomicBool,
-    /// Triggers an immediate attempt to distribute the users. Until then, a new node accepts no
-    /// users, and a node that was offline still accepts removed ones.
+    /// Triggers an immediate attempt to send the user accounts to the other nodes. Until then, a
+    /// new node accepts no users, and a node that was offline still accepts removed ones.
     pub push_now: tokio::sync::Notify,
     /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
     pub addresses_changed: tokio::sync::Notify,
@@ -194,7 +194,7 @@ impl ConsoleAccess {
     }
 
     /// Loads the users from the configuration directory. If that fails, the current users are kept.
-    pub fn load(&self, config: &Path) {
+    pub fn reload_users(&self, config: &Path) {
         self.needs_push.store(true, SeqCst);
         match Users::load(config) {
             Ok(users) => *self.users.write() = users,
@@ -286,7 +286,7 @@ impl Authenticator {
     pub fn verify_password(users: &Users, name: &str, password: &str) -> Option<AuthenticatedUser> {
         // A hash that matches no password.
         const DUMMY_HASH: &str = "$argon2id$v=19$m=19456,t=2,p=1$c29tZXNhbHRzb21lc2FsdA$GIMCZ6JPnYUgIWyFJoMfRPTgGHQgW1dDRvjpRLoXVZ4";
-        let user = users.find(name);
+        let user = users.find_user(name);
         let hash = PasswordHash::new(user.map_or(DUMMY_HASH, |user| &user.password)).ok()?;
         let is_valid = Argon2::default()
             .verify_password(password.as_bytes(), &hash)
@@ -352,15 +352,15 @@ pub fn create_session(
         role.as_str().unwrap_or_default(),
         unix_seconds(until)
     );
-    let mac = session_mac(
-        &keys.ring().first().derive(MAC_CONTEXT),
+    let mac = compute_session_mac(
+        &keys.ring().first().derive_secret(MAC_CONTEXT),
         &text,
-        users.find(&principal.name),
+        users.find_user(&principal.name),
     );
     format!("{text}:{}", mac.to_hex())
 }
 
-fn session_mac(key: &[u8; 32], text: &str, user: Option<&User>) -> blake3::Hash {
+fn compute_session_mac(key: &[u8; 32], text: &str, user: Option<&User>) -> blake3::Hash {
     let password = user.map_or("", |user| &user.password);
     blake3::keyed_hash(key, format!("{text}\n{password}").as_bytes())
 }
@@ -380,13 +380,13 @@ pub fn verify_session(
         parts.next()?,
         parts.next()?.parse::<u64>().ok()?,
     );
-    let user = users.find(name);
+    let user = users.find_user(name);
     let known = name == LINK_USER || user.is_some();
     // Accept every key of the ring, because keys may be rotated while users are logged in.
     let is_valid = keys
         .ring()
         .iter()
-        .any(|key| session_mac(&key.derive(MAC_CONTEXT), text, user) == given);
+        .any(|key| compute_session_mac(&key.derive_secret(MAC_CONTEXT), text, user) == given);
     if !known || !is_valid || until <= unix_seconds(now) {
         return None;
     }
@@ -403,14 +403,14 @@ mod tests {
     use fsrepl::wire::KeyRing;
     use fsrepl::wire::keys::Key;
 
-    fn keys() -> SharedKeys {
+    fn generate_keys() -> SharedKeys {
         KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into()
     }
 
     fn users() -> Users {
         let mut users = Users::default();
         users
-            .set("anna", Some(Role::Operator), Some("correct horse"))
+            .add_or_update("anna", Some(Role::Operator), Some("correct horse"))
             .unwrap();
         users
     }
@@ -436,7 +436,7 @@ mod tests {
 
     #[test]
     fn session_ends_on_expiry_removal_or_password_change() {
-        let (keys, mut users, now) = (keys(), users(), SystemTime::now());
+        let (keys, mut users, now) = (generate_keys(), users(), SystemTime::now());
         let anna = AuthenticatedUser {
             name: "anna".into(),
             role: Role::Operator,
@@ -454,11 +454,13 @@ mod tests {
             "forged"
         );
         assert_eq!(
-            verify_session(&super::tests::keys(), &users, &text, now),
+            verify_session(&super::tests::generate_keys(), &users, &text, now),
             None,
             "another cluster's key"
         );
-        users.set("anna", None, Some("another horse")).unwrap();
+        users
+            .add_or_update("anna", None, Some("another horse"))
+            .unwrap();
         assert_eq!(
             verify_session(&keys, &users, &text, now),
             None,
@@ -521,12 +523,12 @@ mod tests {
         assert_eq!(mode & 0o777, 0o600);
         assert!(
             Users::default()
-                .set("root", Some(Role::Viewer), Some("long enough"))
+                .add_or_update("root", Some(Role::Viewer), Some("long enough"))
                 .is_err()
         );
         assert!(
             Users::default()
-                .set("anna", Some(Role::Viewer), Some("short"))
+                .add_or_update("anna", Some(Role::Viewer), Some("short"))
                 .is_err()
         );
     }
@@ -538,7 +540,7 @@ mod tests {
         let (one, other) = (ConsoleAccess::default(), ConsoleAccess::default());
         let created = one
             .update_users(dirs[0].path(), |users| {
-                users.set("anna", Some(Role::Admin), Some("long enough"))
+                users.add_or_update("anna", Some(Role::Admin), Some("long enough"))
             })
             .unwrap();
         other.merge_users(dirs[1].path(), created.clone()).unwrap();

@@ -38,7 +38,7 @@ pub struct Notification {
 impl Notification {
     /// Returns the named values that a command receives as environment variables and a webhook
     /// template uses as `{name}`. `text` is last, because it may itself contain braces.
-    fn values(&self) -> [(&'static str, String); 9] {
+    fn named_values(&self) -> [(&'static str, String); 9] {
         let action = if self.health.level == crate::health::Level::Ok {
             "resolve"
         } else {
@@ -54,7 +54,7 @@ impl Notification {
             ("action", action.to_owned()),
             (
                 "title",
-                self.incident.title(&self.module, &self.health.code),
+                self.incident.format_title(&self.module, &self.health.code),
             ),
             (
                 "text",
@@ -66,9 +66,9 @@ impl Notification {
         ]
     }
 
-    fn json(&self, time: &str) -> String {
+    fn to_json(&self, time: &str) -> String {
         let mut body = json!({ "schema": 1, "time": time, "verdict": self.health });
-        self.values()
+        self.named_values()
             .into_iter()
             .for_each(|(name, value)| body[name] = json!(value));
         body.to_string()
@@ -107,7 +107,7 @@ impl Channel {
 
     fn deliver(&self, time: &str, notification: &Notification) -> Result<(), String> {
         match self {
-            Channel::Command(command) => run(command, time, notification),
+            Channel::Command(command) => run_notify_command(command, time, notification),
             Channel::Webhook(url, body) => post_webhook(url, body.as_deref(), time, notification),
             Channel::Mail(mail) => send_mail(mail, notification),
         }
@@ -136,7 +136,7 @@ struct Queue {
 }
 
 impl Notifier {
-    /// Creates a notifier without channels; see [`Notifier::configure`].
+    /// Creates a notifier without channels; see [`Notifier::configure_channels`].
     pub fn new(log: OutputSink) -> Notifier {
         Notifier {
             workers: Mutex::default(),
@@ -148,7 +148,7 @@ impl Notifier {
     ///
     /// # Errors
     /// Fails if a thread cannot be started.
-    pub fn configure(&self, config: &config::Notify) -> io::Result<()> {
+    pub fn configure_channels(&self, config: &config::Notify) -> io::Result<()> {
         let mut workers = self.workers.lock();
         let channels = Channel::from_config(config);
         workers.retain(|worker| channels.contains(&worker.channel) || worker.stop());
@@ -165,7 +165,7 @@ impl Notifier {
             let thread_worker = worker.clone();
             thread::Builder::new()
                 .name("notify".to_owned())
-                .spawn(move || thread_worker.run())?;
+                .spawn(move || thread_worker.run_delivery_loop())?;
             workers.push(worker);
         }
         Ok(())
@@ -177,7 +177,7 @@ impl Notifier {
     }
 
     /// Queues a notification on every channel. A full queue drops its oldest entry.
-    pub fn notify(&self, notification: &Notification) {
+    pub fn queue_notification(&self, notification: &Notification) {
         let time = now_rfc3339();
         for worker in self.workers.lock().iter() {
             let mut queue = worker.queue.lock();
@@ -204,7 +204,7 @@ impl Drop for Notifier {
 
 /// Sends a test notification on every channel, synchronously and without retries. Returns each
 /// channel's name and result.
-pub fn send_test(
+pub fn send_test_notification(
     config: &config::Notify,
     cluster: &str,
     node: &str,
@@ -250,8 +250,8 @@ impl NotifyWorker {
         false
     }
 
-    fn run(&self) {
-        while let Some((since, time, notification)) = self.next() {
+    fn run_delivery_loop(&self) {
+        while let Some((since, time, notification)) = self.wait_for_notification() {
             let mut backoff = limits::NOTIFY_RETRY_MIN;
             let name = self.channel.name();
             while let Err(err) = self.channel.deliver(&time, &notification) {
@@ -276,7 +276,7 @@ impl NotifyWorker {
         }
     }
 
-    fn next(&self) -> Option<(Instant, String, Notification)> {
+    fn wait_for_notification(&self) -> Option<(Instant, String, Notification)> {
         let mut queue = self.queue.lock();
         loop {
             if queue.is_stopped {
@@ -307,32 +307,36 @@ impl NotifyWorker {
     }
 }
 
-fn run(command: &[String], time: &str, notification: &Notification) -> Result<(), String> {
+fn run_notify_command(
+    command: &[String],
+    time: &str,
+    notification: &Notification,
+) -> Result<(), String> {
     let mut environment: Vec<(String, String)> = notification
-        .values()
+        .named_values()
         .into_iter()
         .map(|(name, value)| (format!("UNDERSTUDY_{}", name.to_uppercase()), value))
         .collect();
     environment.push(("UNDERSTUDY_TIME".to_owned(), time.to_owned()));
-    let plan = CommandSpec {
+    let spec = CommandSpec {
         command: command.iter().map(OsString::from).collect(),
         environment,
         working_dir: "/".into(),
     };
-    let RunOutput { exit, output } = plan.run(
-        Some(notification.json(time).as_bytes()),
+    let RunOutput { exit, output } = spec.run(
+        Some(notification.to_json(time).as_bytes()),
         limits::NOTIFY_COMMAND_TIMEOUT,
     )?;
     match exit {
         Some(end) if end.success() => Ok(()),
         Some(end) => Err(format!(
             "{} {end}: {}",
-            plan.name(),
+            spec.program_name(),
             summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES)
         )),
         None => Err(format!(
             "{} timed out after {} and was killed",
-            plan.name(),
+            spec.program_name(),
             humantime::format_duration(limits::NOTIFY_COMMAND_TIMEOUT)
         )),
     }
@@ -349,7 +353,7 @@ fn post_webhook(
     let is_json =
         template.is_none_or(|template| serde_json::from_str::<serde_json::Value>(template).is_ok());
     let body = template.map_or_else(
-        || notification.json(time),
+        || notification.to_json(time),
         |template| fill_template(template, is_json, notification),
     );
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
@@ -377,7 +381,7 @@ fn post_webhook(
 /// Replaces each `{name}` in `template` with its value. Values are escaped if the template is JSON.
 fn fill_template(template: &str, is_json: bool, notification: &Notification) -> String {
     notification
-        .values()
+        .named_values()
         .into_iter()
         .fold(template.to_owned(), |text, (name, value)| {
             let quoted = json!(value).to_string();
@@ -401,7 +405,7 @@ fn send_mail(mail: &config::Smtp, notification: &Notification) -> Result<(), Str
     for to in &mail.to {
         message = message.to(mailbox(to)?);
     }
-    let [.., (_, title), (_, text)] = notification.values();
+    let [.., (_, title), (_, text)] = notification.named_values();
     let text = format!(
         "{text}\n\n-- \nSent by {} in cluster {}. Run `understudy status` for details.\n",
         notification.node, notification.cluster
@@ -436,11 +440,11 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::path::Path;
 
-    fn sample_notification(what: &str) -> Notification {
+    fn sample_notification(situation: &str) -> Notification {
         let health = HealthSummary {
             level: Level::Warning,
             code: "peer_silent".into(),
-            situation: what.into(),
+            situation: situation.into(),
             lost: String::new(),
             next_step: String::new(),
         };
@@ -453,7 +457,7 @@ mod tests {
         }
     }
 
-    fn log() -> (OutputSink, Arc<Mutex<Vec<String>>>) {
+    fn capture_log() -> (OutputSink, Arc<Mutex<Vec<String>>>) {
         let lines = Arc::new(Mutex::new(Vec::new()));
         let captured = lines.clone();
         (
@@ -462,29 +466,29 @@ mod tests {
         )
     }
 
-    fn notifier(config: &config::Notify) -> (Notifier, Arc<Mutex<Vec<String>>>) {
-        let (log, lines) = log();
+    fn create_notifier(config: &config::Notify) -> (Notifier, Arc<Mutex<Vec<String>>>) {
+        let (log, lines) = capture_log();
         let notifier = Notifier::new(log);
-        notifier.configure(config).unwrap();
+        notifier.configure_channels(config).unwrap();
         (notifier, lines)
     }
 
-    fn wait_for(what: &str, condition: impl Fn() -> bool) {
+    fn wait_for(description: &str, condition: impl Fn() -> bool) {
         let end = Instant::now() + Duration::from_secs(60);
         while !condition() {
-            assert!(Instant::now() < end, "{what} did not happen");
+            assert!(Instant::now() < end, "{description} did not happen");
             thread::sleep(Duration::from_millis(5));
         }
     }
 
-    fn shell(script: String) -> config::Notify {
+    fn shell_command_config(script: String) -> config::Notify {
         config::Notify {
             command: Some(vec!["sh".into(), "-c".into(), script]),
             ..config::Notify::default()
         }
     }
 
-    fn lines_of(path: &Path) -> usize {
+    fn count_lines(path: &Path) -> usize {
         fs::read_to_string(path).unwrap_or_default().lines().count()
     }
 
@@ -514,9 +518,9 @@ mod tests {
             "{{ cat; echo; echo $UNDERSTUDY_MODULE $UNDERSTUDY_EVENT $UNDERSTUDY_TEXT; }} > {}",
             path.display()
         );
-        let (notifier, _) = notifier(&shell(script));
-        notifier.notify(&sample_notification("node2 is silent."));
-        wait_for("the command", || lines_of(&path) == 2);
+        let (notifier, _) = create_notifier(&shell_command_config(script));
+        notifier.queue_notification(&sample_notification("node2 is silent."));
+        wait_for("the command", || count_lines(&path) == 2);
         let output = fs::read_to_string(&path).unwrap();
         let (json, env_line) = output.split_once('\n').unwrap();
         let json: serde_json::Value = serde_json::from_str(json).unwrap();
@@ -537,14 +541,15 @@ mod tests {
             path.display(),
             go.display()
         );
-        let (notifier, lines) = notifier(&shell(script));
-        notifier.notify(&sample_notification("first"));
-        wait_for("the first", || lines_of(&path) == 1);
-        (0..limits::NOTIFY_QUEUE_CAPACITY + 3)
-            .for_each(|number| notifier.notify(&sample_notification(&number.to_string())));
+        let (notifier, lines) = create_notifier(&shell_command_config(script));
+        notifier.queue_notification(&sample_notification("first"));
+        wait_for("the first", || count_lines(&path) == 1);
+        (0..limits::NOTIFY_QUEUE_CAPACITY + 3).for_each(|number| {
+            notifier.queue_notification(&sample_notification(&number.to_string()))
+        });
         fs::write(go, "").unwrap();
         wait_for("the others", || {
-            lines_of(&path) == limits::NOTIFY_QUEUE_CAPACITY + 1
+            count_lines(&path) == limits::NOTIFY_QUEUE_CAPACITY + 1
         });
         let output = fs::read_to_string(&path).unwrap();
         assert_eq!(output.lines().nth(1), Some("3"));
@@ -564,12 +569,12 @@ mod tests {
         let url = format!("http://{}/secret", listener.local_addr().unwrap());
         let config = config::Notify {
             webhook: Some(url),
-            ..shell(format!("echo told > {}", path.display()))
+            ..shell_command_config(format!("echo told > {}", path.display()))
         };
-        let (notifier, lines) = notifier(&config);
-        notifier.notify(&sample_notification("once"));
+        let (notifier, lines) = create_notifier(&config);
+        notifier.queue_notification(&sample_notification("once"));
         let first = serve_request(&listener, "503 Later");
-        wait_for("the command", || lines_of(&path) == 1);
+        wait_for("the command", || count_lines(&path) == 1);
         assert_eq!(serve_request(&listener, "204 Fine"), first);
         assert!(
             first.starts_with("POST /secret")
@@ -608,10 +613,12 @@ mod tests {
 
     #[test]
     fn notify_without_channels_does_nothing() {
-        let (notifier, _) = notifier(&shell("true".into()));
+        let (notifier, _) = create_notifier(&shell_command_config("true".into()));
         assert!(notifier.is_configured());
-        notifier.configure(&config::Notify::default()).unwrap();
+        notifier
+            .configure_channels(&config::Notify::default())
+            .unwrap();
         assert!(!notifier.is_configured());
-        notifier.notify(&sample_notification("nobody hears it"));
+        notifier.queue_notification(&sample_notification("nobody hears it"));
     }
 }

@@ -15,7 +15,7 @@ const HEADER: usize = 8;
 /// # Errors
 /// Fails if this process may not send echo requests, which needs root or `CAP_NET_RAW`.
 pub fn ping(address: IpAddr, timeout: Duration) -> io::Result<bool> {
-    let socket = open_socket(address)?;
+    let socket = open_icmp_socket(address)?;
     Ok(send_echo(&socket, address, timeout).unwrap_or(false))
 }
 
@@ -28,7 +28,7 @@ pub fn send_echo(socket: &Socket, address: IpAddr, timeout: Duration) -> io::Res
     let token = *Uuid::new_v4().as_bytes();
     // Connecting restricts the socket to packets from this address.
     socket.connect(&SockAddr::from(SocketAddr::new(address, 0)))?;
-    socket.send(&echo_request(address, &token))?;
+    socket.send(&build_echo_request(address, &token))?;
     let mut buffer = [0; 2048];
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -54,7 +54,7 @@ pub fn send_echo(socket: &Socket, address: IpAddr, timeout: Duration) -> io::Res
 ///
 /// # Errors
 /// Fails if neither kind is permitted.
-pub fn open_socket(address: IpAddr) -> io::Result<Socket> {
+pub fn open_icmp_socket(address: IpAddr) -> io::Result<Socket> {
     let (domain, protocol) = match address {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6),
@@ -67,7 +67,7 @@ pub fn open_socket(address: IpAddr) -> io::Result<Socket> {
     }
 }
 
-fn echo_request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
+fn build_echo_request(address: IpAddr, token: &[u8; 16]) -> Vec<u8> {
     let kind = if address.is_ipv4() { 8 } else { 128 };
     let mut bytes = vec![kind, 0, 0, 0, token[0], token[1], 0, 1];
     bytes.extend_from_slice(token);
@@ -128,7 +128,7 @@ mod tests {
     #[test]
     fn only_a_reply_with_the_token_matches() {
         let (v4, token) = (IpAddr::from([127, 0, 0, 1]), [7; 16]);
-        let mut echo = echo_request(v4, &token);
+        let mut echo = build_echo_request(v4, &token);
         assert_eq!(
             checksum(&echo),
             0,
@@ -162,7 +162,7 @@ mod tests {
             IpAddr::from(std::net::Ipv6Addr::LOCALHOST),
             [9; 16],
         );
-        let mut echo = echo_request(v4, &token);
+        let mut echo = build_echo_request(v4, &token);
         echo[0] = 0;
         let wrapped = [&[0x45; 20][..], &echo].concat();
         assert!(is_echo_reply(v4, &wrapped, &token));

@@ -34,7 +34,7 @@ impl ResponseSource for FakeHealth {
         module == "web" && self.0.load(SeqCst)
     }
 
-    fn status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, String> {
         Ok(json!({ "schema": 1 }))
     }
 
@@ -55,7 +55,7 @@ impl Server {
     fn new(namespace: Namespace, name: &'static str, ip: &str) -> Server {
         let bind = |port: u16| TcpListener::bind((ip, port)).unwrap();
         let (health, service) = namespace
-            .inside(|| (bind(HEALTH_PORT), bind(SERVICE_PORT)))
+            .run_in_namespace(|| (bind(HEALTH_PORT), bind(SERVICE_PORT)))
             .unwrap();
         let health_source = Arc::new(FakeHealth::default());
         let http = serve(
@@ -68,7 +68,7 @@ impl Server {
         std::thread::spawn(move || {
             for client in service.incoming().flatten() {
                 // A client that has disconnected is irrelevant to this test.
-                let _ = respond(client, name);
+                let _ = respond_with_node_name(client, name);
             }
         });
         Server {
@@ -83,7 +83,7 @@ impl Server {
     }
 }
 
-fn respond(mut client: TcpStream, name: &str) -> std::io::Result<()> {
+fn respond_with_node_name(mut client: TcpStream, name: &str) -> std::io::Result<()> {
     client.set_read_timeout(Some(TIMEOUT))?;
     let mut head = Vec::new();
     let mut byte = [0];
@@ -97,7 +97,7 @@ fn respond(mut client: TcpStream, name: &str) -> std::io::Result<()> {
     )
 }
 
-fn configuration(method: &str, pid: &str) -> String {
+fn render_haproxy_config(method: &str, pid: &str) -> String {
     format!(
         "global\n  pidfile {pid}\n\
          defaults\n  mode http\n  timeout connect 5s\n  timeout client 30s\n  timeout server \
@@ -123,7 +123,7 @@ impl Drop for Balancer {
 /// Sends one request and returns the name of the node that responded, or `None` if no node is
 /// serving or the load balancer is not up yet.
 fn send_request(client: &Namespace) -> Option<String> {
-    let response = client.inside(|| {
+    let response = client.run_in_namespace(|| {
         let mut server =
             TcpStream::connect(SocketAddr::from(([10, 94, 0, 1], SERVICE_PORT))).ok()?;
         server.set_read_timeout(Some(TIMEOUT)).ok()?;
@@ -169,13 +169,13 @@ fn assert_traffic_follows_health(method: &str) {
     );
     let [client, middle, first, second] = [(); 4].map(|()| Namespace::new().unwrap());
     middle
-        .link("n0", &client, ["10.94.0.1", "10.94.0.2"])
+        .connect_with_veth("n0", &client, ["10.94.0.1", "10.94.0.2"])
         .unwrap();
     middle
-        .link("n1", &first, ["10.94.1.1", "10.94.1.2"])
+        .connect_with_veth("n1", &first, ["10.94.1.1", "10.94.1.2"])
         .unwrap();
     middle
-        .link("n2", &second, ["10.94.2.1", "10.94.2.2"])
+        .connect_with_veth("n2", &second, ["10.94.2.1", "10.94.2.2"])
         .unwrap();
     let (a, b) = (
         Server::new(first, "a", "10.94.1.2"),
@@ -183,11 +183,11 @@ fn assert_traffic_follows_health(method: &str) {
     );
     let dir = tempfile::tempdir().unwrap();
     let (file, pid) = (dir.path().join("haproxy.cfg"), dir.path().join("pid"));
-    fs::write(&file, configuration(method, pid.to_str().unwrap())).unwrap();
+    fs::write(&file, render_haproxy_config(method, pid.to_str().unwrap())).unwrap();
     // Run in the foreground as a single process, so that killing the child stops it.
     let log = File::create(dir.path().join("log")).unwrap();
     let _balancer = middle
-        .inside(|| {
+        .run_in_namespace(|| {
             Balancer(
                 Command::new(program)
                     .args(["-db", "-f"])

@@ -14,8 +14,8 @@ pub enum ArbiterDecision {
         /// Generations that were claimed and then abandoned in favour of this one.
         superseded: Vec<Uuid>,
     },
-    /// This node continues in a generation that the module's leading replica (another of its
-    /// directories) has already started.
+    /// This node continues in a generation that another replicated directory of the same module
+    /// (the leading replica, which requests generations for all of them) has already started.
     Joined {
         /// The generation to join.
         generation: Uuid,
@@ -35,27 +35,30 @@ pub enum ArbiterDecision {
 ///
 /// Calls block. The caller suspends acknowledgements until they return.
 pub trait Arbiter: Send + Sync + std::fmt::Debug {
-    /// Returns true if another party must consent. Otherwise no intent has to be recorded first.
+    /// Returns true if the peer or the quorum must consent to degraded mode. Otherwise the intent
+    /// to start a new generation does not have to be recorded first.
     fn requires_consent(&self) -> bool {
         true
     }
 
-    /// Returns true if this replica requests its own generation. The intent must then be durable
-    /// before the request.
-    fn requires_intent(&self) -> bool {
+    /// Returns true if this replica requests a new generation itself, instead of joining that of
+    /// another directory of the module. The intent to start it must then be durable before the
+    /// request.
+    fn must_record_generation_intent(&self) -> bool {
         self.requires_consent()
     }
 
-    /// Returns true if the module's leading replica has moved past the generation of `identity`.
-    fn has_leader_advanced(&self, _identity: &Identity) -> bool {
+    /// Returns true if the module's leading replica (the directory that requests generations for
+    /// all of them) has moved past the generation of `identity`.
+    fn has_leading_replica_advanced(&self, _identity: &Identity) -> bool {
         false
     }
 
     /// Requests permission for the primary with `identity` to continue degraded in generation
     /// `next`.
     ///
-    /// The intent is already durable. The call returns early once `is_cancelled` returns true, and
-    /// the result is then irrelevant.
+    /// The intent to start that generation is already durable. The call returns early once
+    /// `is_cancelled` returns true, and the result is then irrelevant.
     ///
     /// `silent` is true if this node has just measured that the secondary is silent. Otherwise the
     /// secondary may have been lost long ago, for example while this process was paused.

@@ -63,7 +63,7 @@ impl EvictionPolicy {
     }
 
     /// Returns the source against which a connection from `ip` is counted.
-    fn source(&self, ip: IpAddr) -> IpAddr {
+    fn resolve_source(&self, ip: IpAddr) -> IpAddr {
         let ip = ip.to_canonical();
         if self.trusted.contains_key(&ip) {
             ip
@@ -76,7 +76,7 @@ impl EvictionPolicy {
     ///
     /// Returns `None` if all slots are reserved for trusted addresses.
     fn admit(&mut self, ip: IpAddr, now: Instant) -> Option<(u64, Option<u64>)> {
-        let source = self.source(ip);
+        let source = self.resolve_source(ip);
         if let Some(seen) = self.trusted.get_mut(&source) {
             *seen = now;
         }
@@ -122,7 +122,7 @@ impl EvictionPolicy {
 
     /// Marks `ip` as trusted, if the table has capacity. Slot `number` is then counted against that
     /// address.
-    fn trust(&mut self, number: Option<u64>, ip: IpAddr, now: Instant) {
+    fn trust_address(&mut self, number: Option<u64>, ip: IpAddr, now: Instant) {
         let ip = ip.to_canonical();
         if !self.trusted.contains_key(&ip) {
             let same_prefix = self
@@ -177,20 +177,20 @@ impl PortSlots {
     }
 
     /// Returns the number of occupied slots.
-    pub fn open(&self) -> u64 {
+    pub fn open_count(&self) -> u64 {
         self.0.lock().sockets.len() as u64
     }
 
     /// Returns the number of connections that were rejected or evicted.
-    pub fn refused(&self) -> u64 {
+    pub fn refused_count(&self) -> u64 {
         self.0.lock().refused
     }
 
     /// Marks `ips` as trusted in advance.
-    pub fn trust(&self, ips: impl IntoIterator<Item = IpAddr>) {
+    pub fn trust_addresses(&self, ips: impl IntoIterator<Item = IpAddr>) {
         let (mut state, now) = (self.0.lock(), Instant::now());
         ips.into_iter()
-            .for_each(|ip| state.policy.trust(None, ip, now));
+            .for_each(|ip| state.policy.trust_address(None, ip, now));
     }
 
     /// Acquires a slot for `stream`, which may be shut down at any later time if it is evicted.
@@ -235,7 +235,7 @@ impl PortSlot {
             .0
             .lock()
             .policy
-            .trust(Some(self.number), self.ip, Instant::now());
+            .trust_address(Some(self.number), self.ip, Instant::now());
     }
 }
 
@@ -283,7 +283,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn ip(text: &str) -> IpAddr {
+    fn parse_ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
@@ -291,9 +291,9 @@ mod tests {
     #[test]
     fn source_with_most_connections_is_evicted_first() {
         let (mut policy, now) = (EvictionPolicy::new(8, 6), Instant::now());
-        let (node, _) = policy.admit(ip("10.0.0.2"), now).unwrap();
+        let (node, _) = policy.admit(parse_ip("10.0.0.2"), now).unwrap();
         for number in 0..50 {
-            let (_, evicted) = policy.admit(ip("10.0.0.66"), now).unwrap();
+            let (_, evicted) = policy.admit(parse_ip("10.0.0.66"), now).unwrap();
             assert_eq!(
                 evicted.is_some(),
                 number >= 6,
@@ -317,12 +317,12 @@ mod tests {
     #[test]
     fn trusted_client_survives_a_flood() {
         let (mut policy, now) = (EvictionPolicy::new(8, 6), Instant::now());
-        policy.trust(None, ip("10.0.0.9"), now);
+        policy.trust_address(None, parse_ip("10.0.0.9"), now);
         let flood = |policy: &mut EvictionPolicy| {
             (0..200).for_each(|n| assert!(policy.admit(IpAddr::from([10, 0, 1, n]), now).is_some()))
         };
         flood(&mut policy);
-        let (number, _) = policy.admit(ip("10.0.0.9"), now).unwrap();
+        let (number, _) = policy.admit(parse_ip("10.0.0.9"), now).unwrap();
         flood(&mut policy);
         assert!(policy.open.contains_key(&number));
     }
@@ -330,32 +330,37 @@ mod tests {
     #[test]
     fn ipv6_prefix_is_one_source_except_trusted_addresses() {
         let (mut policy, now) = (EvictionPolicy::new(8, 2), Instant::now());
-        policy.trust(None, ip("fd00::9"), now);
-        let (known, _) = policy.admit(ip("fd00::9"), now).unwrap();
+        policy.trust_address(None, parse_ip("fd00::9"), now);
+        let (known, _) = policy.admit(parse_ip("fd00::9"), now).unwrap();
         for host in 10..200_u128 {
             policy
                 .admit(Ipv6Addr::from_bits(0xfd00 << 112 | host).into(), now)
                 .unwrap();
         }
         assert!(policy.open.len() == 3 && policy.open.contains_key(&known));
-        assert_eq!(policy.source(ip("::ffff:10.0.0.1")), ip("10.0.0.1"));
+        assert_eq!(
+            policy.resolve_source(parse_ip("::ffff:10.0.0.1")),
+            parse_ip("10.0.0.1")
+        );
     }
 
     #[test]
     fn trusted_table_is_bounded_and_keeps_active_entries() {
         let (mut policy, now) = (EvictionPolicy::new(8, 2), Instant::now());
         for n in 0..2000_u32 {
-            policy.trust(None, IpAddr::from((0x0a00_0000 + n).to_be_bytes()), now);
+            policy.trust_address(None, IpAddr::from((0x0a00_0000 + n).to_be_bytes()), now);
         }
         assert!(
-            policy.trusted.len() == MAX_TRUSTED && policy.trusted.contains_key(&ip("10.0.0.0"))
+            policy.trusted.len() == MAX_TRUSTED
+                && policy.trusted.contains_key(&parse_ip("10.0.0.0"))
         );
-        policy.trust(None, ip("10.9.0.0"), now + TRUST_EXPIRY);
+        policy.trust_address(None, parse_ip("10.9.0.0"), now + TRUST_EXPIRY);
         assert!(
-            policy.trusted.len() == MAX_TRUSTED && policy.trusted.contains_key(&ip("10.9.0.0"))
+            policy.trusted.len() == MAX_TRUSTED
+                && policy.trusted.contains_key(&parse_ip("10.9.0.0"))
         );
         for n in 0..100_u128 {
-            policy.trust(
+            policy.trust_address(
                 None,
                 Ipv6Addr::from_bits(0xfd00 << 112 | n).into(),
                 now + TRUST_EXPIRY * 2,
@@ -375,7 +380,7 @@ mod tests {
         ) {
             let (mut policy, now) = (EvictionPolicy::new(max_total, max_per_source), Instant::now());
             let of = |host: u8| IpAddr::from([10, 0, 0, host]);
-            (0..4).for_each(|host| policy.trust(None, of(host), now));
+            (0..4).for_each(|host| policy.trust_address(None, of(host), now));
             for (host, leaves) in steps {
                 if leaves {
                     let first = policy.open.iter().find(|(_, source)| **source == of(host)).map(|(&number, _)| number);

@@ -29,7 +29,7 @@ pub fn point(name: &str) {
         ];
         let (variable, text) = variables
             .into_iter()
-            .find_map(|variable| Some((variable, test_variable(variable)?)))?;
+            .find_map(|variable| Some((variable, read_test_variable(variable)?)))?;
         let (name, count) = text.split_once(':')?;
         tracing::warn!(variable, name, count, "fault injection: fault point armed");
         Some((
@@ -68,7 +68,7 @@ pub fn step(name: &str) -> Result<(), Errno> {
     }
     static SETTING: OnceLock<Option<String>> = OnceLock::new();
     static SEEN: AtomicU64 = AtomicU64::new(0);
-    let Some(setting) = SETTING.get_or_init(|| test_variable("UNDERSTUDY_TEST_STEP")) else {
+    let Some(setting) = SETTING.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_STEP")) else {
         return Ok(());
     };
     // Not `tracing`: short-lived commands have no subscriber.
@@ -92,7 +92,7 @@ pub fn step(name: &str) -> Result<(), Errno> {
 pub fn checkpoint_interval() -> Duration {
     static INTERVAL: OnceLock<Duration> = OnceLock::new();
     *INTERVAL.get_or_init(|| {
-        let interval = test_variable("UNDERSTUDY_TEST_CHECKPOINT")
+        let interval = read_test_variable("UNDERSTUDY_TEST_CHECKPOINT")
             .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(interval) = interval {
             tracing::warn!(?interval, "fault injection: checkpoint interval overridden");
@@ -105,7 +105,7 @@ pub fn checkpoint_interval() -> Duration {
 pub fn handshake_timeout() -> Duration {
     static TIMEOUT: OnceLock<Duration> = OnceLock::new();
     *TIMEOUT.get_or_init(|| {
-        let timeout = test_variable("UNDERSTUDY_TEST_HANDSHAKE")
+        let timeout = read_test_variable("UNDERSTUDY_TEST_HANDSHAKE")
             .and_then(|text| humantime::parse_duration(&text).ok());
         if let Some(timeout) = timeout {
             tracing::warn!(?timeout, "fault injection: handshake timeout overridden");
@@ -122,7 +122,7 @@ pub fn delay_flush() {
     static DELAY: OnceLock<(Duration, u32)> = OnceLock::new();
     static FLUSHES: AtomicU32 = AtomicU32::new(0);
     let (delay, undelayed) = *DELAY.get_or_init(|| {
-        let text = test_variable("UNDERSTUDY_TEST_FSYNC_DELAY").unwrap_or_default();
+        let text = read_test_variable("UNDERSTUDY_TEST_FSYNC_DELAY").unwrap_or_default();
         let (delay, undelayed) = text.split_once(':').unwrap_or((&text, "0"));
         let delay = humantime::parse_duration(delay).unwrap_or_default();
         if !delay.is_zero() {
@@ -138,7 +138,7 @@ pub fn delay_flush() {
 /// Sleeps for the duration in the environment variable `variable`, such as `3s`, if it is set.
 pub fn delay(variable: &str) {
     if let Some(delay) =
-        test_variable(variable).and_then(|text| humantime::parse_duration(&text).ok())
+        read_test_variable(variable).and_then(|text| humantime::parse_duration(&text).ok())
     {
         tracing::warn!(variable, ?delay, "a test injects a delay");
         std::thread::sleep(delay);
@@ -146,11 +146,11 @@ pub fn delay(variable: &str) {
 }
 
 /// Returns the only protocol version to advertise, if `UNDERSTUDY_TEST_PROTOCOL_VERSION=N` is set.
-pub fn protocol_version() -> Option<u16> {
+pub fn protocol_version_override() -> Option<u16> {
     static VERSION: OnceLock<Option<u16>> = OnceLock::new();
     *VERSION.get_or_init(|| {
-        let version =
-            test_variable("UNDERSTUDY_TEST_PROTOCOL_VERSION").and_then(|text| text.parse().ok());
+        let version = read_test_variable("UNDERSTUDY_TEST_PROTOCOL_VERSION")
+            .and_then(|text| text.parse().ok());
         if let Some(version) = version {
             tracing::warn!(version, "fault injection: protocol version overridden");
         }
@@ -159,11 +159,11 @@ pub fn protocol_version() -> Option<u16> {
 }
 
 /// Returns the boot ID from `UNDERSTUDY_TEST_BOOT_ID=TEXT`, which simulates a reboot.
-pub fn boot_id() -> Option<String> {
-    test_variable("UNDERSTUDY_TEST_BOOT_ID")
+pub fn boot_id_override() -> Option<String> {
+    read_test_variable("UNDERSTUDY_TEST_BOOT_ID")
 }
 
-fn test_variable(variable: &str) -> Option<String> {
+fn read_test_variable(variable: &str) -> Option<String> {
     if cfg!(debug_assertions) {
         std::env::var(variable).ok()
     } else {

@@ -63,7 +63,7 @@ pub type Seq = u64;
 pub struct Timestamp {
     /// Seconds since the epoch; negative before 1970.
     pub sec: i64,
-    /// 0 to 999,999,999.
+    /// The nanoseconds within the second, from 0 to 999,999,999.
     pub nsec: u32,
 }
 
@@ -76,14 +76,14 @@ pub struct IdSet {
     words: FxHashMap<u64, u64>,
 }
 
-fn word_and_mask(id: ObjectId) -> (u64, u64) {
+fn locate_bit(id: ObjectId) -> (u64, u64) {
     (id.0 >> 6, 1 << (id.0 & 63))
 }
 
 impl IdSet {
     /// Adds `id`. Returns false if it was already present.
     pub fn insert(&mut self, id: ObjectId) -> bool {
-        let (word, bit) = word_and_mask(id);
+        let (word, bit) = locate_bit(id);
         let word = self.words.entry(word).or_default();
         let new = *word & bit == 0;
         *word |= bit;
@@ -92,7 +92,7 @@ impl IdSet {
 
     /// Removes `id`. Returns false if it was not present.
     pub fn remove(&mut self, id: ObjectId) -> bool {
-        let (number, bit) = word_and_mask(id);
+        let (number, bit) = locate_bit(id);
         let Some(word) = self.words.get_mut(&number) else {
             return false;
         };
@@ -106,7 +106,7 @@ impl IdSet {
 
     /// Returns true if the set contains `id`.
     pub fn contains(&self, id: ObjectId) -> bool {
-        let (word, bit) = word_and_mask(id);
+        let (word, bit) = locate_bit(id);
         self.words.get(&word).is_some_and(|word| word & bit != 0)
     }
 
@@ -117,7 +117,7 @@ impl IdSet {
     }
 
     /// Returns all IDs in ascending order.
-    pub fn sorted(&self) -> Vec<ObjectId> {
+    pub fn to_sorted_vec(&self) -> Vec<ObjectId> {
         let mut words: Vec<_> = self
             .words
             .iter()
@@ -137,7 +137,7 @@ impl IdSet {
     /// Removes up to `max_runs` runs of consecutive IDs and returns the first and last ID of each.
     pub fn take_runs(&mut self, max_runs: usize) -> Vec<(ObjectId, ObjectId)> {
         let mut runs: Vec<(ObjectId, ObjectId)> = Vec::new();
-        for id in self.sorted() {
+        for id in self.to_sorted_vec() {
             let full = runs.len() == max_runs;
             match runs.last_mut() {
                 Some((_, last)) if last.0 + 1 == id.0 => *last = id,

@@ -36,11 +36,12 @@ const BLOCK: usize = 16 * 1024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LeaseHolder {
-    /// This node may start it without consent, because the peer has recorded that it may not.
+    /// This node may start the next generation without consent, because the peer has recorded that
+    /// it may not start one.
     Here,
-    /// The quorum decides which node may start it.
+    /// The quorum decides which node may start the next generation.
     Quorum,
-    /// The peer may start it. This node needs the peer's consent.
+    /// The peer may start the next generation. This node needs the peer's consent.
     #[default]
     Peer,
 }
@@ -134,7 +135,7 @@ impl Identity {
     /// Creates the replica that receives a copy of `sender`'s data.
     ///
     /// It belongs to the same set but has its own node ID. Its generation is nil until the copy is
-    /// complete ([`Identity::adopt`]).
+    /// complete ([`Identity::adopt_history`]).
     pub fn join(sender: &Identity, name: &str, boot: &str) -> Identity {
         Identity {
             set: sender.set,
@@ -148,8 +149,8 @@ impl Identity {
     }
 
     /// Returns the data state that `status` reports.
-    pub fn data(&self) -> DataState {
-        self.state.data()
+    pub fn data_state(&self) -> DataState {
+        self.state.data_state()
     }
 
     /// Records that both replicas are equal and flushed. Change tracking counts from here.
@@ -160,7 +161,7 @@ impl Identity {
     }
 
     /// Returns the state as of boot `boot`. No page cache survives a reboot.
-    pub fn state_in(&self, boot: &str) -> ReplicaState {
+    pub fn state_in_boot(&self, boot: &str) -> ReplicaState {
         if self.boot_id == boot {
             self.state
         } else {
@@ -168,11 +169,11 @@ impl Identity {
         }
     }
 
-    /// Returns true if the copy lost its page cache while the pair was in sync, so that writes
+    /// Returns true if this replica lost its page cache while the pair was in sync, so that writes
     /// acknowledged from memory may be missing. `boot` is the current boot ID.
     pub fn has_lost_cache(&self, boot: &str) -> bool {
         matches!(
-            self.state_in(boot).activity(),
+            self.state_in_boot(boot).activity(),
             Some(Activity::Mirrored(side, Cache::Lost)) if side != Side::DiskPrimary
         )
     }
@@ -187,7 +188,7 @@ impl Identity {
     /// The change applies in memory and to later loads even if it cannot be written, which is
     /// likely on a failing disk.
     pub fn record_failed_flush(&mut self, root: impl AsFd) {
-        if self.state.cache() != Some(Cache::Intact) {
+        if self.state.cache_state() != Some(Cache::Intact) {
             return;
         }
         self.state = self.state.lose_cache();
@@ -226,7 +227,7 @@ impl Identity {
         *self.intent.get_or_insert(next)
     }
 
-    /// Abandons the pending intent, so that a late grant has no effect.
+    /// Abandons the pending request for a new generation, so that a late grant has no effect.
     pub fn abandon_intent(&mut self) {
         if let Some(intent) = self.intent.take() {
             self.abandoned_intents.push(intent);
@@ -257,7 +258,7 @@ impl Identity {
     /// `superseded` lists the generations that were claimed and abandoned in favour of `next`. They
     /// enter the history so that they are not mistaken for a competing history.
     pub fn begin_generation(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
-        let primary_generations = self.state.role() == Role::Primary;
+        let was_primary = self.state.role() == Role::Primary;
         let previous = std::mem::replace(&mut self.current, next);
         let abandoned = self
             .abandoned_intents
@@ -268,7 +269,7 @@ impl Identity {
         let mut history: Vec<Uuid> = superseded.iter().copied().chain(abandoned).collect();
         if !previous.is_nil() && previous != next {
             history.push(previous);
-            if primary_generations {
+            if was_primary {
                 self.primary_generations.push(previous);
             }
         }
@@ -277,8 +278,8 @@ impl Identity {
         self.history = history;
         self.prune_primary_generations();
         self.state = self.state.begin_generation();
-        // The data now belongs to the surviving history. If this history loses later, the new
-        // obligation must cover everything that the old one covered.
+        // The data now belongs to the surviving history. If this history loses later, the conflict
+        // copy required then must cover everything that the one dropped here would have covered.
         if let ConflictCopy::Required {
             scope: ConflictScope::Everything,
             ..
@@ -291,10 +292,10 @@ impl Identity {
         self.clear_arbitration_state();
     }
 
-    /// Records that an operator chose this copy with `--accept`. Call it after
+    /// Records that an operator chose this replica's data with `--accept`. Call it after
     /// [`Identity::begin_generation`].
     pub fn mark_forced(&mut self) {
-        self.state = self.state.force();
+        self.state = self.state.mark_forced();
     }
 
     /// Adds `generations` of a competing history to the local history, because an operator chose
@@ -311,8 +312,8 @@ impl Identity {
         self.mark_forced();
     }
 
-    /// Records the primary's half of becoming in sync. This must be durable before the secondary
-    /// records its half, because from then on the secondary may be promoted.
+    /// Records on the primary that the pair is becoming in sync. This must be durable before the
+    /// secondary records the same, because from then on the secondary may be promoted.
     pub fn begin_mirroring(&mut self, side: Side, boot: String) {
         self.state = self.state.begin_mirroring(side);
         self.lease_holder = LeaseHolder::Here;
@@ -332,7 +333,7 @@ impl Identity {
         if self.state.role() == Role::Primary && !self.current.is_nil() {
             self.primary_generations.push(self.current);
         }
-        self.state = self.state_in(&boot).begin_receiving();
+        self.state = self.state_in_boot(&boot).begin_receiving();
         self.conflict_copy = ConflictCopy::NotRequired;
         self.boot_id = boot;
     }
@@ -381,7 +382,7 @@ impl Identity {
     }
 
     /// Adopts the generation and history of `sender`, whose data this node now has.
-    pub fn adopt(&mut self, sender: &Identity) {
+    pub fn adopt_history(&mut self, sender: &Identity) {
         self.set = sender.set;
         self.current = sender.current;
         self.history.clone_from(&sender.history);
@@ -410,11 +411,11 @@ impl Identity {
     ///
     /// The returned state accounts for a reboot or a remount since the file was written.
     pub fn load(root: impl AsFd) -> Result<Option<Identity>, Failure> {
-        match read(root.as_fd()) {
+        match read_identity_file(root.as_fd()) {
             Ok(bytes) => {
                 let (mut identity, schema) = decode(&bytes)?;
-                identity.state = identity.state_in(&boot_id().unwrap_or_default());
-                // Versions that wrote the previous schema did not set the marker.
+                identity.state = identity.state_in_boot(&boot_id().unwrap_or_default());
+                // Versions that wrote the previous schema did not set the page cache marker.
                 if schema != FLAGS_SCHEMA && cache_marker::is_missing(root.as_fd()) {
                     identity.state = identity.state.lose_cache();
                 }
@@ -435,13 +436,13 @@ impl Identity {
     ///
     /// `root` must be open for reading (not `O_PATH`).
     pub fn store(&self, root: impl AsFd) -> Result<(), Failure> {
-        // If the write fails, the previous file stays in effect. The marker is therefore cleared
-        // before the write and set only after it.
-        let cache = self.state.cache();
+        // If the write fails, the previous identity file stays in effect. The page cache marker is
+        // therefore cleared before the write and set only after it.
+        let cache = self.state.cache_state();
         if cache == Some(Cache::Lost) {
             cache_marker::set(root.as_fd(), false);
         }
-        write(root.as_fd(), &encode(self)).map_err(|error| {
+        write_identity_file(root.as_fd(), &encode(self)).map_err(|error| {
             Failure::new(
                 FailureKind::Failed,
                 format!("cannot write {META_DIR}/{FILE} of the replica"),
@@ -458,7 +459,7 @@ impl Identity {
 
 /// Returns the kernel's boot ID. A different ID means that the page cache was lost.
 pub fn boot_id() -> io::Result<String> {
-    if let Some(boot) = crate::faults::boot_id() {
+    if let Some(boot) = crate::faults::boot_id_override() {
         return Ok(boot);
     }
     Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?
@@ -487,7 +488,7 @@ fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
     Ok(openat(root, META_DIR, flags, Mode::empty())?)
 }
 
-fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
+fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
     let meta_dir = open_meta_dir(root)?;
     let file = File::from(openat(
         &meta_dir,
@@ -502,10 +503,10 @@ fn read(root: impl AsFd) -> io::Result<Vec<u8>> {
 
 /// Overwrites the preallocated spare file and exchanges it with the current file. A full disk must
 /// not prevent a node from recording that it continues degraded.
-fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
+fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let meta_dir = create_meta_dir(root)?;
     crate::faults::step("identity-write")?;
-    fill_spare(&meta_dir, bytes)?;
+    write_spare_file(&meta_dir, bytes)?;
     crate::faults::point("identity");
     crate::faults::step("identity-rename")?;
     match renameat_with(
@@ -520,7 +521,7 @@ fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
             // Without a spare file the next write needs free space, but this write has succeeded.
-            let _ = fill_spare(&meta_dir, &[]);
+            let _ = write_spare_file(&meta_dir, &[]);
         }
         Err(err) => return Err(err.into()),
     }
@@ -530,7 +531,7 @@ fn write(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
 
 /// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
 /// nothing.
-fn fill_spare(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
+fn write_spare_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
     let mut padded = bytes.to_vec();
     padded.resize(bytes.len().max(1).next_multiple_of(BLOCK), b'\n');
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
@@ -634,14 +635,14 @@ fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
 mod tests {
     use super::*;
 
-    fn root(temp: &tempfile::TempDir) -> File {
+    fn open_root(temp: &tempfile::TempDir) -> File {
         File::open(temp.path()).unwrap()
     }
 
     #[test]
     fn identity_round_trips_through_disk() {
         let temp = tempfile::tempdir().unwrap();
-        let root = root(&temp);
+        let root = open_root(&temp);
         assert_eq!(Identity::load(&root).unwrap(), None);
         let mut identity = Identity::create("data of \u{e9}\n");
         identity.last_sync = Some("2026-01-02T03:04:05.6Z".into());
@@ -703,8 +704,8 @@ mod tests {
             let checksum = blake3::hash(line.as_bytes()).to_hex();
             let temp = tempfile::tempdir().unwrap();
             let file = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
-            write(root(&temp), file.as_bytes()).unwrap();
-            Identity::load(root(&temp)).unwrap().unwrap().state
+            write_identity_file(open_root(&temp), file.as_bytes()).unwrap();
+            Identity::load(open_root(&temp)).unwrap().unwrap().state
         };
         assert_eq!(
             load("primary", "uptodate", &["alone", "peer_outdated"]),
@@ -731,7 +732,7 @@ mod tests {
     #[test]
     fn missing_cache_marker_is_detected_and_persisted() {
         let temp = tempfile::tempdir().unwrap();
-        let (root, boot) = (root(&temp), boot_id().unwrap());
+        let (root, boot) = (open_root(&temp), boot_id().unwrap());
         let load = || Identity::load(&root).unwrap().unwrap();
         let mut identity = Identity::create("n");
         identity.begin_mirroring(Side::Primary, boot.clone());
@@ -750,7 +751,7 @@ mod tests {
         identity.require_conflict_copy(ConflictScope::Everything);
         identity.require_conflict_copy(ConflictScope::Changes);
         identity.begin_receiving("boot".into());
-        assert_eq!(identity.data(), DataState::Outdated);
+        assert_eq!(identity.data_state(), DataState::Outdated);
         let (scope, session) = (ConflictScope::Everything, 0);
         assert_eq!(
             identity.conflict_copy,
@@ -760,7 +761,7 @@ mod tests {
         identity.require_conflict_copy(ConflictScope::Changes);
         identity.begin_receiving("boot".into());
         assert_eq!(
-            (identity.data(), identity.conflict_copy),
+            (identity.data_state(), identity.conflict_copy),
             (DataState::Inconsistent, ConflictCopy::NotRequired),
             "a waiver applies to one resync"
         );
@@ -771,7 +772,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(META_DIR)).unwrap();
-        assert!(Identity::create("n").store(root(&temp)).is_err());
+        assert!(Identity::create("n").store(open_root(&temp)).is_err());
         assert_eq!(std::fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
 
@@ -806,7 +807,7 @@ mod tests {
         );
         let mut new = Identity::join(&survivor, "b", "boot");
         assert!(new.replaced.is_empty());
-        new.adopt(&survivor);
+        new.adopt_history(&survivor);
         assert_eq!(
             new.replaced,
             [old.node],
@@ -826,7 +827,7 @@ mod tests {
         assert_eq!(local.set, sender.set);
         assert_ne!(local.node, sender.node);
         assert_ne!(local.current, sender.current);
-        local.adopt(&sender);
+        local.adopt_history(&sender);
         assert_eq!(local.current, sender.current);
     }
 }

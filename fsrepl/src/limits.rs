@@ -116,7 +116,8 @@ pub const MAX_KEYS: usize = 16;
 pub const FUSE_THREADS_EXTRA: usize = 2;
 /// Threads that run flushes when no request thread can be spared.
 pub const FLUSH_THREADS: usize = 8;
-/// Maximum flushes queued for those threads. Beyond it, the request thread runs the flush itself.
+/// Maximum flushes queued for the flush threads. Beyond it, the FUSE request thread runs the flush
+/// itself.
 pub const FLUSH_QUEUE: usize = 256;
 
 /// The granularity in bytes at which the activity log tracks file content.
@@ -126,14 +127,15 @@ pub const ACTIVITY_LOG_EXTENTS_PER_MARK: u64 = 64;
 /// The default number of activity log slots. When they run out, dirty regions are merged into
 /// coarser ones.
 pub const ACTIVITY_LOG_SLOTS: usize = 64 * 1024;
-/// The minimum number of slots. With fewer, there is no capacity left for coarsening.
+/// The minimum number of activity log slots. With fewer, there is no capacity left for merging
+/// dirty regions into coarser ones.
 pub const ACTIVITY_LOG_SLOTS_MIN: usize = 16;
-/// The maximum number of slots. A higher count on disk is treated as corruption.
+/// The maximum number of activity log slots. A higher count on disk is treated as corruption.
 pub const ACTIVITY_LOG_SLOTS_MAX: usize = 1 << 20;
 /// Maximum records per write of the activity log.
 pub const ACTIVITY_LOG_BATCH: usize = 16;
-/// The number of regions activated since the last cut above which neighbouring objects are marked
-/// together (a burst).
+/// The number of regions activated in the activity log's current epoch (normally one checkpoint
+/// interval) above which neighbouring objects are marked dirty together (a burst).
 pub const ACTIVITY_LOG_BURST_AFTER: u32 = 1024;
 /// During a burst, a group of 256 objects is marked as a whole after this many activations in it.
 pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
@@ -149,9 +151,11 @@ pub const ACTIVITY_LOG_WALK_AHEAD: u64 = 15;
 /// The size of an aligned group of objects whose first extents are marked together during a burst
 /// in random order.
 pub const ACTIVITY_LOG_NEIGHBOURS: u64 = 16;
-/// The number of activated first extents in such a group at which the whole group is marked.
+/// The number of activated first extents in a group of [`ACTIVITY_LOG_NEIGHBOURS`] objects at which
+/// the whole group is marked dirty.
 pub const ACTIVITY_LOG_NEIGHBOURS_AFTER: u32 = 4;
-/// A dirty region that is unused for this many cuts is cleared even if its slot is not needed.
+/// A dirty region that is unused for this many activity log epochs (normally one per checkpoint) is
+/// cleared even if its slot is not needed.
 pub const ACTIVITY_LOG_IDLE_CUTS: u64 = 8;
 /// Maximum bytes of replica state stored alongside the activity log.
 pub const ACTIVITY_LOG_NOTE_BYTES: usize = 2048;
@@ -191,8 +195,8 @@ pub const UNGUARDED_SCAN_WINDOW: Duration = Duration::from_secs(60);
 pub const MAX_BUFFERED_EVENTS: usize = 8;
 /// Maximum previous generations stored in an identity.
 pub const IDENTITY_HISTORY: usize = 64;
-/// Maximum abandoned intents stored until the next generation. Each requires losing the peer, so
-/// there are few.
+/// Maximum abandoned generation requests that an identity stores until the next generation. Each
+/// requires losing the peer, so there are few.
 pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
 /// Maximum replaced replicas stored in an identity. The most recent ones are kept.
 pub const IDENTITY_REPLACED: usize = 16;
@@ -210,7 +214,7 @@ pub const RING_ENTRIES: u32 = 4;
 pub const RING_REQUEST: usize = 0x7fff_f000;
 /// Maximum encrypted bytes that are buffered when several operations are sent as a batch.
 pub const STREAM_BATCH: usize = 64 * 1024;
-/// Sealed bytes in the send queue at which writers block. The last frame appended may exceed it,
+/// Encrypted bytes in the send queue at which writers block. The last frame appended may exceed it,
 /// and one batch of the same size may be in transmission.
 pub const SEND_QUEUE_BYTES: usize = 256 * 1024;
 /// Longest time for which a write that was acknowledged early waits to be sent with later ones.
@@ -262,7 +266,8 @@ pub const VERIFY_NAMES: usize = 64 * 1024;
 pub const VERIFY_HOLE: u64 = 1024 * 1024;
 /// Maximum differences that a verify lists. All differences are counted.
 pub const VERIFY_LISTED: usize = 1000;
-/// Maximum bytes of paths and ranges in that list. As JSON, it stays below [`MAX_CONTROL_LINE`].
+/// Maximum bytes of paths and ranges in the differences that a verify lists. As JSON, the list
+/// stays below [`MAX_CONTROL_LINE`].
 pub const VERIFY_LISTED_BYTES: usize = 256 * 1024;
 /// Maximum ranges listed per file.
 pub const VERIFY_RANGES: usize = 64;
@@ -334,7 +339,8 @@ pub const ESTIMATE_OBJECTS: usize = 1_000_000;
 pub const CONFLICT_COPY_SPACE_DIVISOR: u64 = 2;
 /// A failed conflict copy is attempted again after this multiple of the time that it took.
 pub const CONFLICT_COPY_BACKOFF: u32 = 20;
-/// It is attempted sooner if the free space has grown by this many bytes.
+/// A failed conflict copy is retried before its backoff ends if the free space has grown by this
+/// many bytes.
 pub const CONFLICT_COPY_RETRY_SPACE: u64 = 1 << 20;
 /// Maximum size in bytes of a conflict copy's manifest.
 pub const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
@@ -352,7 +358,7 @@ pub const CONFLICT_COPY_CHUNK: usize = 1 << 20;
 pub const MAX_REPORTED_CONFLICT_COPIES: usize = 16;
 /// The number of most recently modified files that are listed for a tree.
 pub const NEWEST_FILES: usize = 5;
-/// Maximum characters in the path of each of those files.
+/// Maximum characters in the path of each of the [`NEWEST_FILES`] most recently modified files.
 pub const NEWEST_PATH_CHARS: usize = 120;
 /// Maximum directories listed in a manifest.
 pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
@@ -389,8 +395,8 @@ pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
 /// ID ranges up to this size are looked up individually instead of by scanning the whole cache.
 pub const OBJECTS_RANGE: u64 = 8 * 1024;
 
-/// How long to wait for a session to close when another history starts. The session may be applying
-/// a large write to a slow disk.
+/// How long to wait for a replication session to close before another generation history starts.
+/// The session may be applying a large write to a slow disk.
 pub const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum duration of one long poll for engine events.
 pub const MAX_WATCH_TIMEOUT: Duration = Duration::from_secs(60);

@@ -25,12 +25,13 @@ pub mod kind {
     pub const LEAVE: u8 = 14;
     /// Carries the entries of one directory during a resync.
     pub const SYNC_NAMES: u8 = 30;
-    /// Removes an object from an in-sync directory and parks it, because it moved to a directory
-    /// that is not in sync yet.
+    /// During a resync, moves an object from an in-sync directory to the temporary parking
+    /// directory, because its new directory is not in sync yet.
     pub const PARK: u8 = 31;
     /// Puts an object into an in-sync directory, whether or not the object itself is in sync.
     pub const PLACE: u8 = 32;
-    /// Deletes all objects that are still parked, once every name is in place.
+    /// Deletes all objects that the resync has left in its temporary parking directory, once every
+    /// name is in place.
     pub const SYNC_PURGE: u8 = 33;
     /// Carries the attributes and extended attributes of one object.
     pub const SYNC_META: u8 = 34;
@@ -82,7 +83,7 @@ pub struct Op<'a> {
     pub mtime: Timestamp,
     /// The mode for FALLOCATE, or the mask of valid fields for SETATTR.
     pub aux: u32,
-    /// The encoded remainder of the outcome.
+    /// The MessagePack-encoded fields of the operation that do not fit into the frame header.
     pub body: Vec<u8>,
     /// Raw data.
     pub payload: &'a [u8],
@@ -293,13 +294,13 @@ pub enum QueryRequest {
         /// The last name received, or empty to start at the beginning.
         after: Bytes,
     },
-    /// Like `Digests`, for `verify`.
+    /// Requests content digests for `verify`.
     Blocks {
         /// Whether to read from the disk, bypassing the page cache.
         direct: bool,
-        /// As in `Digests`.
+        /// The block size in bytes, as in `Digests`.
         block: u32,
-        /// As in `Digests`.
+        /// The ranges to hash, as object, offset and length.
         #[serde(rename = "pieces")]
         ranges: Vec<(ObjectId, u64, u32)>,
     },
@@ -332,9 +333,9 @@ impl Selection {
 pub struct Preserved {
     /// The ID that `understudy kept` lists.
     pub id: String,
-    /// The number of objects in it that are not directories.
+    /// The number of objects in the conflict copy that are not directories.
     pub files: u64,
-    /// Its size in bytes.
+    /// The size of the conflict copy in bytes.
     pub bytes: u64,
 }
 
@@ -376,8 +377,8 @@ pub struct QueryResponse {
 }
 
 /// For each requested range, the object's size on the secondary and the packed block digests
-/// ([`crate::resync::digest::pack`]). There are no digests if the secondary has no data in the
-/// range.
+/// ([`crate::resync::digest::pack_digests`]). There are no digests if the secondary has no data in
+/// the range.
 pub type Digests = Vec<(u64, Bytes)>;
 
 /// A range of consecutive objects that the secondary created during a resync.
@@ -416,7 +417,7 @@ pub enum QueryResult {
     Details(Vec<Option<ObjectDetails>>),
     /// `None` if the directory does not exist.
     Entries(Option<Entries>),
-    /// Like `Digests`.
+    /// The content digests that `verify` requested.
     Blocks(Digests),
     /// `None` if only a hole follows or the file does not exist.
     Data(Option<u64>),

@@ -27,7 +27,7 @@ thread_local! {
 /// process with code 1, unless the panic is contained.
 pub fn install_exit_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let contained = is_contained();
+        let contained = are_panics_contained();
         write_message(format_message(
             panic,
             std::thread::current().name(),
@@ -44,7 +44,7 @@ pub fn install_exit_hook() {
 /// Runs `work` and returns `None` if it panics, without terminating the process.
 ///
 /// Use it only for work that cannot leave shared state half updated.
-pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
+pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     let before = CONTAINED.replace(true);
     let outcome = catch_unwind(AssertUnwindSafe(work));
     CONTAINED.set(before);
@@ -53,12 +53,12 @@ pub fn contain<T>(work: impl FnOnce() -> T) -> Option<T> {
 
 /// Marks all panics on this thread as contained. The caller must catch them, as an executor does
 /// for each task.
-pub fn contain_thread() {
+pub fn contain_panics_on_thread() {
     CONTAINED.set(true);
 }
 
 /// Returns whether a panic on this thread would be contained instead of terminating the process.
-pub fn is_contained() -> bool {
+pub fn are_panics_contained() -> bool {
     CONTAINED.get()
 }
 
@@ -106,8 +106,8 @@ mod tests {
 
     #[test]
     fn contained_panic_does_not_propagate() {
-        assert_eq!(contain(|| 7), Some(7));
-        assert!(contain(|| panic!("contained, on purpose")).is_none_or(|()| false));
+        assert_eq!(catch_panic(|| 7), Some(7));
+        assert!(catch_panic(|| panic!("contained, on purpose")).is_none_or(|()| false));
         assert!(!CONTAINED.get(), "containment must end with the closure");
     }
 }

@@ -39,9 +39,10 @@ pub enum DataState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// Another history has won, so the local data is outdated.
+    /// A generation on another node has superseded this replica's history, so the local data is
+    /// outdated.
     Superseded,
-    /// Arbitration timed out. This does not mean that another history has won.
+    /// Arbitration timed out. This does not mean that this replica has been superseded.
     #[serde(rename = "unanswered")]
     ArbitrationTimeout,
     /// The engine was asked to exit or to stop serving before arbitration finished.

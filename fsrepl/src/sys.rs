@@ -22,20 +22,20 @@ fn last_errno() -> Errno {
     )
 }
 
-fn check(ret: libc::c_int) -> Sys<libc::c_int> {
+fn check_int_result(ret: libc::c_int) -> Sys<libc::c_int> {
     if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
-fn check_long(ret: libc::c_long) -> Sys<libc::c_long> {
+fn check_long_result(ret: libc::c_long) -> Sys<libc::c_long> {
     if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
-fn check_size(ret: libc::ssize_t) -> Sys<usize> {
+fn check_size_result(ret: libc::ssize_t) -> Sys<usize> {
     usize::try_from(ret).map_err(|_| last_errno())
 }
 
 /// Returns a NUL-terminated copy of `name`, or `EINVAL` if `name` contains a NUL byte.
-pub fn cstr(name: &OsStr) -> Sys<CString> {
+pub fn to_cstring(name: &OsStr) -> Sys<CString> {
     CString::new(name.as_bytes()).map_err(|_| Errno::INVAL)
 }
 
@@ -129,7 +129,7 @@ pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
             flags,
         )
     };
-    check_long(ret)?;
+    check_long_result(ret)?;
     Ok(Handle::from_raw(&raw))
 }
 
@@ -166,7 +166,7 @@ fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_in
             flags | libc::O_CLOEXEC,
         )
     };
-    let fd = check_long(fd)?;
+    let fd = check_long_result(fd)?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
@@ -274,7 +274,7 @@ fn reset_inherited_attributes() {
 /// Gives the calling thread a private umask and working directory.
 pub fn unshare_fs_attributes() -> Sys<()> {
     // SAFETY: unsharing the file system attributes does not access this process's memory.
-    check(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
+    check_int_result(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
 /// Sets the umask of the calling thread (see [`unshare_fs_attributes`]).
@@ -298,13 +298,13 @@ pub fn set_fs_ids(uid: u32, gid: u32) {
 /// all threads.
 pub fn set_thread_groups(groups: &[u32]) -> Sys<()> {
     // SAFETY: `groups` is a valid array of `groups.len()` values of `gid_t` during the call.
-    check_long(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })
+    check_long_result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })
         .map(drop)
 }
 
 /// Returns the `/proc/self/fd` path of `fd`, which makes an `O_PATH` descriptor usable in
 /// path-based calls.
-fn proc_path(fd: BorrowedFd<'_>) -> [u8; 32] {
+fn format_proc_fd_path(fd: BorrowedFd<'_>) -> [u8; 32] {
     use std::io::Write;
     let mut path = [0u8; 32];
     // "/proc/self/fd/" and up to ten digits fit, and the zeroed buffer supplies the NUL.
@@ -314,9 +314,9 @@ fn proc_path(fd: BorrowedFd<'_>) -> [u8; 32] {
 
 /// Reads an extended attribute. Works for every file type and for `O_PATH` descriptors.
 pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize> {
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is writable for its length.
-    check_size(unsafe {
+    check_size_result(unsafe {
         libc::getxattr(
             path.as_ptr().cast(),
             name.as_ptr(),
@@ -329,25 +329,25 @@ pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize
 /// Lists the extended attributes of an object of any file type.
 pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     // SAFETY: `names` is writable for its length.
-    match check_size(unsafe {
+    match check_size_result(unsafe {
         libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len())
     }) {
         // `fd` is an `O_PATH` descriptor. Fall back to the slower path-based call.
         Err(Errno::BADF) => {}
         other => return other,
     }
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated, `names` is writable for its length.
-    check_size(unsafe {
+    check_size_result(unsafe {
         libc::listxattr(path.as_ptr().cast(), names.as_mut_ptr().cast(), names.len())
     })
 }
 
 /// Sets an extended attribute. `flags` is as in setxattr(2).
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> Sys<()> {
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is readable for its length.
-    check(unsafe {
+    check_int_result(unsafe {
         libc::setxattr(
             path.as_ptr().cast(),
             name.as_ptr(),
@@ -361,23 +361,24 @@ pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> S
 
 /// Removes an extended attribute.
 pub fn remove_xattr(fd: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated.
-    check(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)
+    check_int_result(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)
 }
 
 /// Changes the mode of any object except a symbolic link. Works for `O_PATH` descriptors.
 pub fn chmod(fd: BorrowedFd<'_>, mode: u32) -> Sys<()> {
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.
-    check(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
+    check_int_result(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
 }
 
 /// Reopens the object behind an `O_PATH` descriptor with different flags.
 pub fn reopen(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
-    let path = proc_path(fd);
+    let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.
-    let new = check(unsafe { libc::open(path.as_ptr().cast(), flags | libc::O_CLOEXEC) })?;
+    let new =
+        check_int_result(unsafe { libc::open(path.as_ptr().cast(), flags | libc::O_CLOEXEC) })?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(new) })
 }
@@ -403,7 +404,7 @@ pub fn inode_flags_ioctl(fd: BorrowedFd<'_>, request: u32, data: &mut [u8]) -> S
         return Err(Errno::INVAL);
     }
     // SAFETY: each of the four calls reads or writes at most `needed` bytes at the pointer.
-    check(unsafe {
+    check_int_result(unsafe {
         libc::ioctl(
             fd.as_raw_fd(),
             libc::Ioctl::from(request),
@@ -440,7 +441,7 @@ pub fn read_fully(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Sys<usize>
 }
 
 /// Returns the offset of the first data at or after `offset`, or `None` if only a hole follows.
-pub fn next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
+pub fn find_next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
     match seek(fd.as_fd(), offset as i64, libc::SEEK_DATA) {
         Ok(data) => Ok(Some(data as u64)),
         Err(Errno::NXIO) => Ok(None),
@@ -451,7 +452,7 @@ pub fn next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
 }
 
 /// Returns the end of the data at `offset`, or `u64::MAX` if no later hole is reported.
-pub fn next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
+pub fn find_next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
     match seek(fd.as_fd(), offset as i64, libc::SEEK_HOLE) {
         Ok(hole) if hole as u64 > offset => Ok(hole as u64),
         // The offset is past the end of the file, or the file system does not support holes.
@@ -467,14 +468,14 @@ pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys
         i64::try_from(length).map_err(|_| Errno::FBIG)?,
     );
     // SAFETY: touches no memory.
-    check(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
+    check_int_result(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
 }
 
 /// Flushes the entire file system that contains `fd`.
 pub fn syncfs(fd: impl AsFd) -> Sys<()> {
     crate::faults::step("syncfs")?;
     // SAFETY: touches no memory.
-    check(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
+    check_int_result(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
 }
 
 /// `F_GET_RW_HINT` and `F_SET_RW_HINT` from `linux/fcntl.h`.
@@ -482,24 +483,25 @@ const GET_WRITE_HINT: libc::c_int = 1035;
 const SET_WRITE_HINT: libc::c_int = 1036;
 
 /// Returns the write lifetime hint of an inode. `fd` must not be an `O_PATH` descriptor.
-pub fn write_hint(fd: BorrowedFd<'_>) -> Sys<u64> {
+pub fn get_write_hint(fd: BorrowedFd<'_>) -> Sys<u64> {
     let mut hint = 0u64;
     // SAFETY: the kernel writes one `u64` through the pointer, which is valid during the call.
-    check(unsafe { libc::fcntl(fd.as_raw_fd(), GET_WRITE_HINT, &raw mut hint) })?;
+    check_int_result(unsafe { libc::fcntl(fd.as_raw_fd(), GET_WRITE_HINT, &raw mut hint) })?;
     Ok(hint)
 }
 
 /// Sets the write lifetime hint of an inode, which the kernel keeps in memory only.
 pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
     // SAFETY: the kernel reads one `u64` through the pointer, which is valid during the call.
-    check(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) }).map(drop)
+    check_int_result(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) })
+        .map(drop)
 }
 
 /// Starts writeback of the dirty pages in the first `length` bytes of a file. This gives no
 /// durability, and does not consume an error that a later flush would report.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.
-    check(unsafe {
+    check_int_result(unsafe {
         libc::sync_file_range(
             fd.as_fd().as_raw_fd(),
             0,
@@ -511,18 +513,19 @@ pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
 }
 
 /// Writes back all dirty pages of a file and waits for them, without flushing the disk's cache.
-pub fn write_and_wait(fd: impl AsFd) -> Sys<()> {
+pub fn write_back_and_wait(fd: impl AsFd) -> Sys<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // SAFETY: touches no memory.
-    check(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) }).map(drop)
+    check_int_result(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) })
+        .map(drop)
 }
 
 /// Closes `fd` and returns the error that dropping it would discard.
 pub fn close(fd: OwnedFd) -> Sys<()> {
     // SAFETY: the descriptor is owned and is not used again; Linux releases it even on an error.
-    check(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
+    check_int_result(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
 }
 
 /// The attributes that [`set_mount_attributes`] applies to a mount.
@@ -588,7 +591,7 @@ pub struct TcpSendStats {
 }
 
 /// Returns the send statistics of a connection, from `TCP_INFO`.
-pub fn tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
+pub fn read_tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
     // `struct tcp_info` from <linux/tcp.h>, which is longer than libc's definition. `retransmits`
     // is a u8 at offset 2, `unacked` a u32 at 24, and `bytes_acked` a u64 at 120.
     let mut info = [0_u8; 128];
@@ -603,7 +606,7 @@ pub fn tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
             &raw mut len,
         )
     };
-    check(ret)?;
+    check_int_result(ret)?;
     if len as usize != info.len() {
         return Err(Errno::NOSYS);
     }
@@ -620,12 +623,13 @@ pub fn tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
 ///
 /// `fuser` allocates 16 MiB per thread, of which a request touches at most 1 MiB. By default, glibc
 /// raises its threshold when the first such buffer is freed, and may then clear the others eagerly.
-pub fn map_large_allocations() {
+pub fn set_malloc_mmap_threshold() {
     // SAFETY: `mallopt` takes two integers and locks the allocator itself.
     #[cfg(target_env = "gnu")]
     unsafe {
         libc::mallopt(libc::M_MMAP_THRESHOLD, 8 << 20);
-        // A fixed mapping threshold also freezes this one, whose default is only 128 KiB.
+        // Setting `M_MMAP_THRESHOLD` also stops glibc from adjusting the trim threshold, whose
+        // default is only 128 KiB.
         libc::mallopt(libc::M_TRIM_THRESHOLD, 16 << 20);
     }
 }
@@ -649,7 +653,7 @@ pub struct SharedCounters {
 
 /// Creates a memfd that holds `count` [`SharedCounters`]. Its size is sealed, so an accidental
 /// write to the descriptor fails.
-pub fn create_counters(count: usize) -> Sys<OwnedFd> {
+pub fn create_shared_counters(count: usize) -> Sys<OwnedFd> {
     use rustix::fs::{MemfdFlags, SealFlags};
     let memory =
         rustix::fs::memfd_create("counters", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
@@ -658,9 +662,9 @@ pub fn create_counters(count: usize) -> Sys<OwnedFd> {
     Ok(memory)
 }
 
-/// Maps a memfd from [`create_counters`] for the lifetime of the process. Returns `EINVAL` for any
-/// other descriptor.
-pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [SharedCounters]> {
+/// Maps a memfd from [`create_shared_counters`] for the lifetime of the process. Returns `EINVAL`
+/// for any other descriptor.
+pub fn map_shared_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [SharedCounters]> {
     use rustix::mm::{MapFlags, ProtFlags, mmap};
     let length = count * size_of::<SharedCounters>();
     if !rustix::fs::fcntl_get_seals(memory)?.contains(rustix::fs::SealFlags::SHRINK)
@@ -687,7 +691,7 @@ pub fn map_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [Share
 /// Runs `test` on a thread with a private mount namespace, so that its mounts disappear with the
 /// thread.
 #[cfg(test)]
-pub fn in_private_mounts<T: Send>(test: impl FnOnce() -> T + Send) -> T {
+pub fn run_in_private_mount_namespace<T: Send>(test: impl FnOnce() -> T + Send) -> T {
     use rustix::mount::{MountPropagationFlags, mount_change};
     use rustix::thread::{UnshareFlags, unshare_unsafe};
     testbed::require_root();
@@ -754,7 +758,7 @@ mod tests {
     fn handles_open_through_a_private_tree() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "content").unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let tree = PrivateTree::open(temp.path()).unwrap();
             rustix::mount::mount(
                 "none",

@@ -31,8 +31,8 @@ pub struct Disk {
 #[derive(Clone, Debug)]
 pub struct Image(PathBuf);
 
-fn run(host: &Host, words: &[&OsStr]) {
-    host.run(words);
+fn run_on_host(host: &Host, args: &[&OsStr]) {
+    host.run(args);
 }
 
 macro_rules! words {
@@ -44,25 +44,25 @@ impl Disk {
     pub fn new(host: &Host, fs_type: &str, megabytes: u64) -> Disk {
         let [memory, image_store, mount_point] =
             ["memory", "shelf", "disk"].map(|name| host.dir.join(name));
-        run(host, words!["mkdir", &memory, &image_store, &mount_point]);
-        run(
+        run_on_host(host, words!["mkdir", &memory, &image_store, &mount_point]);
+        run_on_host(
             host,
             words!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory],
         );
         let image = memory.join("shelf.img");
-        run(
+        run_on_host(
             host,
             words!["truncate", "-s", &format!("{IMAGE_STORE_MB}M"), &image],
         );
-        run(host, words!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
-        run(host, words!["mount", "-o", "loop", &image, &image_store]);
+        run_on_host(host, words!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
+        run_on_host(host, words!["mount", "-o", "loop", &image, &image_store]);
         let current = image_store.join("0.img");
-        run(
+        run_on_host(
             host,
             words!["truncate", "-s", &format!("{megabytes}M"), &current],
         );
         let force = if fs_type == "ext4" { "-F" } else { "-f" };
-        run(
+        run_on_host(
             host,
             words![&format!("mkfs.{fs_type}"), "-q", force, &current],
         );
@@ -89,7 +89,7 @@ impl Disk {
         } else {
             "loop"
         };
-        run(
+        run_on_host(
             host,
             words!["mount", "-o", options, &self.current, &self.mount_point],
         );
@@ -100,22 +100,22 @@ impl Disk {
     pub fn snapshot(&mut self, host: &Host) -> Image {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
-        run(host, words!["cp", "--reflink=always", &self.current, &copy]);
+        run_on_host(host, words!["cp", "--reflink=always", &self.current, &copy]);
         Image(copy)
     }
 
     /// Replaces the disk with a copy of `image`, even if it is in use. The image is not modified.
     pub fn restore(&mut self, host: &Host, image: &Image) {
-        run(host, words!["umount", "--lazy", &self.mount_point]);
-        run(host, words!["rm", "-f", &self.current]);
+        run_on_host(host, words!["umount", "--lazy", &self.mount_point]);
+        run_on_host(host, words!["rm", "-f", &self.current]);
         self.current = self.clone_image(host, image);
         self.mount(host);
     }
 
     /// Like [`Disk::restore`], but consumes the image.
-    pub fn boot(&mut self, host: &Host, image: Image) {
-        run(host, words!["umount", "--lazy", &self.mount_point]);
-        run(host, words!["rm", "-f", &self.current]);
+    pub fn boot_from_image(&mut self, host: &Host, image: Image) {
+        run_on_host(host, words!["umount", "--lazy", &self.mount_point]);
+        run_on_host(host, words!["rm", "-f", &self.current]);
         self.current = image.0;
         self.mount(host);
     }
@@ -123,7 +123,7 @@ impl Disk {
     fn clone_image(&mut self, host: &Host, image: &Image) -> PathBuf {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
-        run(host, words!["cp", "--reflink=always", &image.0, &copy]);
+        run_on_host(host, words!["cp", "--reflink=always", &image.0, &copy]);
         copy
     }
 }

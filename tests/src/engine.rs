@@ -1,7 +1,7 @@
 //! Runs the product's binary on a test host and collects its output.
 
-use crate::hosts::{Host, kill, only_child};
-use crate::lab::understudy;
+use crate::hosts::{Host, find_only_child_pid, send_signal};
+use crate::lab::understudy_binary;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::ffi::OsString;
@@ -85,7 +85,7 @@ pub struct Engine {
 }
 
 /// Returns a log destination that behaves like a full disk.
-pub fn full_disk() -> Stdio {
+pub fn full_disk_output() -> Stdio {
     File::options()
         .write(true)
         .open("/dev/full")
@@ -94,23 +94,23 @@ pub fn full_disk() -> Stdio {
 }
 
 /// Returns a log destination whose reader has exited.
-pub fn closed_pipe() -> Stdio {
+pub fn closed_pipe_output() -> Stdio {
     std::io::pipe().expect("create a pipe").1.into()
 }
 
 /// Returns a command that runs `understudy` on `host` with that host's state, run and configuration
 /// directories.
-pub fn command(host: &Host) -> Command {
-    command_under(host, &[])
+pub fn understudy_command(host: &Host) -> Command {
+    wrapped_understudy_command(host, &[])
 }
 
-/// Like [`command`], under a wrapper such as `prlimit --nofile=256`. The wrapper must `exec` the
-/// program.
-fn command_under(host: &Host, wrapper: &[String]) -> Command {
+/// Like [`understudy_command`], under a wrapper such as `prlimit --nofile=256`. The wrapper must
+/// `exec` the program.
+fn wrapped_understudy_command(host: &Host, wrapper: &[String]) -> Command {
     let mut argv = wrapper
         .iter()
         .map(OsString::from)
-        .chain([understudy().as_os_str().to_owned()]);
+        .chain([understudy_binary().as_os_str().to_owned()]);
     let mut command = host.command(argv.next().expect("the command includes the binary"));
     command.args(argv).env("NO_COLOR", "1");
     for name in ["state", "run", "config"] {
@@ -129,7 +129,7 @@ impl EngineBuilder {
 
     /// Prepares `understudy VERB ... --json` on `host`.
     pub fn without_dir(host: &Host, verb: &str) -> EngineBuilder {
-        let mut command = command_under(host, &[]);
+        let mut command = wrapped_understudy_command(host, &[]);
         command.arg(verb).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
@@ -142,7 +142,7 @@ impl EngineBuilder {
     }
 
     /// Prepares an arbitrary program on `host`. `name` is the name of its log.
-    pub fn program(host: &Host, program: &str, name: &str) -> EngineBuilder {
+    pub fn for_program(host: &Host, program: &str, name: &str) -> EngineBuilder {
         let log = host.dir.with_file_name(format!("{name}.log"));
         EngineBuilder {
             command: host.command(program),
@@ -154,7 +154,7 @@ impl EngineBuilder {
 
     /// Like [`EngineBuilder::new`], under a wrapper, for example one that sets resource limits.
     pub fn with_wrapper(host: &Host, wrapper: &[String], verb: &str, dir: &Path) -> EngineBuilder {
-        let mut command = command_under(host, wrapper);
+        let mut command = wrapped_understudy_command(host, wrapper);
         command.arg(verb).arg(dir).arg("--json");
         let name = format!("{}-{verb}", host.name);
         let log = host.dir.with_file_name(format!("{name}.log"));
@@ -210,7 +210,7 @@ impl EngineBuilder {
             format!("{}.said.log", self.log.display()),
         );
         let pid = wait_for(DEFAULT_TIMEOUT, || {
-            only_child(child.id()).or_else(|| exited_pid(&mut child))
+            find_only_child_pid(child.id()).or_else(|| placeholder_pid_if_exited(&mut child))
         });
         let pid = pid.expect("nsenter forks");
         Engine {
@@ -225,7 +225,7 @@ impl EngineBuilder {
 
 /// Returns the placeholder PID 0 if the process has already exited, in which case it has no child
 /// to find.
-fn exited_pid(child: &mut Child) -> Option<i32> {
+fn placeholder_pid_if_exited(child: &mut Child) -> Option<i32> {
     child.try_wait().expect("wait for a child").map(|_| 0)
 }
 
@@ -257,8 +257,9 @@ fn spawn_stdout_reader(
 }
 
 impl Engine {
-    /// Returns the number of lines so far, for use as the starting point of `wait_since`.
-    pub fn mark(&self) -> usize {
+    /// Returns the number of output events so far, for use as the starting point of
+    /// `wait_for_event_since`.
+    pub fn event_count(&self) -> usize {
         self.output
             .0
             .lock()
@@ -267,7 +268,7 @@ impl Engine {
             .len()
     }
 
-    /// Returns all events since `mark`.
+    /// Returns all events from index `mark` on.
     pub fn events_since(&self, mark: usize) -> Vec<OutputEvent> {
         self.output
             .0
@@ -278,7 +279,7 @@ impl Engine {
     }
 
     /// Waits for an event after `mark` that satisfies `predicate`.
-    pub fn wait_since(
+    pub fn wait_for_event_since(
         &self,
         mark: usize,
         description: &str,
@@ -316,7 +317,7 @@ impl Engine {
 
     /// Waits for the `ready` event.
     pub fn wait_ready(&self) {
-        self.wait_since(0, "`ready`", DEFAULT_TIMEOUT, |event| {
+        self.wait_for_event_since(0, "`ready`", DEFAULT_TIMEOUT, |event| {
             *event == OutputEvent::Ready
         });
     }
@@ -401,16 +402,16 @@ impl Engine {
 
     /// Sends SIGCONT. `nsenter` stops itself along with its child and must be woken too.
     pub fn thaw(&self) {
-        kill(self.pid, Signal::CONT);
-        kill(self.child.id() as i32, Signal::CONT);
+        send_signal(self.pid, Signal::CONT);
+        send_signal(self.child.id() as i32, Signal::CONT);
     }
 
     /// Sends SIGKILL and waits for the process to exit.
     pub fn kill(&mut self) {
-        kill(self.pid, Signal::KILL);
+        send_signal(self.pid, Signal::KILL);
         // `nsenter` may stop itself just after any single SIGCONT, so keep sending it.
         let status = wait_for(DEFAULT_TIMEOUT, || {
-            kill(self.child.id() as i32, Signal::CONT);
+            send_signal(self.child.id() as i32, Signal::CONT);
             self.child.try_wait().ok().flatten()
         });
         if status.is_none() {
@@ -456,7 +457,7 @@ impl Engine {
 
     /// Asserts that the engine refuses to start before it is ready: it exits with 3, and the last
     /// line of standard error contains all of `keywords`.
-    pub fn assert_refuses(mut self, keywords: &[&str]) {
+    pub fn assert_refuses_to_start(mut self, keywords: &[&str]) {
         let status = self.wait_exit(DEFAULT_TIMEOUT);
         let stderr = self.stderr();
         assert_eq!(
@@ -482,7 +483,7 @@ impl Engine {
 
     /// Asserts that the engine does not replicate and reports the reason, in a state event or on
     /// standard error, with at least one of `keywords`. It may exit with 3 or keep waiting.
-    pub fn assert_explains(&mut self, keywords: &[&str]) {
+    pub fn assert_explains_not_replicating(&mut self, keywords: &[&str]) {
         let has_keyword = |text: &str| {
             keywords
                 .iter()

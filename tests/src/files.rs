@@ -39,7 +39,7 @@ pub fn create_varied_tree(root: &Path) {
     )
     .expect("write a file");
     write(&"n".repeat(255), b"long name");
-    write("big", &pattern(1 << 20));
+    write("big", &patterned_bytes(1 << 20));
     fs::hard_link(root.join("link-a"), root.join("link-b")).expect("link");
     symlink("plain", root.join("symlink")).expect("link");
     create_sparse_file(&root.join("sparse"), 1 << 20);
@@ -48,12 +48,12 @@ pub fn create_varied_tree(root: &Path) {
     chown(root.join("deep"), Some(1234), Some(4321)).expect("chown");
     lchown(root.join("symlink"), Some(1234), Some(4321)).expect("chown");
     let path_of = |name: &str| root.join(name).into_os_string();
-    run("mkfifo", [path_of("fifo")]);
-    run(
+    run_checked("mkfifo", [path_of("fifo")]);
+    run_checked(
         "mknod",
         [path_of("null"), "c".into(), "1".into(), "3".into()],
     );
-    run(
+    run_checked(
         "setfattr",
         [
             "-n".into(),
@@ -63,11 +63,11 @@ pub fn create_varied_tree(root: &Path) {
             path_of("xattr"),
         ],
     );
-    run(
+    run_checked(
         "setfacl",
         ["-m".into(), "u:77:r,g:88:rw".into(), path_of("acl")],
     );
-    run(
+    run_checked(
         "setfacl",
         ["-d".into(), "-m".into(), "u:77:rwx".into(), path_of("deep")],
     );
@@ -77,16 +77,17 @@ pub fn create_varied_tree(root: &Path) {
 fn create_sparse_file(path: &Path, size: u64) {
     let file = fs::File::create(path).expect("create a file");
     file.set_len(size).expect("set the file size");
-    file.write_all_at(&pattern(4096), 0).expect("write");
-    file.write_all_at(&pattern(4096), size / 2).expect("write");
+    file.write_all_at(&patterned_bytes(4096), 0).expect("write");
+    file.write_all_at(&patterned_bytes(4096), size / 2)
+        .expect("write");
 }
 
 /// Returns `size` bytes that differ from block to block.
-pub fn pattern(size: usize) -> Vec<u8> {
+pub fn patterned_bytes(size: usize) -> Vec<u8> {
     (0..size).map(|i| (i / 4096 + i % 251) as u8).collect()
 }
 
-fn run(program: &str, args: impl IntoIterator<Item = std::ffi::OsString>) {
+fn run_checked(program: &str, args: impl IntoIterator<Item = std::ffi::OsString>) {
     let status = Command::new(program).args(args).status();
     assert!(
         status.is_ok_and(|s| s.success()),

@@ -15,10 +15,10 @@ pub fn run(args: &[&str]) -> bool {
             crate::cluster::ledger_server::serve(roots, address)
         }
         ["records", address, ref roots @ ..] if !roots.is_empty() => {
-            crate::fault_injection::server::serve(roots, address)
+            crate::fault_injection::server::serve_clients(roots, address)
         }
-        ["act"] => crate::model::actor::serve(),
-        ["machine"] => crate::machines::guest_agent::serve(),
+        ["act"] => crate::model::actor::serve_operations(),
+        ["machine"] => crate::machines::guest_agent::serve_commands(),
         _ => return false,
     }
     true

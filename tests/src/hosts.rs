@@ -4,9 +4,9 @@
 //! They wrap the hosts of `testbed` and tie them to a scenario's deadline and directory. Every
 //! failure panics.
 
-pub use testbed::host::kill;
+pub use testbed::host::send_signal;
 
-use crate::lab::{Lab, hand};
+use crate::lab::{Lab, helper_binary};
 use std::ffi::OsStr;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -38,17 +38,20 @@ pub struct Link {
 
 impl Lab {
     /// Starts a host.
-    pub fn host(self: &Arc<Lab>, name: &str) -> Host {
+    pub fn start_host(self: &Arc<Lab>, name: &str) -> Host {
         let dir = self.dir.join(name);
         fs::create_dir_all(&dir).expect("create the host's directory");
         let log = fs::File::create(self.dir.join(format!("{name}-host.log")))
             .expect("create the host's log");
-        let host_name = format!("us-{}-{name}", short_id(&self.id));
+        let host_name = format!("us-{}-{name}", shorten_lab_id(&self.id));
         let inner = testbed::host::Host::start(|first| {
-            first.arg(hand()).args(["init", &host_name]).stderr(log)
+            first
+                .arg(helper_binary())
+                .args(["init", &host_name])
+                .stderr(log)
         })
         .expect("start a host");
-        self.register(inner.pid());
+        self.register_host_init(inner.pid());
         Host {
             name: name.to_owned(),
             dir,
@@ -60,23 +63,23 @@ impl Lab {
 
     /// Connects two hosts with the network `10.77.N.0/24`. The first host gets `.1` and the second
     /// `.2`.
-    pub fn link(&self, first: &Host, second: &Host) -> Link {
-        let network = new_network();
+    pub fn link_hosts(&self, first: &Host, second: &Host) -> Link {
+        let network = allocate_network_number();
         let ends = self.create_veth_pair(first, second);
         let link = Link {
             first: (ends[0], Ipv4Addr::new(10, 77, network, 1)),
             second: (ends[1], Ipv4Addr::new(10, 77, network, 2)),
         };
-        for (host, (number, address)) in [(first, link.first), (second, link.second)] {
-            host.run([
+        for (start_host, (number, address)) in [(first, link.first), (second, link.second)] {
+            start_host.run([
                 "ip",
                 "address",
                 "add",
                 &format!("{address}/24"),
                 "dev",
-                &nic(number),
+                &interface_name(number),
             ]);
-            host.run(["ip", "link", "set", &nic(number), "up"]);
+            start_host.run(["ip", "link", "set", &interface_name(number), "up"]);
         }
         link
     }
@@ -84,13 +87,14 @@ impl Lab {
     /// Creates a veth pair without addresses and with both ends down. Returns the interface
     /// numbers.
     pub fn create_veth_pair(&self, first: &Host, second: &Host) -> [u8; 2] {
-        let ends = [first, second].map(|host| host.nics.fetch_add(1, Ordering::Relaxed));
+        let ends =
+            [first, second].map(|start_host| start_host.nics.fetch_add(1, Ordering::Relaxed));
         let status = Command::new("ip")
             .args([
                 "link",
                 "add",
                 "name",
-                &nic(ends[0]),
+                &interface_name(ends[0]),
                 "netns",
                 &first.inner.pid().to_string(),
             ])
@@ -99,7 +103,7 @@ impl Lab {
                 "veth",
                 "peer",
                 "name",
-                &nic(ends[1]),
+                &interface_name(ends[1]),
                 "netns",
                 &second.inner.pid().to_string(),
             ])
@@ -111,7 +115,7 @@ impl Lab {
 }
 
 /// Returns a network number that is unique within this test process.
-pub fn new_network() -> u8 {
+pub fn allocate_network_number() -> u8 {
     static NETWORK: AtomicU8 = AtomicU8::new(0);
     NETWORK.fetch_add(1, Ordering::Relaxed)
 }
@@ -124,12 +128,12 @@ impl Host {
             let bytes = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             (pid, String::from_utf8_lossy(&bytes).replace('\0', " "))
         };
-        self.inner.processes().into_iter().map(line).collect()
+        self.inner.list_processes().into_iter().map(line).collect()
     }
 
     /// Returns a command that runs inside this host.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
-        self.inner.command(program)
+        self.inner.build_command(program)
     }
 
     /// Runs a command and returns its output, regardless of its exit status.
@@ -160,7 +164,7 @@ impl Host {
 
     /// Returns the path through which the test process reaches `path` in this host. It is valid
     /// while the host is up.
-    pub fn view(&self, path: &Path) -> PathBuf {
+    pub fn external_path(&self, path: &Path) -> PathBuf {
         let relative = path.strip_prefix("/").expect("paths on hosts are absolute");
         Path::new("/proc")
             .join(self.inner.pid().to_string())
@@ -171,7 +175,7 @@ impl Host {
     /// Kills all processes of the host at once. Unlike a real power cut, this loses no written
     /// data.
     pub fn power_off(&mut self) {
-        self.lab.unregister(self.inner.pid());
+        self.lab.unregister_host_init(self.inner.pid());
         self.inner.power_off();
     }
 
@@ -196,7 +200,7 @@ impl Host {
     /// Silently drops the packets that arrive on interface `number` and match the nft expression
     /// `condition`. For example, `meta length > 1200` simulates a switch with a small MTU.
     pub fn drop_incoming(&self, number: u8, condition: &str) {
-        let device = nic(number);
+        let device = interface_name(number);
         self.load_nft_rules(&format!(
             "table netdev cut{number} {{ chain in {{ type filter hook ingress device \
              \"{device}\" priority 0; {condition} drop; }}\n\
@@ -210,12 +214,12 @@ impl Host {
     }
 
     /// Sets interface `number` up or down. Both ends detect the change.
-    pub fn set_link(&self, number: u8, up: bool) {
+    pub fn set_link_up(&self, number: u8, up: bool) {
         self.run([
             "ip",
             "link",
             "set",
-            &nic(number),
+            &interface_name(number),
             if up { "up" } else { "down" },
         ]);
     }
@@ -228,7 +232,7 @@ impl Host {
 
     /// Creates a file system in an image file and mounts it in this host only. Returns the mount
     /// point.
-    pub fn small_disk(&self, name: &str, kind: &str, megabytes: u64) -> PathBuf {
+    pub fn create_small_disk(&self, name: &str, kind: &str, megabytes: u64) -> PathBuf {
         let image = self.dir.join(format!("{name}.img"));
         let file = fs::File::create(&image).expect("create the image");
         file.set_len(megabytes << 20).expect("set the image size");
@@ -254,7 +258,7 @@ impl Host {
             mount_point.as_os_str(),
         ]);
         // The new file system must be empty.
-        let _ = fs::remove_dir(self.view(&mount_point).join("lost+found"));
+        let _ = fs::remove_dir(self.external_path(&mount_point).join("lost+found"));
         mount_point
     }
 }
@@ -267,29 +271,29 @@ impl Drop for Host {
 
 impl Link {
     /// Returns a socket address on the second host.
-    pub fn second_socket(&self, port: u16) -> SocketAddr {
+    pub fn second_host_socket_addr(&self, port: u16) -> SocketAddr {
         SocketAddr::new(IpAddr::V4(self.second.1), port)
     }
 
     /// Returns a socket address on the first host.
-    pub fn first_socket(&self, port: u16) -> SocketAddr {
+    pub fn first_host_socket_addr(&self, port: u16) -> SocketAddr {
         SocketAddr::new(IpAddr::V4(self.first.1), port)
     }
 }
 
 /// Returns the only child of process `pid`, or `None` if it has none yet.
-pub fn only_child(pid: u32) -> Option<i32> {
+pub fn find_only_child_pid(pid: u32) -> Option<i32> {
     let path = format!("/proc/{pid}/task/{pid}/children");
     let text = fs::read_to_string(path).ok()?;
     text.split_whitespace().next()?.parse().ok()
 }
 
 /// Returns the name of interface `number`.
-pub fn nic(number: u8) -> String {
+pub fn interface_name(number: u8) -> String {
     format!("eth{number}")
 }
 
 /// Returns the `PID-N` prefix of a lab ID, because host names are limited to 64 bytes.
-fn short_id(id: &str) -> String {
+fn shorten_lab_id(id: &str) -> String {
     id.splitn(3, '-').take(2).collect::<Vec<_>>().join("-")
 }

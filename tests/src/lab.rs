@@ -26,10 +26,10 @@ const LOG_TAIL: usize = 9000;
 static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Runs `body` as the scenario `name`. After `limit`, its hosts are powered off and the test fails.
-pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send + 'static) {
+pub fn run_scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send + 'static) {
     testbed::require_root();
     // Build the binary first, so that compiling does not count towards the deadline.
-    understudy();
+    understudy_binary();
     let lab = Lab::new(name);
     let (done, results) = channel();
     let thread_lab = lab.clone();
@@ -47,9 +47,9 @@ pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send
         Err(RecvTimeoutError::Timeout) => {
             eprintln!("{name}: timed out after {limit:?}; powering off its hosts");
             lab.print_logs();
-            lab.power_off();
+            lab.power_off_hosts();
             let _ = results.recv_timeout(THREAD_EXIT_TIMEOUT);
-            lab.remove();
+            lab.remove_scratch_dir();
             panic!("{name}: timed out after {limit:?}");
         }
         Err(RecvTimeoutError::Disconnected) => panic!("{name}: the thread exited without a result"),
@@ -58,8 +58,8 @@ pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send
     if result.is_err() {
         lab.print_logs();
     }
-    lab.power_off();
-    lab.remove();
+    lab.power_off_hosts();
+    lab.remove_scratch_dir();
     if let Err(panic) = result {
         std::panic::resume_unwind(panic);
     }
@@ -68,7 +68,7 @@ pub fn scenario(name: &str, limit: Duration, body: impl FnOnce(&Arc<Lab>) + Send
 impl Lab {
     /// Creates a lab with a new scratch directory.
     pub fn new(name: &str) -> Arc<Lab> {
-        remove_leftovers();
+        remove_stale_scratch_dirs();
         let id = format!(
             "{}-{}-{name}",
             std::process::id(),
@@ -84,7 +84,7 @@ impl Lab {
     }
 
     /// Registers the init process of a host, so that it can be killed at the deadline.
-    pub(crate) fn register(&self, init: i32) {
+    pub(crate) fn register_host_init(&self, init: i32) {
         self.inits
             .lock()
             .expect("the lock is not poisoned")
@@ -92,7 +92,7 @@ impl Lab {
     }
 
     /// Unregisters a host that has been powered off.
-    pub(crate) fn unregister(&self, init: i32) {
+    pub(crate) fn unregister_host_init(&self, init: i32) {
         self.inits
             .lock()
             .expect("the lock is not poisoned")
@@ -100,7 +100,7 @@ impl Lab {
     }
 
     /// Empties the scratch directory, for scenarios that start over with new hosts.
-    pub fn clear(&self) {
+    pub fn clear_scratch_dir(&self) {
         let Ok(entries) = fs::read_dir(&self.dir) else {
             return;
         };
@@ -109,10 +109,10 @@ impl Lab {
             .for_each(|entry| remove_tree(&entry.path()));
     }
 
-    fn power_off(&self) {
+    fn power_off_hosts(&self) {
         let inits = std::mem::take(&mut *self.inits.lock().expect("the lock is not poisoned"));
         for init in inits {
-            crate::hosts::kill(init, rustix::process::Signal::KILL);
+            crate::hosts::send_signal(init, rustix::process::Signal::KILL);
         }
     }
 
@@ -128,7 +128,7 @@ impl Lab {
         }
     }
 
-    fn remove(&self) {
+    fn remove_scratch_dir(&self) {
         if std::env::var_os("UNDERSTUDY_KEEP").is_some() {
             eprintln!("kept: {}", self.dir.display());
         } else {
@@ -157,7 +157,7 @@ fn print_logs_in(directory: &Path) {
 
 impl Drop for Lab {
     fn drop(&mut self) {
-        self.power_off();
+        self.power_off_hosts();
         if std::env::var_os("UNDERSTUDY_KEEP").is_none() {
             remove_tree(&self.dir);
         }
@@ -178,7 +178,7 @@ fn scratch_root() -> PathBuf {
 
 /// Removes the directories of test processes that have exited. Their hosts are already gone,
 /// because a host's init process exits when the pipe from its test process closes.
-fn remove_leftovers() {
+fn remove_stale_scratch_dirs() {
     static ONCE: OnceLock<()> = OnceLock::new();
     ONCE.get_or_init(|| {
         let Ok(entries) = fs::read_dir(scratch_root()) else {
@@ -223,7 +223,7 @@ pub fn remove_tree(path: &Path) {
 
 /// Returns the path of the `understudy` binary: `UNDERSTUDY_BIN`, or else the workspace's binary,
 /// built with the same profile as this test.
-pub fn understudy() -> &'static Path {
+pub fn understudy_binary() -> &'static Path {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| {
         if let Some(path) = std::env::var_os("UNDERSTUDY_BIN") {
@@ -261,12 +261,12 @@ pub fn understudy() -> &'static Path {
 
 /// Returns the path of the helper that runs inside hosts (`hand.rs`): `UNDERSTUDY_HAND`, or else
 /// the one in the build directory.
-pub fn hand() -> PathBuf {
+pub fn helper_binary() -> PathBuf {
     std::env::var_os("UNDERSTUDY_HAND").map_or_else(|| profile_dir().join("hand"), PathBuf::from)
 }
 
 /// Returns the path of a tool that `tests/setup` has built.
-pub fn tool(name: &str) -> PathBuf {
+pub fn tool_path(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target/tools/bin")
         .join(name);

@@ -13,8 +13,11 @@ mod work;
 #[cfg(test)]
 mod controls;
 
-pub use check::{CheckResult, Flushed, check_final, check_flushed, check_live, check_write_behind};
-pub use state::{Observed, read_all, read_register};
+pub use check::{
+    CheckResult, Flushed, check_changing_tree, check_final_state, check_flushed_operations_present,
+    check_state_after_early_acks,
+};
+pub use state::{Observed, read_all_registers, read_register};
 pub use work::{OpHistory, OpObserver, Workload};
 
 /// The number of slots in each slot file.

@@ -10,8 +10,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Number of records that [`MappedWriter::store`] writes. They need several times as many requests
-/// as the kernel sends at once.
+/// Number of records that [`MappedWriter::fill_records`] writes. They need several times as many
+/// requests as the kernel sends at once.
 pub const RECORDS: usize = FILES * RECORDS_PER_FILE;
 const FILES: usize = 3;
 const RECORDS_PER_FILE: usize = 100;
@@ -42,8 +42,8 @@ impl MappedWriter {
     fn start_with(mut command: Command, host: &Host, dir: &Path) -> MappedWriter {
         let size = RECORDS_PER_FILE * STRIDE;
         let mut script = String::new();
-        for path in files(dir) {
-            let file = File::create(host.view(&path)).expect("create a file");
+        for path in mapped_file_paths(dir) {
+            let file = File::create(host.external_path(&path)).expect("create a file");
             file.set_len(size as u64).expect("extend the file");
             script += &format!("open {}\nmmap -w 0 {size}\nclose\n", path.display());
         }
@@ -52,12 +52,12 @@ impl MappedWriter {
             child: command.spawn().expect("start xfs_io"),
             marker: host.dir.join("mapped-writer.done"),
         };
-        writer.execute(&script);
+        writer.execute_script(&script);
         writer
     }
 
     /// Fills every record with `value`, which must not be 0.
-    pub fn store(&mut self, value: u8) {
+    pub fn fill_records(&mut self, value: u8) {
         let mut script = String::new();
         for file in 0..FILES {
             script += &format!("mmap {file}\n");
@@ -65,7 +65,7 @@ impl MappedWriter {
                 script += &format!("mwrite -S {value} {} {RECORD_BYTES}\n", record * STRIDE);
             }
         }
-        self.execute(&script);
+        self.execute_script(&script);
     }
 
     /// Lets the process exit without `msync` or `munmap`, and waits for it.
@@ -74,7 +74,7 @@ impl MappedWriter {
         self.child.wait().expect("wait for xfs_io");
     }
 
-    fn execute(&mut self, script: &str) {
+    fn execute_script(&mut self, script: &str) {
         let stdin = self.child.stdin.as_mut().expect("the input is a pipe");
         writeln!(stdin, "{script}open -f {}\nclose", self.marker.display()).expect("send commands");
         wait_for(3 * DEFAULT_TIMEOUT, || fs::remove_file(&self.marker).ok())
@@ -82,7 +82,7 @@ impl MappedWriter {
     }
 }
 
-fn files(dir: &Path) -> impl Iterator<Item = PathBuf> {
+fn mapped_file_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
     (0..FILES).map(move |number| dir.join(format!("mapped-{number}")))
 }
 
@@ -95,11 +95,11 @@ pub fn count_records(dir: &Path, value: u8) -> usize {
             .filter(|record| record.starts_with(&[value; RECORD_BYTES]))
             .count()
     };
-    files(dir).map(count).sum()
+    mapped_file_paths(dir).map(count).sum()
 }
 
 /// Waits until exactly `count` periodic writeback helpers run on `host`, and returns their PIDs.
-pub fn wait_for_helpers(host: &Host, count: usize) -> Vec<i32> {
+pub fn wait_for_writeback_helpers(host: &Host, count: usize) -> Vec<i32> {
     let helpers = || {
         let mut processes = host.processes();
         processes.retain(|(_, line)| line.contains(" writeback periodic"));

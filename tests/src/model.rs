@@ -1,7 +1,7 @@
-//! Checks that the mount behaves like a plain directory. The same random operations run on both, in
-//! processes of several users, and every result and errno must match.
+//! Checks that the mount behaves like an ordinary directory. The same random operations run on
+//! both, in processes of several users, and every result and errno must match.
 //!
-//! `op` defines the operations, `act` executes one in a user's process, `generate` creates random
+//! `op` defines the operations, `actor` executes one in a user's process, `generate` creates random
 //! sequences, `side` manages the processes of one directory, and `shrink` minimises a failing
 //! sequence.
 
@@ -14,7 +14,7 @@ mod side;
 #[cfg(test)]
 mod controls;
 
-pub use generate::generate;
+pub use generate::generate_ops;
 pub use op::{Op, Reply};
 pub use side::{Launch, Side, USERS, User};
 
@@ -28,10 +28,10 @@ pub struct Divergence {
 }
 
 /// Runs `ops` on two fresh directories side by side.
-pub fn compare(ops: &[(usize, Op)], mut sides: [Side; 2]) -> Option<Divergence> {
+pub fn find_divergence(ops: &[(usize, Op)], mut sides: [Side; 2]) -> Option<Divergence> {
     for (index, (user, op)) in ops.iter().enumerate() {
         let [first, second] = &mut sides;
-        let replies = [first.run(*user, op), second.run(*user, op)];
+        let replies = [first.execute_op(*user, op), second.execute_op(*user, op)];
         if replies[0] != replies[1] {
             return Some(Divergence { index, replies });
         }
@@ -53,11 +53,11 @@ pub fn describe_divergence(
     ops: &[(usize, Op)],
     mut fresh: impl FnMut() -> [Side; 2],
 ) -> Option<String> {
-    let divergence = compare(ops, fresh())?;
-    let ops = shrink::shrink(&ops[..=divergence.index], |ops| {
-        compare(ops, fresh()).is_some_and(|d| d.index + 1 == ops.len())
+    let divergence = find_divergence(ops, fresh())?;
+    let ops = shrink::shrink_failing_sequence(&ops[..=divergence.index], |ops| {
+        find_divergence(ops, fresh()).is_some_and(|d| d.index + 1 == ops.len())
     });
-    let replies = compare(&ops, fresh()).map_or(divergence.replies, |d| d.replies);
+    let replies = find_divergence(&ops, fresh()).map_or(divergence.replies, |d| d.replies);
     let lines: Vec<_> = ops
         .iter()
         .map(|(user, op)| format!("  as {}: {op:?}", USERS[*user].uid))

@@ -16,7 +16,7 @@ use testbed::sql::{MARIADB, MARIADB_INSTALL};
 /// Explains how to obtain MySQL when [`Installation::find`] returns `None`.
 pub const MYSQL_MISSING: &str = "MySQL 8.4 or later is not installed (MariaDB does not count): \
     install micromamba and run tests/setup, or install MySQL's own packages";
-/// The server's socket on a host prepared by [`Flavor::install`].
+/// The server's socket on a host prepared by [`Flavor::prepare_host`].
 pub const SOCKET: &str = "/run/mysqld/mysqld.sock";
 
 const OLDEST_MYSQL: (u32, u32) = (8, 4);
@@ -25,7 +25,7 @@ const OLDEST_MYSQL: (u32, u32) = (8, 4);
 const MOUNTED_PREFIX: &str = "/run/mysql-prefix";
 /// Temporary files are named by PID, which is not unique across hosts, so `/tmp` cannot be shared.
 const TMPDIR: &str = "/run/mysql-tmp";
-/// Run once in every new data directory.
+/// The statements that are run once in every new data directory.
 const INIT_SQL: &str = "FLUSH PRIVILEGES;\n\
     CREATE DATABASE work;\n\
     CREATE USER 'clients'@'%';\n\
@@ -60,23 +60,23 @@ impl Installation {
     }
 
     /// Returns the path of `mysqld`. Users other than root may be unable to reach it.
-    pub fn server(&self) -> PathBuf {
+    pub fn server_path(&self) -> PathBuf {
         self.prefix.join(self.server_dir).join("mysqld")
     }
 
     /// Returns the path of a client program or utility.
-    pub fn program(&self, name: &str) -> PathBuf {
+    pub fn program_path(&self, name: &str) -> PathBuf {
         self.prefix.join("bin").join(name)
     }
 
     fn is_usable(&self) -> bool {
-        let banner = testbed::run(Command::new(self.server()).arg("--version"), "");
+        let banner = testbed::run_checked(Command::new(self.server_path()).arg("--version"), "");
         let is_mysql = banner.is_ok_and(|banner| {
             banner
                 .split_once(" Ver ")
                 .is_some_and(|(_, version)| is_supported_mysql(version))
         });
-        is_mysql && self.program("mysql").exists()
+        is_mysql && self.program_path("mysql").exists()
     }
 }
 
@@ -111,7 +111,7 @@ pub fn with_mysql(test: impl FnOnce(Flavor)) {
 
 impl Flavor {
     /// Returns the name of the module template.
-    pub fn template(self) -> &'static str {
+    pub fn template_name(self) -> &'static str {
         match self {
             Flavor::Mariadb => "mariadb",
             Flavor::Mysql => "mysql",
@@ -119,7 +119,7 @@ impl Flavor {
     }
 
     /// Returns the name of the server process.
-    pub fn process(self) -> &'static str {
+    pub fn process_name(self) -> &'static str {
         match self {
             Flavor::Mariadb => "mariadbd",
             Flavor::Mysql => "mysqld",
@@ -128,31 +128,34 @@ impl Flavor {
 
     /// Makes the server usable by the user `mysql` on `host`. Call this after every boot, once the
     /// host has a `/run` of its own.
-    pub fn install(self, host: &Host) {
+    pub fn prepare_host(self, host: &Host) {
         host.run(["install", "-d", "-o", "mysql", TMPDIR]);
         if self == Flavor::Mysql {
             host.run(["mkdir", MOUNTED_PREFIX]);
-            let prefix = mysql().prefix.display().to_string();
+            let prefix = require_mysql_installation().prefix.display().to_string();
             host.run(["mount", "--bind", "-o", "ro", &prefix, MOUNTED_PREFIX]);
         }
     }
 
-    /// Returns the directory of the server program on a host prepared by [`Flavor::install`].
+    /// Returns the directory of the server program on a host prepared by [`Flavor::prepare_host`].
     pub fn server_dir(self) -> String {
         match self {
             Flavor::Mariadb => "/usr/sbin".to_owned(),
-            Flavor::Mysql => format!("{MOUNTED_PREFIX}/{}", mysql().server_dir),
+            Flavor::Mysql => format!(
+                "{MOUNTED_PREFIX}/{}",
+                require_mysql_installation().server_dir
+            ),
         }
     }
 
-    /// Returns the path of the server program on a host prepared by [`Flavor::install`].
-    pub fn server(self) -> String {
-        format!("{}/{}", self.server_dir(), self.process())
+    /// Returns the path of the server program on a host prepared by [`Flavor::prepare_host`].
+    pub fn server_path(self) -> String {
+        format!("{}/{}", self.server_dir(), self.process_name())
     }
 
     /// Returns server options that reduce memory, disk space and start-up time. None of them
     /// affects durability.
-    pub fn options(self) -> Vec<String> {
+    pub fn server_options(self) -> Vec<String> {
         let specific: &[&str] = match self {
             Flavor::Mariadb => &["--innodb-log-file-size=32M"],
             // The X plugin's socket would be in the shared `/tmp`.
@@ -172,8 +175,8 @@ impl Flavor {
 
     /// Returns an SQL shell on `host` that prints bare rows and exits at the first error. The
     /// caller adds the user and the address.
-    pub fn shell(self, host: &Host) -> Command {
-        let mut shell = host.command(self.program("mariadb", "mysql"));
+    pub fn build_shell_command(self, host: &Host) -> Command {
+        let mut shell = host.command(self.select_program_path("mariadb", "mysql"));
         shell.args(MARIADB);
         shell
     }
@@ -183,25 +186,25 @@ impl Flavor {
     /// # Errors
     /// If the server is not reachable or a statement fails.
     pub fn query(self, host: &Host, statements: &str) -> std::io::Result<String> {
-        let mut shell = self.shell(host);
+        let mut shell = self.build_shell_command(host);
         shell.args(["--user=root", "--socket", SOCKET]);
-        testbed::run(&mut shell, statements).map(|output| output.trim().to_owned())
+        testbed::run_checked(&mut shell, statements).map(|output| output.trim().to_owned())
     }
 
     /// Returns the program that runs `CHECK TABLE` on a server.
-    pub fn table_checker(self) -> PathBuf {
-        self.program("mariadb-check", "mysqlcheck")
+    pub fn table_checker_path(self) -> PathBuf {
+        self.select_program_path("mariadb-check", "mysqlcheck")
     }
 
     /// Returns the program that verifies the page checksums of a tablespace file.
-    pub fn page_checker(self) -> PathBuf {
-        self.program("innochecksum", "innochecksum")
+    pub fn page_checker_path(self) -> PathBuf {
+        self.select_program_path("innochecksum", "innochecksum")
     }
 
-    fn program(self, of_mariadb: &str, of_mysql: &str) -> PathBuf {
+    fn select_program_path(self, of_mariadb: &str, of_mysql: &str) -> PathBuf {
         match self {
             Flavor::Mariadb => of_mariadb.into(),
-            Flavor::Mysql => mysql().program(of_mysql),
+            Flavor::Mysql => require_mysql_installation().program_path(of_mysql),
         }
     }
 
@@ -217,10 +220,11 @@ impl Flavor {
 
     /// Initialises the empty directory `data` with the server's own tool. The result has an empty
     /// database `work`, and the users `root` (local) and `clients` (remote) without passwords.
-    pub fn initialise(self, host: &Host, data: &Path) {
+    pub fn initialise_data_dir(self, host: &Host, data: &Path) {
         host.run([Path::new("chown"), Path::new("mysql:"), data]);
         let script = format!("{TMPDIR}/init.sql");
-        fs::write(host.view(Path::new(&script)), INIT_SQL).expect("write the initial statements");
+        fs::write(host.external_path(Path::new(&script)), INIT_SQL)
+            .expect("write the initial statements");
         host.run(["chown", "mysql", &script]);
         let command = match self {
             Flavor::Mariadb => ["mariadb-install-db"]
@@ -230,7 +234,7 @@ impl Flavor {
                 .chain([format!("--extra-file={script}")])
                 .collect(),
             Flavor::Mysql => vec![
-                self.server(),
+                self.server_path(),
                 "--no-defaults".to_owned(),
                 "--user=mysql".to_owned(),
                 "--initialize-insecure".to_owned(),
@@ -238,22 +242,31 @@ impl Flavor {
             ],
         };
         let datadir = format!("--datadir={}", data.display());
-        host.run(command.into_iter().chain([datadir]).chain(self.options()));
+        host.run(
+            command
+                .into_iter()
+                .chain([datadir])
+                .chain(self.server_options()),
+        );
     }
 
-    /// Fills the empty directory `data` like [`Flavor::initialise`], but from a copy that is cached
-    /// in the target directory, because initialising takes several seconds.
-    pub fn copy_initialised(self, host: &Host, data: &Path) {
+    /// Fills the empty directory `data` like [`Flavor::initialise_data_dir`], but from a copy that
+    /// is cached in the target directory, because initialising takes several seconds.
+    pub fn copy_initialised_data_dir(self, host: &Host, data: &Path) {
         static CREATING: Mutex<()> = Mutex::new(());
         let copy = |from: &Path, to: &Path| {
             let argv = ["cp", "--archive", "--sparse=always", "-T"].map(Path::new);
             host.run(argv.into_iter().chain([from, to]));
         };
         let mut key = DefaultHasher::new();
-        let version = host.run([&self.server(), "--version"]);
-        (version, self.options(), INIT_SQL).hash(&mut key);
+        let version = host.run([&self.server_path(), "--version"]);
+        (version, self.server_options(), INIT_SQL).hash(&mut key);
         let parent = target_dir().join("tmp");
-        let cache = parent.join(format!("{}-data-{:016x}", self.template(), key.finish()));
+        let cache = parent.join(format!(
+            "{}-data-{:016x}",
+            self.template_name(),
+            key.finish()
+        ));
 
         let creating = CREATING.lock().unwrap_or_else(PoisonError::into_inner);
         if cache.exists() {
@@ -262,7 +275,7 @@ impl Flavor {
             host.run(["chown", "-R", "mysql:", &data.display().to_string()]);
             return;
         }
-        self.initialise(host, data);
+        self.initialise_data_dir(host, data);
         // Other test processes must never see a partial copy. If one of them has published its own
         // in the meantime, the rename fails and that copy is used.
         let partial = cache.with_extension(std::process::id().to_string());
@@ -274,7 +287,7 @@ impl Flavor {
     }
 }
 
-fn mysql() -> &'static Installation {
+fn require_mysql_installation() -> &'static Installation {
     Installation::find().expect(MYSQL_MISSING)
 }
 

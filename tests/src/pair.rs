@@ -1,10 +1,10 @@
 //! The standard test setup: a primary on host `a` and a secondary on host `b`, connected by one
 //! link.
 
-use crate::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, command};
+use crate::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, understudy_command};
 use crate::hosts::{Host, Link};
 use crate::lab::Lab;
-use crate::tree::{Ignore, differences};
+use crate::tree::{Ignore, list_tree_differences};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -32,15 +32,15 @@ pub struct Pair {
 impl Pair {
     /// Creates the hosts, link, key and empty directories, without starting an engine.
     pub fn prepare(lab: &Arc<Lab>) -> Pair {
-        let a = lab.host("a");
-        let b = lab.host("b");
+        let a = lab.start_host("a");
+        let b = lab.start_host("b");
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("data"));
         Pair::on_hosts(lab, a, b, dir_a, dir_b)
     }
 
     /// Like [`Pair::prepare`], for existing hosts and given directories.
     pub fn on_hosts(lab: &Arc<Lab>, a: Host, b: Host, dir_a: PathBuf, dir_b: PathBuf) -> Pair {
-        let link = lab.link(&a, &b);
+        let link = lab.link_hosts(&a, &b);
         for (host, dir) in [(&a, &dir_a), (&b, &dir_b)] {
             host.run([Path::new("mkdir"), Path::new("-p"), dir]);
         }
@@ -59,7 +59,7 @@ impl Pair {
     }
 
     /// Returns an in-sync pair with default options.
-    pub fn in_sync(lab: &Arc<Lab>) -> Pair {
+    pub fn start_in_sync(lab: &Arc<Lab>) -> Pair {
         let mut pair = Pair::prepare(lab);
         pair.start();
         pair
@@ -72,24 +72,24 @@ impl Pair {
 
     /// Like [`Pair::start`], with additional options for `mount`.
     pub fn start_with(&mut self, options: &[&str]) {
-        self.secondary = Some(self.receive().spawn());
+        self.secondary = Some(self.receive_command().spawn());
         self.secondary().wait_ready();
-        self.primary = Some(self.mount().args(options).spawn());
+        self.primary = Some(self.mount_command().args(options).spawn());
         self.primary().wait_ready();
         self.wait_in_sync();
     }
 
     /// Returns the standard `understudy mount` command. Add options before calling `spawn`.
-    pub fn mount(&self) -> EngineBuilder {
-        let to = self.link.second_socket(PORT).to_string();
+    pub fn mount_command(&self) -> EngineBuilder {
+        let to = self.link.second_host_socket_addr(PORT).to_string();
         let start = EngineBuilder::with_wrapper(&self.a, &self.wrapper, "mount", &self.dir_a)
             .args(["--to", &to, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
     }
 
     /// Returns the standard `understudy receive` command.
-    pub fn receive(&self) -> EngineBuilder {
-        let listen = self.link.second_socket(PORT).to_string();
+    pub fn receive_command(&self) -> EngineBuilder {
+        let listen = self.link.second_host_socket_addr(PORT).to_string();
         let start = EngineBuilder::with_wrapper(&self.b, &self.wrapper, "receive", &self.dir_b)
             .args(["--listen", &listen, "--name", "pair"]);
         start.args([Path::new("--key"), &self.key])
@@ -115,20 +115,20 @@ impl Pair {
     }
 
     /// Returns the path of the mount as seen by the test process.
-    pub fn mounted(&self) -> PathBuf {
-        self.a.view(&self.dir_a)
+    pub fn mount_path(&self) -> PathBuf {
+        self.a.external_path(&self.dir_a)
     }
 
     /// Returns the path of the secondary's tree as seen by the test process. It is read-only while
     /// the secondary runs.
-    pub fn replica(&self) -> PathBuf {
-        self.b.view(&self.dir_b)
+    pub fn replica_path(&self) -> PathBuf {
+        self.b.external_path(&self.dir_b)
     }
 
     /// Runs `understudy sync`, which flushes everything to both disks, including lazily written
     /// times.
     pub fn sync(&self) {
-        let mut sync = command(&self.a);
+        let mut sync = understudy_command(&self.a);
         let output = sync
             .args(["sync", "pair", "--timeout", "60s"])
             .output()
@@ -148,7 +148,7 @@ impl Pair {
     /// Like [`Pair::assert_equal`], but omits `ignore` from the comparison.
     pub fn assert_equal_ignoring(&self, ignore: &Ignore) {
         self.sync();
-        let found = differences(&self.mounted(), &self.replica(), ignore);
+        let found = list_tree_differences(&self.mount_path(), &self.replica_path(), ignore);
         assert!(
             found.is_empty(),
             "mount and replica differ:\n{}",
@@ -157,19 +157,23 @@ impl Pair {
     }
 
     /// Compares the trees, stops both engines cleanly, and compares the backing directories.
-    pub fn finish(self) {
-        self.finish_ignoring(&Ignore::default());
+    pub fn stop_and_compare(self) {
+        self.stop_and_compare_ignoring(&Ignore::default());
     }
 
-    /// Like [`Pair::finish`], but omits `ignore` from the comparison.
-    pub fn finish_ignoring(mut self, ignore: &Ignore) {
+    /// Like [`Pair::stop_and_compare`], but omits `ignore` from the comparison.
+    pub fn stop_and_compare_ignoring(mut self, ignore: &Ignore) {
         self.assert_equal_ignoring(ignore);
         self.primary.take().expect("the primary is running").stop();
         self.secondary
             .take()
             .expect("the secondary is running")
             .stop();
-        let found = differences(&self.a.view(&self.dir_a), &self.b.view(&self.dir_b), ignore);
+        let found = list_tree_differences(
+            &self.a.external_path(&self.dir_a),
+            &self.b.external_path(&self.dir_b),
+            ignore,
+        );
         assert!(
             found.is_empty(),
             "the backing directories differ:\n{}",
@@ -179,7 +183,7 @@ impl Pair {
 
     /// Kills the secondary and waits until the primary is degraded.
     pub fn lose_secondary(&mut self) {
-        let mark = self.primary().mark();
+        let mark = self.primary().event_count();
         self.secondary
             .take()
             .expect("the secondary is running")
@@ -190,14 +194,14 @@ impl Pair {
     /// Waits until the primary reports ALONE after `mark`.
     pub fn wait_alone_since(&self, mark: usize) {
         self.primary()
-            .wait_since(mark, "ALONE", DEFAULT_TIMEOUT, |line| {
+            .wait_for_event_since(mark, "ALONE", DEFAULT_TIMEOUT, |line| {
                 line.is_state("ALONE")
             });
     }
 
     /// Starts or restarts the secondary and waits until both are in sync.
     pub fn restart_secondary(&mut self) {
-        self.secondary = Some(self.receive().spawn());
+        self.secondary = Some(self.receive_command().spawn());
         self.secondary().wait_ready();
         self.wait_in_sync();
     }
@@ -215,7 +219,7 @@ impl Pair {
 /// makes the name unique.
 pub fn create_key(path: &Path, n: u32) -> PathBuf {
     let path = path.with_extension(format!("{n}.key"));
-    let output = std::process::Command::new(crate::lab::understudy())
+    let output = std::process::Command::new(crate::lab::understudy_binary())
         .arg("keygen")
         .arg(&path)
         .output();

@@ -22,18 +22,18 @@ impl Rng {
     }
 
     /// Returns a number below `end`, which must not be 0.
-    pub fn below(&mut self, end: u64) -> u64 {
+    pub fn random_below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
     /// Returns true with probability 1/`n`.
     pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
+        self.random_below(n) == 0
     }
 
     /// Returns one of `choices`, which must not be empty.
     pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len() as u64) as usize]
+        choices[self.random_below(choices.len() as u64) as usize]
     }
 }
 
@@ -42,7 +42,7 @@ const DEFAULT_SEED: u64 = 20_261_123;
 
 /// Returns and prints the seed of this run. `UNDERSTUDY_SEED=N` selects a seed, and
 /// `UNDERSTUDY_SEED=random` derives one from the clock for soak runs.
-pub fn seed(label: &str) -> u64 {
+pub fn choose_and_print_seed(label: &str) -> u64 {
     let seed = match std::env::var("UNDERSTUDY_SEED") {
         Err(_) => DEFAULT_SEED,
         Ok(text) if text != "random" => text

@@ -35,7 +35,7 @@ pub struct Progress {
 
 impl Progress {
     /// Returns the number of acknowledged transactions of all clients.
-    pub fn total(&self) -> u32 {
+    pub fn total_acknowledged(&self) -> u32 {
         self.per_client.iter().sum()
     }
 
@@ -73,18 +73,18 @@ impl Clients {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Progress> {
+    fn lock_progress(&self) -> MutexGuard<'_, Progress> {
         self.progress.0.lock().expect("the lock is not poisoned")
     }
 
     /// Returns a copy of the current progress.
     pub fn progress(&self) -> Progress {
-        self.lock().clone()
+        self.lock_progress().clone()
     }
 
     /// Resets the longest gap and latency.
     pub fn reset_latency(&self) {
-        let mut progress = self.lock();
+        let mut progress = self.lock_progress();
         (
             progress.longest_gap,
             progress.longest_latency,
@@ -93,15 +93,15 @@ impl Clients {
     }
 
     /// Waits until a total of `n` transactions have been acknowledged.
-    pub fn wait_acknowledged(&self, n: u32, limit: Duration) {
+    pub fn wait_for_total_acks(&self, n: u32, limit: Duration) {
         self.wait_until(&format!("{n} transactions"), limit, |progress| {
-            progress.total() >= n
+            progress.total_acknowledged() >= n
         });
     }
 
     /// Waits until each client has `n` more acknowledged transactions, which shows that none has
     /// lost its connection.
-    pub fn wait_each(&self, n: u32, limit: Duration) {
+    pub fn wait_for_acks_from_each_client(&self, n: u32, limit: Duration) {
         let before = self.progress().per_client;
         self.wait_until(
             &format!("{n} more transactions of each client"),
@@ -123,7 +123,7 @@ impl Clients {
         condition: impl Fn(&Progress) -> bool,
     ) {
         let deadline = Instant::now() + limit;
-        let mut progress = self.lock();
+        let mut progress = self.lock_progress();
         while !condition(&progress) {
             let remaining = deadline.saturating_duration_since(Instant::now());
             assert!(
@@ -190,8 +190,8 @@ fn run_client(
 }
 
 /// Returns the path of a PostgreSQL program.
-pub fn postgresql_program(name: &str) -> String {
-    testbed::sql::postgresql_program(name).expect("run tests/setup")
+pub fn find_postgresql_program(name: &str) -> String {
+    testbed::sql::find_postgresql_program(name).expect("run tests/setup")
 }
 
 /// Asserts that every acknowledged row is present and that there are no gaps. `table` is the output

@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 pub struct Shape {
     /// The number of directories in the root.
     pub outer: u64,
-    /// The number of subdirectories in each of them.
+    /// The number of subdirectories in each top-level directory.
     pub inner: u64,
     /// The number of files in each subdirectory.
     pub files: u64,
@@ -34,21 +34,21 @@ pub struct Shape {
 }
 
 impl Shape {
-    fn outer(&self, rng: &mut Rng) -> String {
-        format!("d{}", rng.below(self.outer))
+    fn random_outer_dir_name(&self, rng: &mut Rng) -> String {
+        format!("d{}", rng.random_below(self.outer))
     }
 
-    fn inner(&self, rng: &mut Rng) -> String {
-        format!("d{}", rng.below(self.inner))
+    fn random_inner_dir_name(&self, rng: &mut Rng) -> String {
+        format!("d{}", rng.random_below(self.inner))
     }
 
     /// Returns the path of a random directory that probably exists.
     fn random_directory(&self, rng: &mut Rng) -> PathBuf {
-        let mut path = PathBuf::from(self.outer(rng));
+        let mut path = PathBuf::from(self.random_outer_dir_name(rng));
         if !rng.one_in(4) {
-            path.push(self.inner(rng));
+            path.push(self.random_inner_dir_name(rng));
             if rng.one_in(4) {
-                path.push(self.inner(rng));
+                path.push(self.random_inner_dir_name(rng));
             }
         }
         path
@@ -57,7 +57,7 @@ impl Shape {
     /// Returns the path of a random file that probably exists.
     fn random_file(&self, rng: &mut Rng) -> PathBuf {
         self.random_directory(rng)
-            .join(format!("f{}", rng.below(self.files)))
+            .join(format!("f{}", rng.random_below(self.files)))
     }
 }
 
@@ -85,7 +85,7 @@ impl Storm {
                 );
                 std::thread::spawn(move || {
                     while !stop.load(Ordering::Relaxed) {
-                        actor.act();
+                        actor.make_random_change();
                         attempts.fetch_add(1, Ordering::Relaxed);
                     }
                 })
@@ -120,7 +120,8 @@ impl Storm {
         }
     }
 
-    /// Stops the threads. Panics if any of them got an error that a plain directory never returns.
+    /// Stops the threads. Panics if any of them got an error that an ordinary, unreplicated
+    /// directory never returns.
     pub fn stop(self) {
         self.stop.store(true, Ordering::Relaxed);
         for worker in self.workers {

@@ -10,7 +10,7 @@ pub struct Versions(Vec<(PathBuf, Vec<u8>)>);
 
 impl Versions {
     /// Reads all regular files below `root`, except those in `.understudy`.
-    pub fn read(root: &Path) -> Versions {
+    pub fn read_from_tree(root: &Path) -> Versions {
         let (mut versions, mut pending) = (Vec::new(), vec![PathBuf::new()]);
         while let Some(directory) = pending.pop() {
             for entry in fs::read_dir(root.join(&directory)).expect("list a directory") {
@@ -28,7 +28,7 @@ impl Versions {
     }
 
     /// Returns the paths of the versions that are in none of `trees`.
-    pub fn missing_from(&self, trees: &[PathBuf]) -> Vec<&Path> {
+    pub fn find_missing_from(&self, trees: &[PathBuf]) -> Vec<&Path> {
         let is_in = |tree: &PathBuf, path: &Path, content: &[u8]| {
             fs::read(tree.join(path)).is_ok_and(|found| found == content)
         };
@@ -41,17 +41,17 @@ impl Versions {
 
     /// Panics unless every version is in the tree `root`.
     #[track_caller]
-    pub fn assert_in(&self, root: &Path) {
-        let missing = self.missing_from(&[root.to_owned()]);
+    pub fn assert_all_in_tree(&self, root: &Path) {
+        let missing = self.find_missing_from(&[root.to_owned()]);
         assert!(missing.is_empty(), "not in {}: {missing:?}", root.display());
     }
 
     /// Panics unless every version is in the replica `root` or in one of its conflict copies.
     #[track_caller]
     pub fn assert_preserved(&self, root: &Path) {
-        let mut trees = conflict_copies(root);
+        let mut trees = list_conflict_copies(root);
         trees.push(root.to_owned());
-        let missing = self.missing_from(&trees);
+        let missing = self.find_missing_from(&trees);
         assert!(
             missing.is_empty(),
             "lost in {}: {missing:?}",
@@ -62,7 +62,7 @@ impl Versions {
 
 /// Returns the trees of the conflict copies in the replica `root`. One without a manifest does not
 /// count, because the next start removes it.
-pub fn conflict_copies(root: &Path) -> Vec<PathBuf> {
+pub fn list_conflict_copies(root: &Path) -> Vec<PathBuf> {
     fs::read_dir(root.join(".understudy/kept"))
         .into_iter()
         .flatten()
@@ -73,7 +73,7 @@ pub fn conflict_copies(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Writes each file below `root`, with content that is unique to its path and `label`.
-pub fn write_files(root: &Path, label: &str, paths: &[&str]) {
+pub fn write_labelled_files(root: &Path, label: &str, paths: &[&str]) {
     for path in paths {
         let file = root.join(path);
         fs::create_dir_all(file.parent().expect("a parent")).expect("create a directory");
@@ -89,18 +89,18 @@ mod tests {
     fn a_lost_or_altered_or_unlisted_version_is_detected() {
         let lab = crate::lab::Lab::new("survivors");
         let root = lab.dir.as_path();
-        write_files(root, "old", &["a", "d/b", "d/c"]);
-        let versions = Versions::read(root);
-        versions.assert_in(root);
+        write_labelled_files(root, "old", &["a", "d/b", "d/c"]);
+        let versions = Versions::read_from_tree(root);
+        versions.assert_all_in_tree(root);
         fs::remove_file(root.join("a")).expect("remove");
-        write_files(root, "new", &["d/b"]);
-        let mut missing = versions.missing_from(&[root.to_owned()]);
+        write_labelled_files(root, "new", &["d/b"]);
+        let mut missing = versions.find_missing_from(&[root.to_owned()]);
         missing.sort();
         assert_eq!(missing, [Path::new("a"), Path::new("d/b")]);
 
         let copy = root.join(".understudy/kept/1");
-        write_files(&copy.join("tree"), "old", &["a", "d/b"]);
-        assert!(conflict_copies(root).is_empty());
+        write_labelled_files(&copy.join("tree"), "old", &["a", "d/b"]);
+        assert!(list_conflict_copies(root).is_empty());
         fs::write(copy.join("manifest.json"), "{}").expect("write");
         versions.assert_preserved(root);
     }

@@ -6,25 +6,25 @@ mod controls;
 use std::time::Duration;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::driver::{self, Options};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
-/// Faults per mode in the full tier.
+/// The number of faults injected per `ack` mode in the full test tier.
 const FAULTS: u64 = 60;
 
-fn read_number(variable: &str) -> Option<u64> {
+fn read_env_number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     let number = text.parse();
     Some(number.unwrap_or_else(|_| panic!("{variable} is `{text}`; use a number")))
 }
 
-fn read_list(variable: &str) -> Option<Vec<String>> {
+fn read_env_list(variable: &str) -> Option<Vec<String>> {
     let text = std::env::var(variable).ok()?;
     Some(text.split(',').map(str::to_owned).collect())
 }
 
 fn assert_survives_faults(ack: AckMode) {
     let name = ack.as_str();
-    if let Some(modes) = read_list("UNDERSTUDY_FAULT_ACK") {
+    if let Some(modes) = read_env_list("UNDERSTUDY_FAULT_ACK") {
         assert!(
             modes
                 .iter()
@@ -35,17 +35,21 @@ fn assert_survives_faults(ack: AckMode) {
             return testbed::skip("mode not selected by UNDERSTUDY_FAULT_ACK");
         }
     }
-    let faults = read_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::cases_for_tier(FAULTS));
+    let faults = read_env_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::cases_for_tier(FAULTS));
     let options = Options {
         // Each mode starts at another round, so that one seed gives four different schedules.
-        first_round: read_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
-        directories: read_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(1) as usize,
-        excluded_kinds: read_list("UNDERSTUDY_FAULT_EXCLUDE").unwrap_or_default(),
-        ..Options::new(ack, tests::rng::seed("fault injection"), faults)
+        first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
+        directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(1) as usize,
+        excluded_kinds: read_env_list("UNDERSTUDY_FAULT_EXCLUDE").unwrap_or_default(),
+        ..Options::new(
+            ack,
+            tests::rng::choose_and_print_seed("fault injection"),
+            faults,
+        )
     };
     let limit = Duration::from_secs(600 + 30 * faults);
-    scenario(&format!("faults-{name}"), limit, move |lab| {
-        driver::run(lab, options)
+    run_scenario(&format!("faults-{name}"), limit, move |lab| {
+        driver::run_fault_rounds(lab, options)
     });
 }
 

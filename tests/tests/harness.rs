@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tests::engine::wait_for;
-use tests::hosts::{Host, kill, only_child};
-use tests::lab::scenario;
+use tests::hosts::{Host, find_only_child_pid, send_signal};
+use tests::lab::run_scenario;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -24,7 +24,7 @@ fn can_connect(host: &Host, to: SocketAddr) -> bool {
 }
 
 /// Starts a process that listens on all addresses of `host`.
-fn listen(host: &Host) -> std::process::Child {
+fn spawn_tcp_listener(host: &Host) -> std::process::Child {
     let script = "use IO::Socket::INET; my $s = IO::Socket::INET->new(Listen => 9, LocalPort => \
          9000, ReuseAddr => 1) or die; $| = 1; print \"up\\n\"; while (my $c = $s->accept) { \
          close $c }";
@@ -41,27 +41,28 @@ fn listen(host: &Host) -> std::process::Child {
 
 #[test]
 fn links_carry_traffic_until_cut() {
-    scenario("links", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let link = lab.link(&a, &b);
-        let (mut listener_a, mut listener_b) = (listen(&a), listen(&b));
+    run_scenario("links", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let link = lab.link_hosts(&a, &b);
+        let (mut listener_a, mut listener_b) = (spawn_tcp_listener(&a), spawn_tcp_listener(&b));
         assert!(
-            can_connect(&a, link.second_socket(9000)) && can_connect(&b, link.first_socket(9000))
+            can_connect(&a, link.second_host_socket_addr(9000))
+                && can_connect(&b, link.first_host_socket_addr(9000))
         );
 
         b.block_incoming(link.second.0);
         assert!(
-            !can_connect(&a, link.second_socket(9000)),
+            !can_connect(&a, link.second_host_socket_addr(9000)),
             "b still receives packets from a"
         );
         b.unblock_incoming(link.second.0);
-        assert!(can_connect(&a, link.second_socket(9000)));
+        assert!(can_connect(&a, link.second_host_socket_addr(9000)));
 
-        a.set_link(link.first.0, false);
-        assert!(!can_connect(&b, link.first_socket(9000)));
-        a.set_link(link.first.0, true);
+        a.set_link_up(link.first.0, false);
+        assert!(!can_connect(&b, link.first_host_socket_addr(9000)));
+        a.set_link_up(link.first.0, true);
         let reconnected = wait_for(Duration::from_secs(10), || {
-            can_connect(&b, link.first_socket(9000)).then_some(())
+            can_connect(&b, link.first_host_socket_addr(9000)).then_some(())
         });
         assert!(reconnected.is_some());
         drop((a, b));
@@ -71,9 +72,9 @@ fn links_carry_traffic_until_cut() {
 
 #[test]
 fn link_can_be_cut_in_one_direction() {
-    scenario("one-way", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let link = lab.link(&a, &b);
+    run_scenario("one-way", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let link = lab.link_hosts(&a, &b);
         let received_packets = |host: &Host| -> u64 {
             host.run(["cat", "/sys/class/net/eth0/statistics/rx_packets"])
                 .trim()
@@ -85,7 +86,7 @@ fn link_can_be_cut_in_one_direction() {
         b.run(["mount", "-t", "sysfs", "sysfs", "/sys"]);
         a.block_incoming(link.first.0);
         let before = received_packets(&b);
-        assert!(!can_connect(&a, link.second_socket(9000)));
+        assert!(!can_connect(&a, link.second_host_socket_addr(9000)));
         assert!(
             received_packets(&b) > before,
             "a's packets must reach b although a receives nothing"
@@ -95,8 +96,8 @@ fn link_can_be_cut_in_one_direction() {
 
 #[test]
 fn hosts_have_private_names_mounts_and_processes() {
-    scenario("own", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+    run_scenario("own", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         assert!(
             a.run(["hostname"])
                 .starts_with(&format!("us-{}-", std::process::id()))
@@ -109,8 +110,8 @@ fn hosts_have_private_names_mounts_and_processes() {
             Path::new("x"),
             &a.dir,
         ]);
-        std::fs::write(a.view(&a.dir).join("here"), "").unwrap();
-        assert!(!a.dir.join("here").exists() && !b.view(&a.dir).join("here").exists());
+        std::fs::write(a.external_path(&a.dir).join("here"), "").unwrap();
+        assert!(!a.dir.join("here").exists() && !b.external_path(&a.dir).join("here").exists());
         assert!(
             b.run(["ps", "-e"]).lines().count() < 5,
             "b can see the processes of other hosts"
@@ -120,14 +121,14 @@ fn hosts_have_private_names_mounts_and_processes() {
 
 #[test]
 fn power_off_kills_every_process() {
-    scenario("power", LIMIT, |lab| {
-        let mut a = lab.host("a");
+    run_scenario("power", LIMIT, |lab| {
+        let mut a = lab.start_host("a");
         let mut stubborn = a
             .command("bash")
             .args(["-c", "trap '' TERM; setsid sleep 1000 & sleep 1000"])
             .spawn()
             .unwrap();
-        let inner_pid = wait_for(LIMIT, || only_child(stubborn.id())).unwrap();
+        let inner_pid = wait_for(LIMIT, || find_only_child_pid(stubborn.id())).unwrap();
         a.power_off();
         assert!(!a.is_up());
         let _ = stubborn.wait();
@@ -139,7 +140,7 @@ fn power_off_kills_every_process() {
 fn host_exits_when_test_is_killed() {
     testbed::require_root();
     // Simulate a killed test process, whose pipe to the host's init process closes.
-    let helper = tests::lab::hand();
+    let helper = tests::lab::helper_binary();
     let script = format!(
         "sleep 1000 | unshare --pid --fork --kill-child --uts {} init us-orphan",
         helper.display()
@@ -157,18 +158,18 @@ fn host_exits_when_test_is_killed() {
         .split_whitespace()
         .map(|pid| pid.parse().unwrap())
         .collect();
-    kill(children[0], Signal::KILL);
+    send_signal(children[0], Signal::KILL);
     let exit_status = wait_for(LIMIT, || test.try_wait().unwrap());
     assert!(exit_status.is_some(), "the host outlived the pipe");
 }
 
 #[test]
 fn small_disks_fill_up() {
-    scenario("disk", LIMIT, |lab| {
-        let a = lab.host("a");
+    run_scenario("disk", LIMIT, |lab| {
+        let a = lab.start_host("a");
         for kind in ["ext4", "xfs"] {
-            let disk = a.small_disk(kind, kind, if kind == "xfs" { 320 } else { 16 });
-            let file = a.view(&disk).join("big");
+            let disk = a.create_small_disk(kind, kind, if kind == "xfs" { 320 } else { 16 });
+            let file = a.external_path(&disk).join("big");
             let error = std::fs::write(file, vec![1; 400 << 20]).unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
         }
@@ -178,8 +179,8 @@ fn small_disks_fill_up() {
 #[test]
 #[should_panic(expected = "timed out after")]
 fn stuck_scenario_hits_deadline() {
-    scenario("stuck", Duration::from_secs(2), |lab| {
-        let a = lab.host("a");
+    run_scenario("stuck", Duration::from_secs(2), |lab| {
+        let a = lab.start_host("a");
         a.run(["sleep", "1000"]);
     });
 }

@@ -48,7 +48,7 @@ fn read_sources() -> Vec<CrateSource> {
                     directories.push(path);
                 } else if path.extension().is_some_and(|extension| extension == "rs") {
                     modules.insert(
-                        module_path(&path, &root),
+                        module_path_of_file(&path, &root),
                         strip_comments_and_tests(
                             &fs::read_to_string(&path).expect("read a source file"),
                         ),
@@ -67,7 +67,7 @@ fn read_sources() -> Vec<CrateSource> {
         .into()
 }
 
-fn module_path(path: &Path, root: &Path) -> ModulePath {
+fn module_path_of_file(path: &Path, root: &Path) -> ModulePath {
     let path: PathBuf = path
         .strip_prefix(root)
         .expect("the path is below the root")
@@ -129,7 +129,7 @@ fn expand_use_tree(path: &str) -> Vec<String> {
 
 /// Returns the paths in `text`: those in `use` declarations, and all others that start with `crate`
 /// or `super`.
-fn referenced_paths(text: &str) -> Vec<String> {
+fn find_referenced_paths(text: &str) -> Vec<String> {
     let mut found: Vec<String> = Vec::new();
     for statement in text
         .split("use ")
@@ -156,7 +156,12 @@ fn referenced_paths(text: &str) -> Vec<String> {
 impl CrateSource {
     /// Resolves `path`, as written in module `from`, to the module that defines the item. Follows
     /// re-exports.
-    fn resolve(&self, from: &ModulePath, path: &str, depth: usize) -> Option<ModulePath> {
+    fn resolve_defining_module(
+        &self,
+        from: &ModulePath,
+        path: &str,
+        depth: usize,
+    ) -> Option<ModulePath> {
         let mut parts = path.split("::").filter(|part| !part.is_empty()).peekable();
         let mut current = from.clone();
         match parts.peek()? {
@@ -191,7 +196,9 @@ impl CrateSource {
             .flat_map(|(statement, _)| expand_use_tree(statement))
             .find(|path| path.rsplit("::").next() == Some(item));
         match reexport {
-            Some(path) if depth < 4 => self.resolve(&current, &path, depth + 1).or(Some(current)),
+            Some(path) if depth < 4 => self
+                .resolve_defining_module(&current, &path, depth + 1)
+                .or(Some(current)),
             _ => Some(current),
         }
     }
@@ -201,9 +208,9 @@ impl CrateSource {
     fn find_cycles(&self) -> Vec<String> {
         let mut uses: BTreeMap<ModulePath, BTreeMap<String, BTreeSet<String>>> = BTreeMap::new();
         for (from, text) in &self.modules {
-            for to in referenced_paths(text)
+            for to in find_referenced_paths(text)
                 .iter()
-                .filter_map(|path| self.resolve(from, path, 0))
+                .filter_map(|path| self.resolve_defining_module(from, path, 0))
             {
                 let common = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
                 if let (Some(user), Some(used)) = (from.get(common), to.get(common)) {
@@ -219,7 +226,7 @@ impl CrateSource {
             let location = [vec![self.crate_name.to_owned()], directory]
                 .concat()
                 .join("/");
-            cyclic_components(&graph)
+            find_cyclic_components(&graph)
                 .into_iter()
                 .map(move |component| format!("{location}: {}", component.join(" ")))
         });
@@ -227,7 +234,10 @@ impl CrateSource {
     }
 }
 
-fn reachable_from(graph: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTreeSet<String> {
+fn find_reachable_modules(
+    graph: &BTreeMap<String, BTreeSet<String>>,
+    from: &str,
+) -> BTreeSet<String> {
     let (mut seen, mut pending) = (BTreeSet::new(), vec![from.to_owned()]);
     while let Some(module) = pending.pop() {
         pending.extend(
@@ -243,10 +253,10 @@ fn reachable_from(graph: &BTreeMap<String, BTreeSet<String>>, from: &str) -> BTr
 }
 
 /// Returns the strongly connected components that have more than one module.
-fn cyclic_components(graph: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<Vec<String>> {
+fn find_cyclic_components(graph: &BTreeMap<String, BTreeSet<String>>) -> BTreeSet<Vec<String>> {
     let reach: BTreeMap<&String, BTreeSet<String>> = graph
         .keys()
-        .map(|module| (module, reachable_from(graph, module)))
+        .map(|module| (module, find_reachable_modules(graph, module)))
         .collect();
     let leads_back = |module: &String, other: &String| {
         reach.get(other).is_some_and(|back| back.contains(module))

@@ -3,7 +3,7 @@
 //! that is based on this machine's files.
 
 use std::process::Command;
-use tests::lab::understudy;
+use tests::lab::understudy_binary;
 
 const PACKAGING: testbed::SlowSuite = testbed::SlowSuite {
     name: "packaging",
@@ -29,7 +29,10 @@ fn packages_install_and_remove_cleanly() {
         "private",
         script,
     ]);
-    let status = command.arg(understudy()).status().expect("run unshare");
+    let status = command
+        .arg(understudy_binary())
+        .status()
+        .expect("run unshare");
     assert!(
         status.success(),
         "the last line of the output names the step that failed"

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tests::engine::{Engine, EngineBuilder, wait_for};
 use tests::hosts::Host;
-use tests::lab::{Lab, scenario, tool};
+use tests::lab::{Lab, run_scenario, tool_path};
 
 const LIMIT: Duration = Duration::from_secs(240);
 /// A command prefix that runs as an unprivileged user with the supplementary group 77.
@@ -23,7 +23,7 @@ struct DirPair {
 
 impl DirPair {
     fn new(lab: &std::sync::Arc<Lab>) -> DirPair {
-        let host = lab.host("a");
+        let host = lab.start_host("a");
         let (plain, mounted) = (host.dir.join("plain"), host.dir.join("mounted"));
         for dir in [&plain, &mounted] {
             host.run([Path::new("mkdir"), dir]);
@@ -44,7 +44,7 @@ impl DirPair {
         }
     }
 
-    fn run_in(&self, dir: &Path, script: &str) -> String {
+    fn run_script_in(&self, dir: &Path, script: &str) -> String {
         let script = format!("cd {} && exec 2>&1\n{script}", dir.display());
         let output = self.host.try_run(["timeout", "60", "bash", "-c", &script]);
         let text = String::from_utf8_lossy(&output.stdout).replace(&*dir.to_string_lossy(), "DIR");
@@ -52,9 +52,9 @@ impl DirPair {
     }
 
     /// Asserts that the script behaves identically in both directories, and returns its output.
-    fn assert_same(&self, script: &str) -> String {
-        let plain = self.run_in(&self.plain, script);
-        let mounted = self.run_in(&self.mounted, script);
+    fn assert_same_in_both_dirs(&self, script: &str) -> String {
+        let plain = self.run_script_in(&self.plain, script);
+        let mounted = self.run_script_in(&self.mounted, script);
         assert_eq!(
             mounted, plain,
             "mount (left) and plain directory (right) differ in: {script}"
@@ -65,7 +65,7 @@ impl DirPair {
 
 /// Runs `body` as a scenario with a plain and a mounted directory.
 fn with_dir_pair(name: &str, body: fn(&DirPair)) {
-    scenario(name, LIMIT, move |lab| {
+    run_scenario(name, LIMIT, move |lab| {
         let mut dirs = DirPair::new(lab);
         body(&dirs);
         dirs.engine.stop();
@@ -87,7 +87,10 @@ fn pjdfstest_passes() {
              [dummy_auth]\n\
              entries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"]]\n";
         fs::write(&config, text).unwrap();
-        let (test, config) = (tool("pjdfstest"), config.to_string_lossy().into_owned());
+        let (test, config) = (
+            tool_path("pjdfstest"),
+            config.to_string_lossy().into_owned(),
+        );
         // Use a short path, because socket paths are limited to 108 bytes.
         dirs.host.run([
             Path::new("mount"),
@@ -130,7 +133,7 @@ fn fsx_passes() {
             config.to_string_lossy().into_owned(),
         );
         let args = [
-            &*tool("fsx").to_string_lossy(),
+            &*tool_path("fsx").to_string_lossy(),
             "-q",
             "-f",
             &config,
@@ -157,7 +160,7 @@ fn fsx_passes() {
 #[test]
 fn owners_groups_and_acls_match() {
     with_dir_pair("owners", |dirs| {
-        dirs.assert_same(&format!(
+        dirs.assert_same_in_both_dirs(&format!(
             "mkdir d g; chown 0:77 g; chmod 2775 g; chmod 777 d; umask 027\n\
              {AS_USER} touch d/f g/f; {AS_USER} mkdir g/s; {AS_USER} mkfifo d/p; {AS_USER} ln -s \
              t d/l\n\
@@ -186,21 +189,23 @@ fn set_id_bit_clearing_matches() {
                     "setpriv --reuid 1234 --regid 1235 --clear-groups",
                     "",
                 ] {
-                    dirs.assert_same(&format!(
+                    dirs.assert_same_in_both_dirs(&format!(
                         "rm -f f; echo data > f; chown 1234:77 f; chmod {mode} f; {user} bash -c \
                          '{change}'; stat -c '%a %u %g' f"
                     ));
                 }
             }
         }
-        dirs.assert_same("chmod 6755 f; perl -e 'chown -1, -1, \"f\" or die'; stat -c %a f");
+        dirs.assert_same_in_both_dirs(
+            "chmod 6755 f; perl -e 'chown -1, -1, \"f\" or die'; stat -c %a f",
+        );
     });
 }
 
 #[test]
 fn xattrs_and_their_permissions_match() {
     with_dir_pair("xattr", |dirs| {
-        dirs.assert_same(&format!(
+        dirs.assert_same_in_both_dirs(&format!(
             "echo > f; chmod 666 f; for n in user.a trusted.b security.c system.d bad; do \
              setfattr -n $n -v 1 f; done\n\
              getfattr -d -m - f; {AS_USER} getfattr -d -m - f; {AS_USER} setfattr -n trusted.x \
@@ -216,7 +221,7 @@ fn inode_flags_are_enforced() {
     with_dir_pair("flags", |dirs| {
         // Normalise the messages, because the mount rejects the first change where a plain
         // directory rejects the open.
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "{ echo data > f; chattr +i f; rm -f f; mv f g; ln f g; chmod 600 f; touch f; \
              truncate -s 0 f; cat f; chattr -i f\n\
              chattr +a f; echo more >> f; truncate -s 0 f; rm -f f; cat f; chattr -a f; lsattr f \
@@ -224,7 +229,7 @@ fn inode_flags_are_enforced() {
              mkdir d; touch d/x; chattr +i d; touch d/y; rm -f d/x; chattr -i d; rm -r d; } 2>&1 \
              | sed 's/:.*: Operation/: Operation/'",
         );
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "echo data > f; chattr +a f; perl -e 'open F, \"+<\", \"f\"; syswrite F, \"X\"'; cat \
              f; chattr -a f",
         );
@@ -234,7 +239,7 @@ fn inode_flags_are_enforced() {
 #[test]
 fn unlinked_open_files_stay_usable() {
     with_dir_pair("orphans", |dirs| {
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "echo old > f; exec 3<>f; rm f; echo new >&3; cat /proc/self/fd/3; stat -L -c '%h %s \
              %a' /proc/self/fd/3; chmod 640 /proc/self/fd/3\n\
              stat -L -c %a /proc/self/fd/3; echo 1 > a; echo 2 > b; exec 4<b; mv a b; cat b - \
@@ -243,14 +248,16 @@ fn unlinked_open_files_stay_usable() {
              through >&5; read line <&5; echo $line",
         );
         // Removing a FIFO that no process has open must not block on its other end.
-        dirs.assert_same("mkfifo p q; rm p; mv q r; rm r; mknod z b 7 200; rm z; ls");
+        dirs.assert_same_in_both_dirs("mkfifo p q; rm p; mv q r; rm r; mknod z b 7 200; rm z; ls");
     });
 }
 
 #[test]
 fn engine_closes_removed_files() {
     with_dir_pair("closed", |dirs| {
-        dirs.assert_same("mkdir d; for i in $(seq 2000); do echo x > d/$i; done; rm -r d");
+        dirs.assert_same_in_both_dirs(
+            "mkdir d; for i in $(seq 2000); do echo x > d/$i; done; rm -r d",
+        );
         let fds = format!("/proc/{}/fd", dirs.engine.pid());
         let deleted = || {
             fs::read_dir(&fds)
@@ -270,7 +277,7 @@ fn engine_closes_removed_files() {
 #[test]
 fn times_are_exact_and_never_run_backwards() {
     with_dir_pair("times", |dirs| {
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "for t in 0 0.999999999 -1 -0.000000001 -1000000000.5 2147483648.5 10000000000; do \
              touch -d @$t f; stat -c '%.9X %.9Y' f; done\n\
              perl -e 'use Time::HiRes \"stat\"; open F, \"+>\", \"m\"; my $last = 0; for \
@@ -283,13 +290,13 @@ fn times_are_exact_and_never_run_backwards() {
 #[test]
 fn unusual_names_match() {
     with_dir_pair("names", |dirs| {
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "for n in $(printf %0255d 0) $(printf %0256d 0) $(printf %05000d 0) $'a b' $'a\\nb' \
              $'\\xff\\xfe' ... -; do touch -- \"./$n\"; done; ls -b\n\
              for i in $(seq 60); do mkdir $(printf %0250d 0); cd $(printf %0250d 0); done; echo \
              deep > file; mv file file2; cat file2; cd /",
         );
-        dirs.assert_same(
+        dirs.assert_same_in_both_dirs(
             "mkdir r; touch r/x r/y; perl -e 'use Fcntl; print syscall(316, -100, \"r/x\", -100, \
              \"r/y\", $_), \" \", $!+0, \"\\n\" for 1, 2, 3, 8, 4'; stat -c '%F %t %T %a' r/x",
         );
@@ -298,15 +305,15 @@ fn unusual_names_match() {
 
 #[test]
 fn metadata_directory_is_inaccessible() {
-    scenario("hidden", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("hidden", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let dir = host.dir.join("data");
         fs::create_dir_all(dir.join(".understudy")).unwrap();
         let mut engine = EngineBuilder::new(&host, "mount", &dir)
             .args(["--passthrough", "--insecure"])
             .spawn();
         engine.wait_ready();
-        let mounted = host.view(&dir);
+        let mounted = host.external_path(&dir);
         assert_eq!(fs::read_dir(&mounted).unwrap().count(), 0);
         assert_eq!(fs::metadata(&mounted).unwrap().nlink(), 2);
         let meta_dir = mounted.join(".understudy");
@@ -338,8 +345,8 @@ fn metadata_directory_is_inaccessible() {
 
 #[test]
 fn open_files_can_exceed_engine_descriptor_limit() {
-    scenario("descriptors", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("descriptors", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let dir = host.dir.join("data");
         fs::create_dir(&dir).unwrap();
         let mut builder =

@@ -3,9 +3,9 @@
 //! `UNDERSTUDY_POWER_CUTS=N` sets the number of cuts, and `UNDERSTUDY_SEED=N` repeats a run.
 
 use std::time::Duration;
-use tests::lab::scenario;
-use tests::machines::{GUESTS, PowerCutPair, shuffled_kinds};
-use tests::rng::{Rng, seed};
+use tests::lab::run_scenario;
+use tests::machines::{GUESTS, PowerCutPair, shuffle_power_cut_kinds};
+use tests::rng::{Rng, choose_and_print_seed};
 
 /// The default number of cuts, which covers every kind. `UNDERSTUDY_POWER_CUTS=20` takes seven
 /// minutes on two otherwise idle cores.
@@ -25,18 +25,18 @@ fn flushed_data_and_dirty_regions_survive_power_cuts() {
         return;
     }
     let cuts = cut_count();
-    scenario(
+    run_scenario(
         "power",
         SETUP_TIMEOUT + TIMEOUT_PER_CUT * cuts as u32,
         move |lab| {
-            let seed = seed("power cuts");
-            let kinds = shuffled_kinds(cuts, &mut Rng::new(seed));
+            let seed = choose_and_print_seed("power cuts");
+            let kinds = shuffle_power_cut_kinds(cuts, &mut Rng::new(seed));
             let mut pair = PowerCutPair::start(lab, seed);
             for (n, kind) in kinds.into_iter().enumerate() {
                 eprintln!("cut {} of {cuts}", n + 1);
                 pair.run_cycle(kind);
             }
-            pair.finish();
+            pair.stop_and_compare_disks();
         },
     );
 }
@@ -47,9 +47,9 @@ fn checker_detects_ignored_flushes() {
     if !GUESTS.should_run() {
         return;
     }
-    scenario("lying", SETUP_TIMEOUT + TIMEOUT_PER_CUT, |lab| {
-        let mut pair = PowerCutPair::start(lab, seed("lying disks"));
-        let (flushed, missing) = pair.cut_with_ignored_flushes();
+    run_scenario("lying", SETUP_TIMEOUT + TIMEOUT_PER_CUT, |lab| {
+        let mut pair = PowerCutPair::start(lab, choose_and_print_seed("lying disks"));
+        let (flushed, missing) = pair.cut_power_with_ignored_flushes();
         eprintln!(
             "{flushed} flushed, {} missing, for example {:?}",
             missing.len(),

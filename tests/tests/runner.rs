@@ -1,5 +1,5 @@
-//! Controls for `tests/run`: a copy of it runs a small workspace whose tests fail, crash, hang and
-//! skip, and its summary must report each of them.
+//! Negative controls for `tests/run`: a copy of it runs a small workspace whose tests fail, crash,
+//! hang and skip, and its summary must report each of them.
 
 #![allow(clippy::unwrap_used)] // A panic is how a test fails.
 
@@ -43,33 +43,33 @@ impl Workspace {
     fn new() -> Workspace {
         let workspace = Workspace(Lab::new("runner"));
         let manifest = "[package]\nname = \"sample\"\nedition = \"2024\"\n[workspace]\n";
-        workspace.write("Cargo.toml", manifest);
-        workspace.write("src/lib.rs", "");
-        workspace.write("tests/controls/main.rs", CONTROLS);
-        workspace.write(
+        workspace.write_executable("Cargo.toml", manifest);
+        workspace.write_executable("src/lib.rs", "");
+        workspace.write_executable("tests/controls/main.rs", CONTROLS);
+        workspace.write_executable(
             "tests/controls/prerequisite.rs",
             include_str!("../testbed/src/prerequisite.rs"),
         );
-        workspace.write("tests/setup", "#!/bin/sh\necho \"setup with '$*'\"\n");
-        workspace.write("tests/fuzz/run", "#!/bin/sh\n[ \"$1\" -gt 0 ]\n");
+        workspace.write_executable("tests/setup", "#!/bin/sh\necho \"setup with '$*'\"\n");
+        workspace.write_executable("tests/fuzz/run", "#!/bin/sh\n[ \"$1\" -gt 0 ]\n");
         let source = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut copy = Command::new("cp");
         copy.arg("-r")
             .args([source.join("run"), source.join("runner")])
             .arg(workspace.0.dir.join("tests"));
-        testbed::run(&mut copy, "").unwrap();
+        testbed::run_checked(&mut copy, "").unwrap();
         workspace
     }
 
     /// Writes an executable file.
-    fn write(&self, name: &str, content: &str) {
+    fn write_executable(&self, name: &str, content: &str) {
         let path = self.0.dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, content).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    fn run(&self, arguments: &[&str], variables: &[(&str, &str)]) -> Report {
+    fn run_test_runner(&self, arguments: &[&str], variables: &[(&str, &str)]) -> Report {
         // Keep only what finds the toolchain: the other variables belong to the outer run.
         let inherited = std::env::vars_os().filter(|(name, _)| {
             [
@@ -115,7 +115,7 @@ impl Report {
 #[test]
 fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
     let report = Workspace::new()
-        .run(&["--quick", "good_"], &[])
+        .run_test_runner(&["--quick", "good_"], &[])
         .assert_result(0, "1 passed, 0 failed, 7 skipped")
         .assert_contains(
             "Skipped: no tool\n    sample/controls::good_lacks_a_tool\n    \
@@ -130,7 +130,7 @@ fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
 #[test]
 fn under_ci_only_missing_prerequisites_become_failures() {
     Workspace::new()
-        .run(&["--quick", "good_"], &[("CI", "true")])
+        .run_test_runner(&["--quick", "good_"], &[("CI", "true")])
         .assert_result(1, "1 passed, 2 failed, 5 skipped")
         .assert_contains("    sample/controls::good_lacks_a_tool: exit status 101");
 }
@@ -138,7 +138,7 @@ fn under_ci_only_missing_prerequisites_become_failures() {
 #[test]
 fn failures_and_crashes_are_named_and_other_tests_still_run() {
     Workspace::new()
-        .run(&["--quick", "bad_", "good_passes"], &[])
+        .run_test_runner(&["--quick", "bad_", "good_passes"], &[])
         .assert_result(1, "1 passed, 4 failed, 0 skipped")
         .assert_contains("the cause")
         .assert_contains("    sample/controls::bad_fails: exit status 101")
@@ -150,7 +150,7 @@ fn failures_and_crashes_are_named_and_other_tests_still_run() {
 #[test]
 fn a_hanging_test_is_named() {
     Workspace::new()
-        .run(&["--quick", "hangs"], &[("UNDERSTUDY_TEST_TIMEOUT", "1")])
+        .run_test_runner(&["--quick", "hangs"], &[("UNDERSTUDY_TEST_TIMEOUT", "1")])
         .assert_result(1, "0 passed, 1 failed, 0 skipped")
         .assert_contains("    sample/controls::hangs: timed out");
 }
@@ -158,13 +158,13 @@ fn a_hanging_test_is_named() {
 #[test]
 fn a_program_that_crashes_at_startup_is_named() {
     let workspace = Workspace::new();
-    workspace.write(
+    workspace.write_executable(
         "tests/startup.rs",
         r#"extern "C" fn crash() { std::process::abort() }
         #[used] #[unsafe(link_section = ".init_array")] static CRASH: extern "C" fn() = crash;"#,
     );
     workspace
-        .run(&["--quick", "good_passes"], &[])
+        .run_test_runner(&["--quick", "good_passes"], &[])
         .assert_result(1, "1 passed, 1 failed, 0 skipped")
         .assert_contains("    sample/startup: crashed or hung");
 }
@@ -172,9 +172,9 @@ fn a_program_that_crashes_at_startup_is_named() {
 #[test]
 fn a_program_that_does_not_compile_is_named() {
     let workspace = Workspace::new();
-    workspace.write("tests/broken.rs", "not Rust");
+    workspace.write_executable("tests/broken.rs", "not Rust");
     workspace
-        .run(&["--quick"], &[])
+        .run_test_runner(&["--quick"], &[])
         .assert_result(1, "0 passed, 1 failed, 0 skipped")
         .assert_contains("    sample (test \"broken\"): does not compile");
 }
@@ -182,7 +182,7 @@ fn a_program_that_does_not_compile_is_named() {
 #[test]
 fn a_filter_that_matches_nothing_fails() {
     Workspace::new()
-        .run(&["--quick", "misspelt"], &[])
+        .run_test_runner(&["--quick", "misspelt"], &[])
         .assert_result(1, "0 passed, 1 failed, 0 skipped");
 }
 
@@ -192,17 +192,17 @@ fn higher_tiers_run_setup_and_more_tests() {
     let workspace = Workspace::new();
     let filters = ["good_", "fuzz", "doctests"];
     workspace
-        .run(&filters, &[])
+        .run_test_runner(&filters, &[])
         .assert_result(0, "4 passed, 0 failed, 6 skipped")
         .assert_contains("setup with ''");
     workspace
-        .run(&[&["--full"], &filters[..]].concat(), &[])
+        .run_test_runner(&[&["--full"], &filters[..]].concat(), &[])
         .assert_result(0, "6 passed, 0 failed, 4 skipped")
         .assert_contains("setup with '--full'")
         .assert_contains("Skipped: /no/such/tool is missing");
-    workspace.write("tests/setup", "#!/bin/sh\nexit 1\n");
+    workspace.write_executable("tests/setup", "#!/bin/sh\nexit 1\n");
     workspace
-        .run(&[], &[])
+        .run_test_runner(&[], &[])
         .assert_result(1, "0 passed, 1 failed, 0 skipped")
         .assert_contains("    tests/setup: exit status 1");
 }

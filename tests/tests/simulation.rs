@@ -12,8 +12,8 @@ mod transcripts;
 const HISTORIES: u64 = 30_000;
 
 #[test]
-fn no_history_violates_a_guarantee() {
-    let first = rng::seed("simulation");
+fn no_history_violates_a_guarantee_in_simulation() {
+    let first = rng::choose_and_print_seed("simulation");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())
@@ -26,7 +26,7 @@ fn no_history_violates_a_guarantee() {
         let plan = Plan::from_seed(first.wrapping_add(n));
         let outcome = simulator.run_plan(&plan, Verbosity::Off);
         if let Some(failure) = &outcome.failure {
-            panic!("{}", simulator.explain(&plan, failure));
+            panic!("{}", simulator.explain_failure(&plan, failure));
         }
         slowest = slowest.max(outcome.recovery.unwrap_or(0));
         acknowledged += u64::from(outcome.acknowledged);
@@ -45,12 +45,12 @@ const FENCING_HISTORIES: u64 = 6_000;
 /// Unlike other clusters without a witness, a cluster with fencing must never have a split brain.
 #[test]
 fn fencing_without_a_quorum_loses_no_acknowledged_write() {
-    let first = rng::seed("fencing");
+    let first = rng::choose_and_print_seed("fencing");
     let simulator = Simulator::new(Defects::default());
     for n in 0..testbed::cases_for_tier(FENCING_HISTORIES) {
         let plan = Plan::with_fencing(first.wrapping_add(n));
         if let Some(failure) = &simulator.run_plan(&plan, Verbosity::Off).failure {
-            panic!("{}", simulator.explain(&plan, failure));
+            panic!("{}", simulator.explain_failure(&plan, failure));
         }
     }
 }
@@ -100,7 +100,7 @@ const DATA_LOSS_RULES: &[Rule] = &[
 
 /// Asserts that some history with these defects violates one of `rules`, or any rule if `rules` is
 /// empty.
-fn assert_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
+fn assert_defect_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
     let simulator = Simulator::new(variant);
     let violation = |seed: u64| {
         simulator
@@ -115,8 +115,8 @@ fn assert_caught(defect_name: &str, variant: Defects, rules: &[Rule]) {
 }
 
 #[test]
-fn ack_before_grant_is_caught() {
-    assert_caught(
+fn ack_before_quorum_grant_is_caught() {
+    assert_defect_caught(
         "acknowledges before the grant",
         Defects {
             acks_before_grant: true,
@@ -128,7 +128,7 @@ fn ack_before_grant_is_caught() {
 
 #[test]
 fn exit_without_draining_is_caught() {
-    assert_caught(
+    assert_defect_caught(
         "exits without draining",
         Defects {
             exits_without_draining: true,
@@ -140,7 +140,7 @@ fn exit_without_draining_is_caught() {
 
 #[test]
 fn unrecorded_consent_is_caught() {
-    assert_caught(
+    assert_defect_caught(
         "consent is not recorded",
         Defects {
             consent_unrecorded: true,
@@ -152,7 +152,7 @@ fn unrecorded_consent_is_caught() {
 
 #[test]
 fn unrecorded_sync_transitions_are_caught() {
-    assert_caught(
+    assert_defect_caught(
         "start of mirroring is not recorded",
         Defects {
             mirroring_unrecorded: true,
@@ -160,7 +160,7 @@ fn unrecorded_sync_transitions_are_caught() {
         },
         &[],
     );
-    assert_caught(
+    assert_defect_caught(
         "inconsistency is not recorded",
         Defects {
             inconsistency_unrecorded: true,
@@ -171,8 +171,8 @@ fn unrecorded_sync_transitions_are_caught() {
 }
 
 #[test]
-fn forgotten_lease_is_caught() {
-    assert_caught(
+fn secondary_forgetting_the_failover_lease_is_caught() {
+    assert_defect_caught(
         "secondary forgets the lease",
         Defects {
             secondary_forgets_lease: true,
@@ -184,7 +184,7 @@ fn forgotten_lease_is_caught() {
 
 #[test]
 fn forgetful_witness_is_caught() {
-    assert_caught(
+    assert_defect_caught(
         "witness forgets its records",
         Defects {
             witness_forgets: true,
@@ -200,22 +200,22 @@ fn faulty_failover_tables_are_caught() {
         table: Some(table),
         ..Defects::default()
     };
-    assert_caught(
+    assert_defect_caught(
         "promotes with any data",
         with(defects::promotes_with_any_data),
         DATA_LOSS_RULES,
     );
-    assert_caught(
+    assert_defect_caught(
         "promotes without a grant",
         with(defects::promotes_without_grant),
         DATA_LOSS_RULES,
     );
-    assert_caught(
+    assert_defect_caught(
         "never requests promotion",
         with(defects::never_requests_promotion),
         &[Rule::NotReady],
     );
-    assert_caught("ignores refusals", with(defects::ignores_refusals), &[]);
+    assert_defect_caught("ignores refusals", with(defects::ignores_refusals), &[]);
 }
 
 #[test]
@@ -236,8 +236,8 @@ fn same_seed_gives_same_history() {
 /// A development aid: prints how many histories violate each rule, and a minimised example of each.
 #[test]
 #[ignore = "a measurement, not a test"]
-fn survey() {
-    let first = rng::seed("survey");
+fn survey_rule_violations() {
+    let first = rng::choose_and_print_seed("survey");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())
@@ -259,10 +259,10 @@ fn survey() {
         eprintln!("=== {rule:?}: {}", cases.len());
         let shortest = cases
             .iter()
-            .map(|(plan, failure)| (simulator.shrink(plan, *rule), failure))
+            .map(|(plan, failure)| (simulator.shrink_plan(plan, *rule), failure))
             .min_by_key(|(plan, _)| plan.faults.len());
         if let Some((plan, failure)) = shortest {
-            eprintln!("{}", simulator.explain(&plan, failure));
+            eprintln!("{}", simulator.explain_failure(&plan, failure));
         }
     }
 }

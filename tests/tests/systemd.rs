@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 use testbed::SlowSuite;
 use tests::cluster::client::enter_namespace;
 use tests::engine::wait_for;
-use tests::hosts::{Host, nic, only_child};
-use tests::lab::{Lab, scenario, understudy};
+use tests::hosts::{Host, find_only_child_pid, interface_name};
+use tests::lab::{Lab, run_scenario, understudy_binary};
 
 /// Timeout for automatic reactions of the machines, allowing for a busy host.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(90);
@@ -78,7 +78,7 @@ fn redis_started_on_the_secondary_never_serves_stale_data() {
 }
 
 #[test]
-fn setup_leaves_services_alone() {
+fn test_setup_does_not_enable_or_restart_services() {
     if SLOW.should_run() {
         run_with_image("systemd-apt", "base", apt::check_installation);
     }
@@ -90,9 +90,9 @@ fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
     // The tests share `target/packages`, and two machines are enough load for two cores.
     let _lock = testbed::serialize_tests();
     match prepare_image(variant) {
-        Ok(image) => scenario(
+        Ok(image) => run_scenario(
             name,
-            SCENARIO_TIMEOUT + REACTION_TIMEOUT * reboots(),
+            SCENARIO_TIMEOUT + REACTION_TIMEOUT * reboot_count(),
             move |lab| body(lab, &image),
         ),
         Err(reason) => testbed::skip(&reason),
@@ -143,7 +143,7 @@ fn prepare_image(variant: &str) -> Result<PathBuf, String> {
     Ok(image)
 }
 
-fn reboots() -> u32 {
+fn reboot_count() -> u32 {
     std::env::var("UNDERSTUDY_REBOOTS").map_or(3, |text| {
         text.parse().expect("UNDERSTUDY_REBOOTS is a number")
     })
@@ -154,14 +154,14 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     pair.wait_in_sync(0);
     pair.nodes[0].run("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
     let client = Client::start(&pair.hub);
-    client.wait_for_more();
+    client.wait_for_more_acks();
 
     // The package upgrade restarts the daemons under load. The client must not notice.
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("dpkg -i /understudy_*.deb")));
     pair.wait_in_sync(0);
-    client.wait_for_more();
+    client.wait_for_more_acks();
     assert_eq!(
         client.stats().disconnects,
         0,
@@ -179,13 +179,13 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 
     let mut primary = 1;
     let mut outages = Vec::new();
-    for _ in 0..reboots() {
-        client.take_gap();
+    for _ in 0..reboot_count() {
+        client.take_longest_gap();
         pair.nodes[primary].reboot();
         primary = 1 - primary;
         pair.wait_in_sync(primary);
-        client.wait_for_more();
-        outages.push(client.take_gap());
+        client.wait_for_more_acks();
+        outages.push(client.take_longest_gap());
         eprintln!("rebooted: {:.2?} of downtime", outages[outages.len() - 1]);
     }
     outages.sort();
@@ -196,19 +196,21 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 
     // The primary is shut down cleanly and returns later.
     pair.nodes[primary].run("systemctl poweroff");
-    pair.nodes[primary].wait_off();
-    client.wait_for_more();
+    pair.nodes[primary].wait_until_powered_off();
+    client.wait_for_more_acks();
     pair.nodes[primary].power_on();
     pair.wait_in_sync(1 - primary);
 
-    // Both are shut down at once, as when a rack is moved.
+    // Both servers are shut down at once, as when a rack is moved.
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("systemctl poweroff")));
-    pair.nodes.iter_mut().for_each(Machine::wait_off);
+    pair.nodes
+        .iter_mut()
+        .for_each(Machine::wait_until_powered_off);
     pair.nodes.iter_mut().for_each(Machine::power_on);
-    primary = pair.wait_any_in_sync();
-    client.wait_for_more();
+    primary = pair.wait_for_in_sync_primary();
+    client.wait_for_more_acks();
 
     pair.nodes.iter().for_each(Machine::assert_clean_logs);
     let acknowledged = client.stop();
@@ -244,7 +246,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 /// Creates the module in the console. The packaged PostgreSQL is running on one server and stopped
 /// on the other, where its group initially has a different GID.
 fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
-    let pair = Pair::without_a_module(lab, image);
+    let pair = Pair::set_up_without_module(lab, image);
     let [first, second] = &pair.nodes;
     let group = second.run(
         "systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres",
@@ -317,7 +319,7 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
 }
 
 /// Returns the README's commands for two servers, each with its node name or `both`.
-fn readme_commands() -> Vec<(String, String)> {
+fn parse_readme_commands() -> Vec<(String, String)> {
     let text = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md"))
         .expect("read the README");
     let part = text
@@ -343,10 +345,10 @@ fn readme_commands() -> Vec<(String, String)> {
     lines
 }
 
-fn package() -> PathBuf {
+fn build_debian_package() -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let built = Command::new(top.join("packaging/build"))
-        .arg(understudy())
+        .arg(understudy_binary())
         .env("UNDERSTUDY_LEVEL", "0")
         .output()
         .expect("run the build script");
@@ -376,7 +378,7 @@ struct Pair {
 }
 
 impl Pair {
-    fn without_a_module(lab: &Arc<Lab>, image: &Path) -> Pair {
+    fn set_up_without_module(lab: &Arc<Lab>, image: &Path) -> Pair {
         Pair::set_up(lab, image, |line| {
             ["apt ", " init ", " invite", " join "]
                 .iter()
@@ -386,7 +388,7 @@ impl Pair {
 
     /// Sets up the pair by following the README, running only the commands that `wanted` accepts.
     fn set_up(lab: &Arc<Lab>, image: &Path, wanted: fn(&str) -> bool) -> Pair {
-        let hub = lab.host("hub");
+        let hub = lab.start_host("hub");
         hub.run([
             "ip",
             "link",
@@ -400,8 +402,8 @@ impl Pair {
         hub.run(["ip", "address", "add", "10.0.0.9/24", "dev", "br0"]);
         hub.run(["ip", "link", "set", "br0", "up"]);
         let nodes = [("node1", "10.0.0.1/24"), ("node2", "10.0.0.2/24")].map(|(name, address)| {
-            let host = lab.host(name);
-            let [port, interface] = lab.create_veth_pair(&hub, &host).map(nic);
+            let host = lab.start_host(name);
+            let [port, interface] = lab.create_veth_pair(&hub, &host).map(interface_name);
             hub.run(["ip", "link", "set", &port, "master", "br0", "up"]);
             host.run(["ip", "address", "add", address, "dev", &interface]);
             host.run(["ip", "link", "set", &interface, "up"]);
@@ -415,15 +417,15 @@ impl Pair {
         let mut pair = Pair { hub, nodes };
         pair.nodes.iter_mut().for_each(Machine::power_on);
         for node in &pair.nodes {
-            node.wait_up();
+            node.wait_until_booted();
             // The test client does not support passwords.
             node.run(
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
-        static PACKAGE: LazyLock<PathBuf> = LazyLock::new(package);
+        static PACKAGE: LazyLock<PathBuf> = LazyLock::new(build_debian_package);
         let mut code = String::new();
-        for (target_node, line) in readme_commands()
+        for (target_node, line) in parse_readme_commands()
             .into_iter()
             .filter(|(_, line)| wanted(line))
         {
@@ -435,12 +437,13 @@ impl Pair {
                 if let Some(name) = line.strip_prefix("apt install ./") {
                     fs::copy(
                         &*PACKAGE,
-                        node.host.view(&node.host.dir.join("root").join(name)),
+                        node.host
+                            .external_path(&node.host.dir.join("root").join(name)),
                     )
                     .expect("copy the package");
                 }
                 match line.as_str() {
-                    "understudy invite" => code = node.invite(),
+                    "understudy invite" => code = node.start_invitation(),
                     _ => drop(node.run(&line.replace("CODE", &code))),
                 }
                 if line.starts_with("understudy join ") {
@@ -463,7 +466,7 @@ impl Pair {
         );
     }
 
-    fn wait_any_in_sync(&self) -> usize {
+    fn wait_for_in_sync_primary(&self) -> usize {
         let find_primary = || self.nodes.iter().position(Machine::is_in_sync_primary);
         wait_for(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
             panic!(
@@ -501,7 +504,7 @@ impl Machine {
         self.container = Some(boot.spawn().expect("run nsenter"));
     }
 
-    fn wait_up(&self) {
+    fn wait_until_booted(&self) {
         let up = || {
             self.try_run("systemctl is-system-running")
                 .is_some_and(|output| output.status.success())
@@ -514,7 +517,7 @@ impl Machine {
         );
     }
 
-    fn wait_off(&mut self) {
+    fn wait_until_powered_off(&mut self) {
         let mut container = self.container.take().expect("the machine is powered on");
         let off = wait_for(REACTION_TIMEOUT, || {
             container.try_wait().expect("wait for the machine")
@@ -535,7 +538,7 @@ impl Machine {
             "{} did not reboot",
             self.name
         );
-        self.wait_up();
+        self.wait_until_booted();
     }
 
     /// Returns the PID of the machine's systemd, as seen by the test process.
@@ -545,7 +548,7 @@ impl Machine {
             .processes()
             .into_iter()
             .find(|(_, line)| line.starts_with("systemd-nspawn"))?;
-        only_child(nspawn as u32)
+        find_only_child_pid(nspawn as u32)
     }
 
     /// Runs a shell command in the machine. Returns `None` if the machine is off.
@@ -595,7 +598,7 @@ impl Machine {
     }
 
     /// Starts an invitation and returns its code.
-    fn invite(&self) -> String {
+    fn start_invitation(&self) -> String {
         self.run(": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &");
         let code = || {
             self.run("cat /run/invite").lines().find_map(|line| {
@@ -652,8 +655,8 @@ impl Machine {
         .join("|");
         // The daemon's requests may time out while its peer reboots. Other programs' must not.
         let journal = self.run(&format!(
-            "journalctl --no-pager | grep -E '{bad}' || :; \
-             journalctl --no-pager | grep -v understudy | grep 'timed out' || :"
+            "journalctl --no-pager | grep -E '{bad}' || :; journalctl --no-pager | grep -v \
+             understudy | grep 'timed out' || :"
         ));
         let database =
             self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
@@ -676,7 +679,7 @@ struct Client {
 struct ClientStats {
     acknowledged: Vec<u32>,
     latest: Option<Instant>,
-    /// The longest time without an acknowledgement since the last `take_gap`.
+    /// The longest time without an acknowledgement since the last `take_longest_gap`.
     gap: Duration,
     disconnects: u32,
 }
@@ -692,7 +695,7 @@ impl Client {
             (Arc::clone(&stats), Arc::clone(&stop));
         let thread = std::thread::spawn(move || {
             enter_namespace(&network).expect("enter the network of a host");
-            write_numbers(&shared_stats, &stopped);
+            insert_numbers_until_stopped(&shared_stats, &stopped);
         });
         Client {
             stats,
@@ -705,7 +708,7 @@ impl Client {
         self.stats.lock().expect("the lock is not poisoned")
     }
 
-    fn wait_for_more(&self) {
+    fn wait_for_more_acks(&self) {
         let before = self.stats().acknowledged.len();
         let more = || (self.stats().acknowledged.len() > before + 20).then_some(());
         assert!(
@@ -714,7 +717,7 @@ impl Client {
         );
     }
 
-    fn take_gap(&self) -> Duration {
+    fn take_longest_gap(&self) -> Duration {
         std::mem::take(&mut self.stats().gap)
     }
 
@@ -731,7 +734,7 @@ impl Client {
     }
 }
 
-fn write_numbers(stats: &Mutex<ClientStats>, stop: &AtomicBool) {
+fn insert_numbers_until_stopped(stats: &Mutex<ClientStats>, stop: &AtomicBool) {
     let mut connection = None;
     for number in 0.. {
         if stop.load(Ordering::Relaxed) {

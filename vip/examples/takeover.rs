@@ -9,7 +9,7 @@ mod support;
 use std::io::Write;
 use std::process::{Command, ExitCode};
 use std::time::{Duration, Instant};
-use support::{Host, Net, desired_address, run};
+use support::{Host, Net, parse_desired_address, run_command};
 use vip::manager::DesiredAddress;
 
 const INSIDE: &str = "UNDERSTUDY_TAKEOVER";
@@ -36,7 +36,7 @@ struct Timings {
 
 fn main() -> ExitCode {
     if std::env::var_os(INSIDE).is_some() {
-        return measure();
+        return measure_takeovers();
     }
     let this = std::env::current_exe().expect("this program has a path");
     let status = Command::new("unshare")
@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     }
 }
 
-fn measure() -> ExitCode {
+fn measure_takeovers() -> ExitCode {
     let rounds = std::env::args()
         .nth(1)
         .map_or(Some(ROUNDS), |count| count.parse().ok())
@@ -83,12 +83,12 @@ fn measure() -> ExitCode {
         OldNodeState::Responding,
     ] {
         for address in [
-            desired_address("10.0.0.100/24"),
-            desired_address("fd00::64/64"),
+            parse_desired_address("10.0.0.100/24"),
+            parse_desired_address("fd00::64/64"),
         ] {
             let mut timings = Timings::default();
             for round in 0..rounds {
-                takeover(&net, old_state, &address, round % 2, &mut timings);
+                time_one_takeover(&net, old_state, &address, round % 2, &mut timings);
             }
             missed |= timings.reach.iter().any(|reach| *reach > TARGET);
             let _ = writeln!(
@@ -96,8 +96,8 @@ fn measure() -> ExitCode {
                 "{:<10} {:<14} acquire {}   then reached after {}",
                 format!("{old_state:?}").to_lowercase(),
                 address.to_string(),
-                summary(timings.acquire),
-                summary(timings.reach)
+                format_median_and_max(timings.acquire),
+                format_median_and_max(timings.reach)
             );
         }
     }
@@ -108,7 +108,7 @@ fn measure() -> ExitCode {
     }
 }
 
-fn takeover(
+fn time_one_takeover(
     net: &Net,
     old_state: OldNodeState,
     address: &DesiredAddress,
@@ -120,15 +120,15 @@ fn takeover(
     let holder = old.start_manager();
     holder
         .manager
-        .acquire("pg", std::slice::from_ref(address))
+        .acquire_addresses("pg", std::slice::from_ref(address))
         .expect("the first node acquires the address");
     net.client.wait_reachable(&ip, &old.name, Instant::now());
     match old_state {
         OldNodeState::Released => holder
             .manager
-            .release("pg")
+            .release_addresses("pg")
             .expect("the address is released"),
-        OldNodeState::Unplugged => drop(run(&["ip", "link", "set", &old.name, "down"])),
+        OldNodeState::Unplugged => drop(run_command(&["ip", "link", "set", &old.name, "down"])),
         OldNodeState::Responding => {}
     }
     drop(holder);
@@ -136,7 +136,7 @@ fn takeover(
     let started = Instant::now();
     taker
         .manager
-        .acquire("pg", std::slice::from_ref(address))
+        .acquire_addresses("pg", std::slice::from_ref(address))
         .expect("the second node acquires the address");
     let added = Instant::now();
     timings.acquire.push(added - started);
@@ -145,21 +145,21 @@ fn takeover(
         .push(net.client.wait_reachable(&ip, &new.name, added));
     taker
         .manager
-        .release("pg")
+        .release_addresses("pg")
         .expect("the address is released");
     if !matches!(old_state, OldNodeState::Released) {
-        let output = old.ip(&format!("address del {address} dev eth0"));
+        let output = old.run_ip(&format!("address del {address} dev eth0"));
         debug_assert!(output.is_empty());
     }
     if matches!(old_state, OldNodeState::Unplugged) {
-        run(&["ip", "link", "set", &old.name, "up"]);
+        run_command(&["ip", "link", "set", &old.name, "up"]);
         support::wait_until("the bridge port is forwarding", || {
-            run(&["ip", "-d", "link", "show", &old.name]).contains("state forwarding")
+            run_command(&["ip", "-d", "link", "show", &old.name]).contains("state forwarding")
         });
     }
 }
 
-fn summary(mut all: Vec<Duration>) -> String {
+fn format_median_and_max(mut all: Vec<Duration>) -> String {
     all.sort();
     let ms = |at: usize| all[at].as_secs_f64() * 1000.0;
     format!("{:5.1} {:5.1}", ms(all.len() / 2), ms(all.len() - 1))

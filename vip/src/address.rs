@@ -2,7 +2,7 @@
 //!
 //! Both operations are idempotent, because a caller may not know the current state after a crash.
 
-use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, in_network, is_errno};
+use crate::interface::{AddressError, AssignedAddress, Netlink, Snapshot, is_errno, is_in_network};
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::address::{
     AddressAttribute, AddressHeaderFlags, AddressMessage, CacheInfo,
@@ -35,18 +35,22 @@ impl Address {
     /// The kernel does not announce the address; see [`crate::announce`].
     pub async fn add(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
-        let index = netlink.index(&self.interface).await?;
-        self.add_to(&netlink, index).await
+        let index = netlink.lookup_interface_index(&self.interface).await?;
+        self.add_to_interface(&netlink, index).await
     }
 
     /// Removes the address from its interface.
     pub async fn remove(&self) -> Result<(), AddressError> {
         let netlink = Netlink::open()?;
-        let index = netlink.index(&self.interface).await?;
-        self.remove_from(&netlink, index).await
+        let index = netlink.lookup_interface_index(&self.interface).await?;
+        self.remove_from_interface(&netlink, index).await
     }
 
-    pub(crate) async fn add_to(&self, netlink: &Netlink, index: u32) -> Result<(), AddressError> {
+    pub(crate) async fn add_to_interface(
+        &self,
+        netlink: &Netlink,
+        index: u32,
+    ) -> Result<(), AddressError> {
         let mut request = netlink.handle.address().add(index, self.ip, self.prefix);
         if self.ip.is_ipv6() {
             let message = request.message_mut();
@@ -90,13 +94,13 @@ impl Address {
     }
 
     /// Removes the address and restores any secondary addresses that the kernel removes with it.
-    pub(crate) async fn remove_from(
+    pub(crate) async fn remove_from_interface(
         &self,
         netlink: &Netlink,
         index: u32,
     ) -> Result<(), AddressError> {
-        let before = netlink.snapshot().await?;
-        let message = self.message(index);
+        let before = netlink.read_network_snapshot().await?;
+        let message = self.build_netlink_message(index);
         ignore_errno(
             Errno::ADDRNOTAVAIL,
             netlink.handle.address().del(message).execute().await,
@@ -126,7 +130,7 @@ impl Address {
         let in_same_subnet = |other: &&AssignedAddress| {
             other.ip != self.ip
                 && other.prefix == self.prefix
-                && in_network(self.ip, other.ip, other.prefix)
+                && is_in_network(self.ip, other.ip, other.prefix)
         };
         if !is_primary {
             return Vec::new();
@@ -140,7 +144,7 @@ impl Address {
             .collect()
     }
 
-    fn message(&self, index: u32) -> AddressMessage {
+    fn build_netlink_message(&self, index: u32) -> AddressMessage {
         match self.ip {
             IpAddr::V4(ip) => AddressMessageBuilder::<Ipv4Addr>::new()
                 .index(index)
@@ -252,8 +256,8 @@ mod tests {
                 "{ip} was not removed"
             );
         }
-        check_dad_control(&netlink).await;
-        check_secondaries_survive(&netlink).await;
+        check_address_is_tentative_without_nodad(&netlink).await;
+        check_secondary_addresses_survive(&netlink).await;
         let nowhere = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,
@@ -264,10 +268,11 @@ mod tests {
         );
     }
 
-    /// Control: without `nodad` the address is tentative, so the check for that flag is meaningful.
-    async fn check_dad_control(netlink: &Netlink) {
+    /// Negative control: without `nodad` the address is tentative, so the check for that flag is
+    /// meaningful.
+    async fn check_address_is_tentative_without_nodad(netlink: &Netlink) {
         let ip: IpAddr = "fd00::65".parse().unwrap();
-        let index = netlink.index("v0").await.unwrap();
+        let index = netlink.lookup_interface_index("v0").await.unwrap();
         netlink
             .handle
             .address()
@@ -290,8 +295,8 @@ mod tests {
     }
 
     /// Checks that removing the virtual address keeps the host's address, which was added later. A
-    /// control first shows that the kernel would remove it.
-    async fn check_secondaries_survive(netlink: &Netlink) {
+    /// negative control first shows that the kernel would remove it.
+    async fn check_secondary_addresses_survive(netlink: &Netlink) {
         let virtual_ip = Address {
             ip: "10.0.0.100".parse().unwrap(),
             prefix: 24,
@@ -301,14 +306,14 @@ mod tests {
             ip: "10.0.0.1".parse().unwrap(),
             ..virtual_ip.clone()
         };
-        let index = netlink.index("v0").await.unwrap();
+        let index = netlink.lookup_interface_index("v0").await.unwrap();
         std::fs::write("/proc/sys/net/ipv4/conf/v0/promote_secondaries", "0").unwrap();
         virtual_ip.add().await.unwrap();
         host_address.add().await.unwrap();
         netlink
             .handle
             .address()
-            .del(virtual_ip.message(index))
+            .del(virtual_ip.build_netlink_message(index))
             .execute()
             .await
             .unwrap();
@@ -335,7 +340,7 @@ mod tests {
             .await
             .unwrap();
         for name in ["v0", "v1"] {
-            let index = netlink.index(name).await.unwrap();
+            let index = netlink.lookup_interface_index(name).await.unwrap();
             netlink
                 .handle
                 .link()

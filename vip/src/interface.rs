@@ -100,21 +100,21 @@ impl Snapshot {
     /// Selects the interface for `ip`: the one named `interface_name`, or else the one that has an
     /// address in the same network. Addresses in `ignored` are not considered; they are other
     /// virtual addresses, which may be on any interface.
-    pub fn find(
+    pub fn select_interface(
         &self,
         ip: IpAddr,
         interface_name: Option<&str>,
         ignored: &[IpAddr],
     ) -> Result<&Interface, FindError> {
         match interface_name {
-            Some(name) => self.find_named(name),
-            None => self.find_by_network(ip, ignored),
+            Some(name) => self.select_interface_by_name(name),
+            None => self.select_interface_by_network(ip, ignored),
         }
     }
 
     /// Returns a link-local address of the interface, for use as the source of neighbour
     /// solicitations.
-    pub fn link_local(&self, index: u32) -> Option<Ipv6Addr> {
+    pub fn find_link_local_address(&self, index: u32) -> Option<Ipv6Addr> {
         self.addresses
             .iter()
             .filter(|address| address.index == index)
@@ -127,14 +127,14 @@ impl Snapshot {
     /// Returns all Ethernet addresses of this node. A reply from one of them is not an address
     /// conflict, because Linux responds to ARP for all its addresses on every interface in a
     /// network.
-    pub fn macs(&self) -> Vec<MacAddr> {
+    pub fn list_mac_addresses(&self) -> Vec<MacAddr> {
         self.interfaces
             .iter()
             .filter_map(|interface| interface.mac)
             .collect()
     }
 
-    fn find_named(&self, name: &str) -> Result<&Interface, FindError> {
+    fn select_interface_by_name(&self, name: &str) -> Result<&Interface, FindError> {
         match self.interface_by_name(name) {
             Some(interface) if interface.up => Ok(interface),
             Some(_) => Err(FindError::NamedDown(name.to_owned())),
@@ -153,14 +153,18 @@ impl Snapshot {
     }
 
     /// Selects the interface by longest prefix match, as in routing.
-    fn find_by_network(&self, ip: IpAddr, ignored: &[IpAddr]) -> Result<&Interface, FindError> {
+    fn select_interface_by_network(
+        &self,
+        ip: IpAddr,
+        ignored: &[IpAddr],
+    ) -> Result<&Interface, FindError> {
         let mut best: Vec<&Interface> = Vec::new();
         let mut longest = 0;
         let mut down = None;
         for address in &self.addresses {
             if address.ip == ip
                 || ignored.contains(&address.ip)
-                || !in_network(ip, address.ip, address.prefix)
+                || !is_in_network(ip, address.ip, address.prefix)
             {
                 continue;
             }
@@ -206,7 +210,7 @@ impl Snapshot {
 
 /// Returns true if `ip` is in the network `other`/`prefix`. A zero or full-length prefix does not
 /// count as a network.
-pub fn in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
+pub fn is_in_network(ip: IpAddr, other: IpAddr, prefix: u8) -> bool {
     match (ip, other) {
         (IpAddr::V4(a), IpAddr::V4(b)) => {
             (1..32).contains(&prefix) && (a.to_bits() ^ b.to_bits()) >> (32 - prefix) == 0
@@ -235,8 +239,8 @@ pub enum AddressError {
 }
 
 /// Reads the current interfaces and addresses from the kernel. Requires a tokio runtime.
-pub async fn snapshot() -> Result<Snapshot, AddressError> {
-    Netlink::open()?.snapshot().await
+pub async fn read_network_snapshot() -> Result<Snapshot, AddressError> {
+    Netlink::open()?.read_network_snapshot().await
 }
 
 /// An rtnetlink socket. A background task serves it until this value is dropped.
@@ -254,7 +258,10 @@ impl Netlink {
         })
     }
 
-    pub(crate) async fn index(&self, interface: &str) -> Result<u32, AddressError> {
+    pub(crate) async fn lookup_interface_index(
+        &self,
+        interface: &str,
+    ) -> Result<u32, AddressError> {
         let mut found = std::pin::pin!(self.handle.link().get().match_name(interface).execute());
         match found.try_next().await {
             Ok(Some(link)) => Ok(link.header.index),
@@ -267,16 +274,16 @@ impl Netlink {
     }
 
     /// Reads all interfaces and their addresses.
-    pub(crate) async fn snapshot(&self) -> Result<Snapshot, AddressError> {
+    pub(crate) async fn read_network_snapshot(&self) -> Result<Snapshot, AddressError> {
         let mut interfaces = Vec::new();
         let mut links = std::pin::pin!(self.handle.link().get().execute());
         while let Some(link) = links.try_next().await? {
-            interfaces.extend(interface(&link));
+            interfaces.extend(parse_link_message(&link));
         }
         let mut addresses = Vec::new();
         let mut found = std::pin::pin!(self.handle.address().get().execute());
         while let Some(message) = found.try_next().await? {
-            addresses.extend(assigned(&message));
+            addresses.extend(parse_address_message(&message));
         }
         Ok(Snapshot {
             interfaces,
@@ -296,7 +303,7 @@ pub(crate) fn is_errno(error: &rtnetlink::Error, errno: Errno) -> bool {
     matches!(error, rtnetlink::Error::NetlinkError(err) if err.to_io().raw_os_error() == Some(errno.raw_os_error()))
 }
 
-fn interface(link: &LinkMessage) -> Option<Interface> {
+fn parse_link_message(link: &LinkMessage) -> Option<Interface> {
     let name = link
         .attributes
         .iter()
@@ -326,7 +333,7 @@ fn interface(link: &LinkMessage) -> Option<Interface> {
     })
 }
 
-fn assigned(message: &AddressMessage) -> Option<AssignedAddress> {
+fn parse_address_message(message: &AddressMessage) -> Option<AssignedAddress> {
     let (mut address, mut local, mut broadcast, mut flags) =
         (None, None, None, AddressFlags::empty());
     for attribute in &message.attributes {
@@ -354,11 +361,11 @@ fn assigned(message: &AddressMessage) -> Option<AssignedAddress> {
 mod tests {
     use super::*;
 
-    fn ip(text: &str) -> IpAddr {
+    fn parse_ip(text: &str) -> IpAddr {
         text.parse().unwrap()
     }
 
-    fn interface(name: &str, index: u32, up: bool) -> Interface {
+    fn make_interface(name: &str, index: u32, up: bool) -> Interface {
         Interface {
             name: name.into(),
             index,
@@ -369,9 +376,9 @@ mod tests {
         }
     }
 
-    fn assigned(text: &str, prefix: u8, index: u32) -> AssignedAddress {
+    fn make_assigned_address(text: &str, prefix: u8, index: u32) -> AssignedAddress {
         AssignedAddress {
-            ip: ip(text),
+            ip: parse_ip(text),
             prefix,
             index,
             secondary: false,
@@ -380,62 +387,86 @@ mod tests {
         }
     }
 
-    fn node() -> Snapshot {
+    fn make_sample_snapshot() -> Snapshot {
         Snapshot {
             interfaces: vec![
-                interface("lo", 1, true),
-                interface("eth0", 2, true),
-                interface("eth1", 3, true),
-                interface("eth2", 4, false),
+                make_interface("lo", 1, true),
+                make_interface("eth0", 2, true),
+                make_interface("eth1", 3, true),
+                make_interface("eth2", 4, false),
             ],
             addresses: vec![
-                assigned("127.0.0.1", 8, 1),
-                assigned("10.0.0.1", 24, 2),
-                assigned("10.0.0.2", 24, 2),
-                assigned("fd00::1", 64, 2),
-                assigned("10.0.1.1", 24, 3),
-                assigned("10.9.0.1", 24, 4),
+                make_assigned_address("127.0.0.1", 8, 1),
+                make_assigned_address("10.0.0.1", 24, 2),
+                make_assigned_address("10.0.0.2", 24, 2),
+                make_assigned_address("fd00::1", 64, 2),
+                make_assigned_address("10.0.1.1", 24, 3),
+                make_assigned_address("10.9.0.1", 24, 4),
             ],
         }
     }
 
     #[test]
     fn interface_is_selected_by_network() {
-        let node = node();
-        assert_eq!(node.find(ip("10.0.0.100"), None, &[]).unwrap().name, "eth0");
-        assert_eq!(node.find(ip("10.0.1.100"), None, &[]).unwrap().name, "eth1");
-        assert_eq!(node.find(ip("fd00::64"), None, &[]).unwrap().name, "eth0");
+        let node = make_sample_snapshot();
         assert_eq!(
-            node.find(ip("10.5.0.1"), None, &[]),
+            node.select_interface(parse_ip("10.0.0.100"), None, &[])
+                .unwrap()
+                .name,
+            "eth0"
+        );
+        assert_eq!(
+            node.select_interface(parse_ip("10.0.1.100"), None, &[])
+                .unwrap()
+                .name,
+            "eth1"
+        );
+        assert_eq!(
+            node.select_interface(parse_ip("fd00::64"), None, &[])
+                .unwrap()
+                .name,
+            "eth0"
+        );
+        assert_eq!(
+            node.select_interface(parse_ip("10.5.0.1"), None, &[]),
             Err(FindError::NoMatch)
         );
         assert_eq!(
-            node.find(ip("127.0.0.9"), None, &[]),
+            node.select_interface(parse_ip("127.0.0.9"), None, &[]),
             Err(FindError::NoMatch),
             "the loopback interface must not be selected"
         );
         assert_eq!(
-            node.find(ip("10.9.0.100"), None, &[]),
+            node.select_interface(parse_ip("10.9.0.100"), None, &[]),
             Err(FindError::Down("eth2".into()))
         );
     }
 
     #[test]
     fn longest_prefix_wins_and_tie_is_an_error() {
-        let mut node = node();
-        node.addresses.push(assigned("10.0.200.1", 16, 3));
-        assert_eq!(node.find(ip("10.0.0.100"), None, &[]).unwrap().name, "eth0");
-        node.addresses.push(assigned("10.0.0.7", 24, 3));
+        let mut node = make_sample_snapshot();
+        node.addresses
+            .push(make_assigned_address("10.0.200.1", 16, 3));
         assert_eq!(
-            node.find(ip("10.0.0.100"), None, &[]),
+            node.select_interface(parse_ip("10.0.0.100"), None, &[])
+                .unwrap()
+                .name,
+            "eth0"
+        );
+        node.addresses
+            .push(make_assigned_address("10.0.0.7", 24, 3));
+        assert_eq!(
+            node.select_interface(parse_ip("10.0.0.100"), None, &[]),
             Err(FindError::Ambiguous(vec!["eth0".into(), "eth1".into()]))
         );
         assert_eq!(
-            node.find(ip("10.0.0.100"), Some("eth1"), &[]).unwrap().name,
+            node.select_interface(parse_ip("10.0.0.100"), Some("eth1"), &[])
+                .unwrap()
+                .name,
             "eth1"
         );
         assert_eq!(
-            node.find(ip("10.0.0.100"), None, &[ip("10.0.0.7")])
+            node.select_interface(parse_ip("10.0.0.100"), None, &[parse_ip("10.0.0.7")])
                 .unwrap()
                 .name,
             "eth0",
@@ -445,27 +476,29 @@ mod tests {
 
     #[test]
     fn address_does_not_match_itself() {
-        let mut node = node();
-        node.addresses = vec![assigned("10.0.0.100", 24, 3)];
+        let mut node = make_sample_snapshot();
+        node.addresses = vec![make_assigned_address("10.0.0.100", 24, 3)];
         assert_eq!(
-            node.find(ip("10.0.0.100"), None, &[]),
+            node.select_interface(parse_ip("10.0.0.100"), None, &[]),
             Err(FindError::NoMatch)
         );
     }
 
     #[test]
     fn named_interface_must_exist_and_be_up() {
-        let node = node();
+        let node = make_sample_snapshot();
         assert_eq!(
-            node.find(ip("192.0.2.1"), Some("eth0"), &[]).unwrap().index,
+            node.select_interface(parse_ip("192.0.2.1"), Some("eth0"), &[])
+                .unwrap()
+                .index,
             2
         );
         assert_eq!(
-            node.find(ip("192.0.2.1"), Some("eth2"), &[]),
+            node.select_interface(parse_ip("192.0.2.1"), Some("eth2"), &[]),
             Err(FindError::NamedDown("eth2".into()))
         );
         let err = node
-            .find(ip("192.0.2.1"), Some("eth7"), &[])
+            .select_interface(parse_ip("192.0.2.1"), Some("eth7"), &[])
             .unwrap_err()
             .to_string();
         assert_eq!(
@@ -476,15 +509,39 @@ mod tests {
 
     #[test]
     fn in_network_checks_prefix_and_family() {
-        assert!(in_network(ip("10.0.0.9"), ip("10.0.0.1"), 24));
-        assert!(!in_network(ip("10.0.1.9"), ip("10.0.0.1"), 24));
-        assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 32));
-        assert!(!in_network(ip("10.0.0.1"), ip("10.0.0.1"), 0));
+        assert!(is_in_network(
+            parse_ip("10.0.0.9"),
+            parse_ip("10.0.0.1"),
+            24
+        ));
+        assert!(!is_in_network(
+            parse_ip("10.0.1.9"),
+            parse_ip("10.0.0.1"),
+            24
+        ));
+        assert!(!is_in_network(
+            parse_ip("10.0.0.1"),
+            parse_ip("10.0.0.1"),
+            32
+        ));
+        assert!(!is_in_network(
+            parse_ip("10.0.0.1"),
+            parse_ip("10.0.0.1"),
+            0
+        ));
         assert!(
-            !in_network(ip("10.0.0.1"), ip("10.0.0.1"), 200),
+            !is_in_network(parse_ip("10.0.0.1"), parse_ip("10.0.0.1"), 200),
             "an invalid prefix is not a network"
         );
-        assert!(!in_network(ip("fd00::1"), ip("10.0.0.1"), 24));
-        assert!(in_network(ip("fd00::ffff:1"), ip("fd00::1"), 64));
+        assert!(!is_in_network(
+            parse_ip("fd00::1"),
+            parse_ip("10.0.0.1"),
+            24
+        ));
+        assert!(is_in_network(
+            parse_ip("fd00::ffff:1"),
+            parse_ip("fd00::1"),
+            64
+        ));
     }
 }

@@ -11,4 +11,4 @@ pub mod farm;
 pub mod interface;
 pub mod manager;
 
-pub use interface::{AddressError, snapshot};
+pub use interface::{AddressError, read_network_snapshot};

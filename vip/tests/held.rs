@@ -8,18 +8,18 @@ use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, OnceLock};
-use support::{Host, Net, Node, TIMEOUT, desired_address, in_private_network, wait_until};
-use vip::announce::announcement_frames;
+use support::{Host, Net, Node, TIMEOUT, in_private_network, parse_desired_address, wait_until};
 use vip::announce::announcer::{Kind, PacketSocket};
+use vip::announce::build_announcement_frames;
 use vip::manager::{DesiredAddress, Event, LossPolicy, LossReason, Manager, VipError};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
 
-fn both_addresses() -> Vec<DesiredAddress> {
+fn ipv4_and_ipv6_addresses() -> Vec<DesiredAddress> {
     vec![
-        desired_address("10.0.0.100/24"),
-        desired_address("fd00::64/64"),
+        parse_desired_address("10.0.0.100/24"),
+        parse_desired_address("fd00::64/64"),
     ]
 }
 
@@ -66,14 +66,14 @@ fn conflict_before_takeover_is_reported() {
             };
             let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
             let address = if ip == V4 {
-                desired_address("10.0.0.100/24")
+                parse_desired_address("10.0.0.100/24")
             } else {
-                desired_address("fd00::64/64")
+                parse_desired_address("fd00::64/64")
             };
             let nodad = if ip == V4 { "" } else { " nodad" };
-            dead.ip(&format!("address add {address} dev eth0{nodad}"));
+            dead.run_ip(&format!("address add {address} dev eth0{nodad}"));
             let mut manager = node.start_manager();
-            let held = manager.manager.acquire("pg", &[address]).unwrap();
+            let held = manager.manager.acquire_addresses("pg", &[address]).unwrap();
             assert_eq!(
                 held.len(),
                 1,
@@ -83,9 +83,9 @@ fn conflict_before_takeover_is_reported() {
             net.client
                 .wait_reachable(ip, "node2", std::time::Instant::now());
             drop(manager);
-            support::run(&["ip", "link", "del", "br0"]);
+            support::run_command(&["ip", "link", "del", "br0"]);
             for name in ["client", "node1", "node2"] {
-                support::run(&["ip", "link", "del", name]);
+                support::run_command(&["ip", "link", "del", name]);
             }
         }
     });
@@ -102,13 +102,16 @@ fn conflict_while_held_is_reported_and_defended() {
         };
         let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
         let mut manager = node.start_manager();
-        manager.manager.acquire("pg", &both_addresses()).unwrap();
-        let eth0 = other.eth0();
+        manager
+            .manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
+        let eth0 = other.eth0_interface();
         for (ip, kind) in [(V4, Kind::Arp), (V6, Kind::Neighbor)] {
             net.client
                 .wait_reachable(ip, "node1", std::time::Instant::now());
-            let socket = other.inside(|| PacketSocket::open(&eth0, kind).unwrap());
-            for frame in announcement_frames(ip.parse().unwrap(), eth0.mac.unwrap()) {
+            let socket = other.run_in_namespace(|| PacketSocket::open(&eth0, kind).unwrap());
+            for frame in build_announcement_frames(ip.parse().unwrap(), eth0.mac.unwrap()) {
                 for length in 14..frame.len() {
                     let _ = socket.send(&frame[..length]);
                 }
@@ -119,7 +122,7 @@ fn conflict_while_held_is_reported_and_defended() {
                 "the address was held at the time of the conflict"
             );
             wait_until("the client has the correct MAC address again", || {
-                net.client.neighbor(ip) == node.mac().to_string()
+                net.client.lookup_neighbor_mac(ip) == node.mac().to_string()
             });
             net.client
                 .wait_reachable(ip, "node1", std::time::Instant::now());
@@ -134,7 +137,9 @@ fn two_holders_detect_each_other() {
         let net = Net::new(2);
         let mut managers: Vec<Node> = net.nodes.iter().map(Host::start_manager).collect();
         for node in &managers {
-            node.manager.acquire("pg", &both_addresses()).unwrap();
+            node.manager
+                .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+                .unwrap();
         }
         let [first, second] = &mut managers[..] else {
             unreachable!()
@@ -167,23 +172,23 @@ fn deleted_address_is_restored_or_reported() {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let mut manager = node.start_manager();
-        let mut all = both_addresses();
+        let mut all = ipv4_and_ipv6_addresses();
         all.push(DesiredAddress {
             on_loss: LossPolicy::Fail,
-            ..desired_address("10.0.0.101/24")
+            ..parse_desired_address("10.0.0.101/24")
         });
-        manager.manager.acquire("pg", &all).unwrap();
+        manager.manager.acquire_addresses("pg", &all).unwrap();
         for (address, ip) in [("10.0.0.100/24", V4), ("fd00::64/64", V6)] {
-            node.ip(&format!("address del {address} dev eth0"));
+            node.run_ip(&format!("address del {address} dev eth0"));
             expect_lost(&mut manager, ip, LossReason::Deleted);
             expect_restored(&mut manager, ip);
             assert!(node.has_address(ip));
         }
-        node.ip("address del 10.0.0.101/24 dev eth0");
+        node.run_ip("address del 10.0.0.101/24 dev eth0");
         expect_lost(&mut manager, "10.0.0.101", LossReason::Deleted);
         // Losing and restoring another address proves that the first was also checked, and was not
         // restored.
-        node.ip("address del 10.0.0.100/24 dev eth0");
+        node.run_ip("address del 10.0.0.100/24 dev eth0");
         expect_lost(&mut manager, V4, LossReason::Deleted);
         expect_restored(&mut manager, V4);
         assert!(!node.has_address("10.0.0.101"));
@@ -194,7 +199,7 @@ fn deleted_address_is_restored_or_reported() {
                 .count(),
             1
         );
-        manager.manager.release("pg").unwrap();
+        manager.manager.release_addresses("pg").unwrap();
         assert!(!node.has_address(V4) && !node.has_address(V6) && !node.record_path().exists());
     });
 }
@@ -208,45 +213,45 @@ fn address_is_restored_when_interface_returns() {
         let mut manager = node.start_manager();
         manager
             .manager
-            .acquire(
+            .acquire_addresses(
                 "pg",
                 &[
-                    desired_address("10.0.0.100/24"),
+                    parse_desired_address("10.0.0.100/24"),
                     DesiredAddress {
                         on_loss: LossPolicy::Fail,
-                        ..desired_address("10.0.0.101/24")
+                        ..parse_desired_address("10.0.0.101/24")
                     },
                 ],
             )
             .unwrap();
         manager
             .manager
-            .acquire("web", &[desired_address("fd00::64/64")])
+            .acquire_addresses("web", &[parse_desired_address("fd00::64/64")])
             .unwrap();
 
-        node.ip("link set eth0 down");
+        node.run_ip("link set eth0 down");
         expect_lost(&mut manager, V4, LossReason::InterfaceDown);
         expect_lost(&mut manager, "10.0.0.101", LossReason::InterfaceDown);
         expect_lost(&mut manager, V6, LossReason::InterfaceDown);
-        node.ip("link set eth0 up");
+        node.run_ip("link set eth0 up");
         expect_restored(&mut manager, V4);
         expect_restored(&mut manager, V6);
         net.client
             .wait_reachable(V6, "node1", std::time::Instant::now());
 
-        support::run(&["ip", "link", "set", "node1", "down"]); // The switch port.
+        support::run_command(&["ip", "link", "set", "node1", "down"]); // The switch port.
         expect_lost(&mut manager, V4, LossReason::NoCarrier);
-        support::run(&["ip", "link", "set", "node1", "up"]);
+        support::run_command(&["ip", "link", "set", "node1", "up"]);
         expect_restored(&mut manager, V4);
         net.client
             .wait_reachable(V4, "node1", std::time::Instant::now());
 
-        node.ip("link set eth0 name other0"); // Equivalent to removing the interface.
+        node.run_ip("link set eth0 name other0"); // Equivalent to removing the interface.
         expect_lost(&mut manager, V4, LossReason::InterfaceGone);
-        node.ip("link set other0 name eth0");
+        node.run_ip("link set other0 name eth0");
         expect_restored(&mut manager, V4);
-        manager.manager.release("pg").unwrap();
-        manager.manager.release("web").unwrap();
+        manager.manager.release_addresses("pg").unwrap();
+        manager.manager.release_addresses("web").unwrap();
         assert!(!node.has_address(V4) && !node.has_address("10.0.0.101") && !node.has_address(V6));
     });
 }
@@ -259,29 +264,29 @@ fn address_is_restored_on_recreated_interface() {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let create_interface = || {
-            node.ip("link add spare type veth peer name spare-end");
-            node.ip("link set spare up");
-            node.ip("link set spare-end up");
+            node.run_ip("link add spare type veth peer name spare-end");
+            node.run_ip("link set spare up");
+            node.run_ip("link set spare-end up");
         };
         create_interface();
         let mut manager = node.start_manager();
         let spare = |text: &str| DesiredAddress {
             interface: Some("spare".into()),
-            ..desired_address(text)
+            ..parse_desired_address(text)
         };
         manager
             .manager
-            .acquire("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")])
+            .acquire_addresses("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")])
             .unwrap();
-        node.ip("link del spare");
+        node.run_ip("link del spare");
         expect_lost(&mut manager, "192.0.2.7", LossReason::InterfaceGone);
         create_interface();
         expect_restored(&mut manager, "192.0.2.7");
         wait_until("the IPv6 address is restored too", || {
             node.has_address("2001:db8::7")
         });
-        node.ip("link del spare");
-        manager.manager.release("pg").unwrap();
+        node.run_ip("link del spare");
+        manager.manager.release_addresses("pg").unwrap();
         assert_eq!(manager.manager.held_addresses().unwrap(), []);
     });
 }
@@ -292,9 +297,11 @@ fn addresses_of_dead_daemon_are_removed() {
     const DAEMON: &str = "UNDERSTUDY_TEST_DAEMON";
     if let Some(record) = std::env::var_os(DAEMON) {
         let manager = Manager::new(record.as_ref(), |_| ()).unwrap();
-        manager.acquire("pg", &both_addresses()).unwrap();
         manager
-            .acquire("web", &[desired_address("10.0.0.102/32")])
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
+        manager
+            .acquire_addresses("web", &[parse_desired_address("10.0.0.102/32")])
             .unwrap();
         std::io::stderr().write_all(b"#").unwrap();
         std::thread::sleep(TIMEOUT);
@@ -303,8 +310,8 @@ fn addresses_of_dead_daemon_are_removed() {
     in_private_network("addresses_of_dead_daemon_are_removed", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        node.ip("address add 10.0.0.200/24 dev eth0");
-        let mut daemon = node.inside(|| {
+        node.run_ip("address add 10.0.0.200/24 dev eth0");
+        let mut daemon = node.run_in_namespace(|| {
             let mut command = Command::new(std::env::current_exe().unwrap());
             command
                 .args([
@@ -328,9 +335,9 @@ fn addresses_of_dead_daemon_are_removed() {
                 "the kernel must keep {ip} after the daemon dies"
             );
         }
-        node.ip("address del 10.0.0.102/32 dev eth0"); // This address is already gone at cleanup.
+        node.run_ip("address del 10.0.0.102/32 dev eth0"); // This address is already gone at cleanup.
         let mut removed: Vec<String> = node
-            .inside(|| Manager::clean_stale(&node.record_path()).unwrap())
+            .run_in_namespace(|| Manager::clean_stale_addresses(&node.record_path()).unwrap())
             .iter()
             .map(|address| address.ip.to_string())
             .collect();
@@ -344,11 +351,11 @@ fn addresses_of_dead_daemon_are_removed() {
             "unrelated addresses must remain"
         );
         assert_eq!(
-            node.inside(|| Manager::clean_stale(&node.record_path()).unwrap()),
+            node.run_in_namespace(|| Manager::clean_stale_addresses(&node.record_path()).unwrap()),
             []
         );
         std::fs::write(node.record_path(), "{\"version\": 9}").unwrap();
-        let error = Manager::clean_stale(&node.record_path())
+        let error = Manager::clean_stale_addresses(&node.record_path())
             .unwrap_err()
             .to_string();
         assert!(
@@ -367,26 +374,28 @@ fn connections_are_reset() {
         let mut manager = node.start_manager();
         let reset = |text: &str| DesiredAddress {
             reset_connections: true,
-            ..desired_address(text)
+            ..parse_desired_address(text)
         };
         manager
             .manager
-            .acquire("pg", &[reset("10.0.0.100/24"), reset("fd00::64/64")])
+            .acquire_addresses("pg", &[reset("10.0.0.100/24"), reset("fd00::64/64")])
             .unwrap();
         manager
             .manager
-            .acquire("other", &[desired_address("10.0.0.101/24")])
+            .acquire_addresses("other", &[parse_desired_address("10.0.0.101/24")])
             .unwrap();
-        let listener = node.inside(|| TcpListener::bind("[::]:7001").unwrap()); // The listener accepts IPv4 too.
+        let listener = node.run_in_namespace(|| TcpListener::bind("[::]:7001").unwrap()); // The listener accepts IPv4 too.
         let connect = |ip: &str| {
             let to = SocketAddr::new(ip.parse().unwrap(), 7001);
-            let stream = net.client.inside(|| TcpStream::connect(to).unwrap());
+            let stream = net
+                .client
+                .run_in_namespace(|| TcpStream::connect(to).unwrap());
             stream.set_read_timeout(Some(TIMEOUT)).unwrap();
             (stream, listener.accept().unwrap().0)
         };
         let mut released = [connect(V4), connect(V6)];
         let (mut kept, mut kept_server_side) = connect("10.0.0.101");
-        manager.manager.release("pg").unwrap();
+        manager.manager.release_addresses("pg").unwrap();
         for (stream, server_side) in &mut released {
             assert_eq!(
                 stream.read(&mut [0]).unwrap_err().kind(),
@@ -415,24 +424,27 @@ fn rejected_acquire_leaves_nothing_behind() {
     in_private_network("rejected_acquire_leaves_nothing_behind", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        node.ip("link add twin type veth peer name twin-end");
+        node.run_ip("link add twin type veth peer name twin-end");
         for command in [
             "link set twin up",
             "link set twin-end up",
             "address add 10.0.7.1/24 dev twin",
             "address add 10.0.7.2/24 dev twin-end",
         ] {
-            node.ip(command);
+            node.run_ip(command);
         }
         let mut manager = node.start_manager();
-        let good = desired_address("10.0.0.100/24");
+        let good = parse_desired_address("10.0.0.100/24");
         let on_interface = |name: &str| DesiredAddress {
             interface: Some(name.into()),
-            ..desired_address("10.0.0.101/24")
+            ..parse_desired_address("10.0.0.101/24")
         };
         for (bad, expected) in [
-            (desired_address("192.0.2.1/24"), "specify the interface"),
-            (desired_address("10.0.7.9/24"), "twin-end"),
+            (
+                parse_desired_address("192.0.2.1/24"),
+                "specify the interface",
+            ),
+            (parse_desired_address("10.0.7.9/24"), "twin-end"),
             (
                 on_interface("nowhere"),
                 "interface nowhere does not exist; this node has lo",
@@ -440,7 +452,7 @@ fn rejected_acquire_leaves_nothing_behind() {
             (
                 DesiredAddress {
                     prefix: 77,
-                    ..desired_address("10.0.0.101/24")
+                    ..parse_desired_address("10.0.0.101/24")
                 },
                 "1 to 32",
             ),
@@ -448,21 +460,21 @@ fn rejected_acquire_leaves_nothing_behind() {
         ] {
             let error = manager
                 .manager
-                .acquire("pg", &[good.clone(), bad])
+                .acquire_addresses("pg", &[good.clone(), bad])
                 .unwrap_err()
                 .to_string();
             assert!(error.contains(expected), "{error}");
             assert_eq!(manager.manager.held_addresses().unwrap(), []);
         }
         // The kernel rejects the second address, so the first is rolled back.
-        node.sysctl("ipv6/conf/twin/disable_ipv6", "1");
+        node.set_sysctl("ipv6/conf/twin/disable_ipv6", "1");
         let no_ipv6 = DesiredAddress {
             interface: Some("twin".into()),
-            ..desired_address("fd00:7::9/64")
+            ..parse_desired_address("fd00:7::9/64")
         };
         let error = manager
             .manager
-            .acquire("pg", &[good.clone(), no_ipv6])
+            .acquire_addresses("pg", &[good.clone(), no_ipv6])
             .unwrap_err();
         assert!(
             matches!(&error, VipError::Address { interface, .. } if interface == "twin"),
@@ -486,14 +498,14 @@ fn rejected_acquire_leaves_nothing_behind() {
             good.clone(),
             DesiredAddress {
                 interface: Some("twin".into()),
-                ..desired_address("10.0.7.9/24")
+                ..parse_desired_address("10.0.7.9/24")
             },
         ];
-        manager.manager.acquire("pg", &both).unwrap();
-        manager.manager.acquire("pg", &both).unwrap();
+        manager.manager.acquire_addresses("pg", &both).unwrap();
+        manager.manager.acquire_addresses("pg", &both).unwrap();
         let error = manager
             .manager
-            .acquire("web", &[good])
+            .acquire_addresses("web", &[good])
             .unwrap_err()
             .to_string();
         assert!(error.contains("belongs to module pg"), "{error}");
@@ -503,8 +515,8 @@ fn rejected_acquire_leaves_nothing_behind() {
             recorded.contains("\"version\": 1") && recorded.contains("10.0.7.9"),
             "{recorded}"
         );
-        manager.manager.release("nobody").unwrap();
-        manager.manager.release("pg").unwrap();
+        manager.manager.release_addresses("nobody").unwrap();
+        manager.manager.release_addresses("pg").unwrap();
         assert_eq!(manager.manager.held_addresses().unwrap(), []);
     });
 }
@@ -518,9 +530,12 @@ fn address_is_acquired_despite_unwritable_record() {
         let node = &net.nodes[0];
         let manager = node.start_manager();
         std::fs::remove_dir_all(node.record_path().parent().unwrap()).unwrap();
-        manager.manager.acquire("pg", &both_addresses()).unwrap();
+        manager
+            .manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
         assert!(node.has_address(V4) && node.has_address(V6));
-        manager.manager.release("pg").unwrap();
+        manager.manager.release_addresses("pg").unwrap();
         assert!(!node.has_address(V4) && !node.has_address(V6));
     });
 }
@@ -535,7 +550,7 @@ fn listener_may_call_the_manager() {
         let manager_cell: Arc<OnceLock<Manager>> = Arc::default();
         let (inner, (sender, counts)) = (manager_cell.clone(), std::sync::mpsc::channel());
         let record = node.record_path();
-        let manager = node.inside(|| {
+        let manager = node.run_in_namespace(|| {
             Manager::new(&record, move |_| {
                 sender
                     .send(inner.wait().held_addresses().unwrap().len())
@@ -544,11 +559,13 @@ fn listener_may_call_the_manager() {
             .unwrap()
         });
         assert_send_sync(&manager);
-        manager.acquire("pg", &both_addresses()).unwrap();
+        manager
+            .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
+            .unwrap();
         // The listener is blocked until this point.
         assert!(manager_cell.set(manager).is_ok());
         assert_eq!(counts.recv_timeout(TIMEOUT).unwrap(), 2);
-        manager_cell.wait().release("pg").unwrap();
+        manager_cell.wait().release_addresses("pg").unwrap();
         assert!(!node.has_address(V4) && !node.has_address(V6));
     });
 }

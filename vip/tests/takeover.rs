@@ -7,9 +7,9 @@ mod support;
 use pnet_base::MacAddr;
 use std::net::IpAddr;
 use std::time::Instant;
-use support::{Host, Net, desired_address, in_private_network, wait_until};
+use support::{Host, Net, in_private_network, parse_desired_address, wait_until};
 use vip::announce::announcer::{Kind, PacketSocket};
-use vip::announce::{self, announcement_frames};
+use vip::announce::{self, build_announcement_frames};
 
 const V4: &str = "10.0.0.100";
 const V6: &str = "fd00::64";
@@ -39,17 +39,17 @@ fn takeover_sends_probes_and_announcements() {
         let net = Net::new(1);
         let mac = net.nodes[0].mac();
         let [arps, neighbors] = [Kind::Arp, Kind::Neighbor].map(|kind| {
-            let eth0 = net.client.eth0();
+            let eth0 = net.client.eth0_interface();
             net.client
-                .inside(|| PacketSocket::open(&eth0, kind).unwrap())
+                .run_in_namespace(|| PacketSocket::open(&eth0, kind).unwrap())
         });
         let node = net.nodes[0].start_manager();
         node.manager
-            .acquire(
+            .acquire_addresses(
                 "pg",
                 &[
-                    desired_address("10.0.0.100/24"),
-                    desired_address("fd00::64/64"),
+                    parse_desired_address("10.0.0.100/24"),
+                    parse_desired_address("fd00::64/64"),
                 ],
             )
             .unwrap();
@@ -59,8 +59,11 @@ fn takeover_sends_probes_and_announcements() {
         let targets_vip = |frame: &&Vec<u8>| frame[38..42] == [10, 0, 0, 100];
         let ip = V4.parse().unwrap();
         let (probe, pair) = (
-            announce::arp_probe(ip, mac),
-            [announce::arp_request(ip, mac), announce::arp_reply(ip, mac)],
+            announce::build_arp_probe(ip, mac),
+            [
+                announce::build_arp_request(ip, mac),
+                announce::build_arp_reply(ip, mac),
+            ],
         );
         let captured = capture_frames(&arps, mac, |all| {
             all.iter().filter(|frame| **frame == probe).count() >= 2
@@ -99,7 +102,10 @@ fn takeover_sends_probes_and_announcements() {
         }
         assert!((2..=5).contains(&burst.len()), "{burst:?}");
         burst.iter().for_each(|frame| {
-            assert_eq!(*frame, announce::advertisement(V6.parse().unwrap(), mac))
+            assert_eq!(
+                *frame,
+                announce::build_neighbor_advertisement(V6.parse().unwrap(), mac)
+            )
         });
     });
 }
@@ -113,22 +119,28 @@ fn clients_switch_to_new_holder() {
         let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
         let managers = [net.nodes[0].start_manager(), net.nodes[1].start_manager()];
         let both = [
-            desired_address("10.0.0.100/24"),
-            desired_address("fd00::64/64"),
+            parse_desired_address("10.0.0.100/24"),
+            parse_desired_address("fd00::64/64"),
         ];
         for turn in 0..6 {
             let holder = turn % 2;
-            managers[1 - holder].manager.release("pg").unwrap();
+            managers[1 - holder]
+                .manager
+                .release_addresses("pg")
+                .unwrap();
             if turn == 4 {
                 for (ip, host) in [(V4, &net.nodes[0]), (V6, &net.nodes[0])] {
                     let wrong = host.mac(); // Plant a stale entry.
-                    net.client.ip(&format!(
+                    net.client.run_ip(&format!(
                         "neighbour replace {ip} lladdr {wrong} dev eth0 nud stale"
                     ));
                 }
             }
             let since = Instant::now();
-            managers[holder].manager.acquire("pg", &both).unwrap();
+            managers[holder]
+                .manager
+                .acquire_addresses("pg", &both)
+                .unwrap();
             for ip in [V4, V6] {
                 let after = net
                     .client
@@ -149,18 +161,18 @@ fn takeover_from_disconnected_holder() {
         let net = Net::new(2);
         let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
         let both = [
-            desired_address("10.0.0.100/24"),
-            desired_address("fd00::64/64"),
+            parse_desired_address("10.0.0.100/24"),
+            parse_desired_address("fd00::64/64"),
         ];
         let first = net.nodes[0].start_manager();
-        first.manager.acquire("pg", &both).unwrap();
+        first.manager.acquire_addresses("pg", &both).unwrap();
         for ip in [V4, V6] {
             net.client.wait_reachable(ip, "node1", Instant::now());
         }
-        support::run(&["ip", "link", "set", "node1", "down"]);
+        support::run_command(&["ip", "link", "set", "node1", "down"]);
         let second = net.nodes[1].start_manager();
         let since = Instant::now();
-        second.manager.acquire("pg", &both).unwrap();
+        second.manager.acquire_addresses("pg", &both).unwrap();
         for ip in [V4, V6] {
             eprintln!(
                 "{ip} after {:?}",
@@ -168,7 +180,7 @@ fn takeover_from_disconnected_holder() {
             );
         }
         // The previous holder returns with the address. Clients must stay with the new one.
-        support::run(&["ip", "link", "set", "node1", "up"]);
+        support::run_command(&["ip", "link", "set", "node1", "up"]);
         for ip in [V4, V6] {
             net.client.wait_reachable(ip, "node2", Instant::now());
         }
@@ -182,48 +194,51 @@ fn announcements_override_recent_neighbour_entries() {
     in_private_network("announcements_override_recent_neighbour_entries", || {
         let net = Net::new(2);
         let (old, new) = (net.nodes[0].mac(), net.nodes[1].mac());
-        net.client.sysctl("ipv4/neigh/eth0/locktime", "1000000"); // Makes every entry count as recent.
+        net.client.set_sysctl("ipv4/neigh/eth0/locktime", "1000000"); // Makes every entry count as recent.
         for ip in [V4, V6] {
-            net.client.ip(&format!(
+            net.client.run_ip(&format!(
                 "neighbour replace {ip} lladdr {old} dev eth0 nud reachable"
             ));
         }
-        net.client.ip(&format!(
+        net.client.run_ip(&format!(
             "neighbour replace 10.0.0.50 lladdr {old} dev eth0 nud reachable"
         ));
-        net.client.ip(&format!(
+        net.client.run_ip(&format!(
             "neighbour replace fd00::50 lladdr {old} dev eth0 nud reachable"
         ));
-        let eth0 = net.nodes[1].eth0();
+        let eth0 = net.nodes[1].eth0_interface();
         let [arps, neighbors] = [Kind::Arp, Kind::Neighbor]
-            .map(|kind| net.nodes[1].inside(|| PacketSocket::open(&eth0, kind).unwrap()));
+            .map(|kind| net.nodes[1].run_in_namespace(|| PacketSocket::open(&eth0, kind).unwrap()));
 
-        // Control: a reply whose target is not the sender's own MAC address changes nothing. The
-        // effect of a later frame proves that it was received.
-        let mut wrong = announce::arp_reply(V4.parse().unwrap(), new);
+        // Negative control: an ARP reply whose target is not the sender's own MAC address changes
+        // nothing. The effect of a later frame proves that it was received.
+        let mut wrong = announce::build_arp_reply(V4.parse().unwrap(), new);
         wrong[32..38].copy_from_slice(&net.client.mac().octets());
         arps.send(&wrong).unwrap();
-        arps.send(&announce::arp_reply("10.0.0.50".parse().unwrap(), new))
-            .unwrap();
+        arps.send(&announce::build_arp_reply(
+            "10.0.0.50".parse().unwrap(),
+            new,
+        ))
+        .unwrap();
         wait_until("the ARP reply is received", || {
-            net.client.neighbor("10.0.0.50") == new.to_string()
+            net.client.lookup_neighbor_mac("10.0.0.50") == new.to_string()
         });
         assert_eq!(
-            net.client.neighbor(V4),
+            net.client.lookup_neighbor_mac(V4),
             old.to_string(),
             "this kernel does not protect existing entries, so the test proves nothing"
         );
-        for frame in announcement_frames(V4.parse().unwrap(), new) {
-            net.client.ip(&format!(
+        for frame in build_announcement_frames(V4.parse().unwrap(), new) {
+            net.client.run_ip(&format!(
                 "neighbour replace {V4} lladdr {old} dev eth0 nud reachable"
             ));
             arps.send(&frame).unwrap();
             wait_until("each announcement frame updates the entry", || {
-                net.client.neighbor(V4) == new.to_string()
+                net.client.lookup_neighbor_mac(V4) == new.to_string()
             });
         }
 
-        let mut wrong = announce::advertisement(V6.parse().unwrap(), new);
+        let mut wrong = announce::build_neighbor_advertisement(V6.parse().unwrap(), new);
         wrong[58] = 0; // Clear the override flag and adjust the checksum.
         let sum = u32::from(u16::from_be_bytes([wrong[56], wrong[57]])) + 0x2000;
         wrong[56..58].copy_from_slice(&((sum & 0xffff) as u16 + (sum >> 16) as u16).to_be_bytes());
@@ -233,21 +248,24 @@ fn announcements_override_recent_neighbour_entries() {
         );
         neighbors.send(&wrong).unwrap();
         neighbors
-            .send(&announce::advertisement("fd00::50".parse().unwrap(), new))
+            .send(&announce::build_neighbor_advertisement(
+                "fd00::50".parse().unwrap(),
+                new,
+            ))
             .unwrap();
         wait_until("the advertisement is received", || {
-            net.client.neighbor("fd00::50") == new.to_string()
+            net.client.lookup_neighbor_mac("fd00::50") == new.to_string()
         });
         assert_eq!(
-            net.client.neighbor(V6),
+            net.client.lookup_neighbor_mac(V6),
             old.to_string(),
             "this kernel does not protect existing entries, so the test proves nothing"
         );
         neighbors
-            .send(&announcement_frames(V6.parse::<IpAddr>().unwrap(), new)[0])
+            .send(&build_announcement_frames(V6.parse::<IpAddr>().unwrap(), new)[0])
             .unwrap();
         wait_until("the advertisement updates the entry", || {
-            net.client.neighbor(V6) == new.to_string()
+            net.client.lookup_neighbor_mac(V6) == new.to_string()
         });
     });
 }
@@ -260,21 +278,21 @@ fn mac_address_change_is_announced() {
         let _responders = net.nodes[0].start_responder();
         let node = net.nodes[0].start_manager();
         node.manager
-            .acquire(
+            .acquire_addresses(
                 "pg",
                 &[
-                    desired_address("10.0.0.100/24"),
-                    desired_address("fd00::64/64"),
+                    parse_desired_address("10.0.0.100/24"),
+                    parse_desired_address("fd00::64/64"),
                 ],
             )
             .unwrap();
         for ip in [V4, V6] {
             net.client.wait_reachable(ip, "node1", Instant::now());
         }
-        net.nodes[0].ip("link set eth0 address 02:00:00:00:00:77");
+        net.nodes[0].run_ip("link set eth0 address 02:00:00:00:00:77");
         for ip in [V4, V6] {
             wait_until("the client has the new MAC address", || {
-                net.client.neighbor(ip) == "02:00:00:00:00:77"
+                net.client.lookup_neighbor_mac(ip) == "02:00:00:00:00:77"
             });
             net.client.wait_reachable(ip, "node1", Instant::now());
         }

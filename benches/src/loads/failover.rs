@@ -8,9 +8,9 @@
 //! until the other node serves the last of them.
 
 use super::Load;
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::{Needs, Rig};
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, anyhow};
 use rustix::process::Signal;
 use serde_json::json;
@@ -19,9 +19,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tests::cluster::{Clients, PORT, Setup, Site};
-use tests::hosts::kill;
+use tests::hosts::send_signal;
 use tests::lab::Lab;
-use tests::ledger::{Register, check_final, read_all};
+use tests::ledger::{Register, check_final_state, read_all_registers};
 use tests::rng::Rng;
 
 /// The default number of rounds, for a normal and for a quick run.
@@ -62,12 +62,12 @@ pub struct Failover {
     fast: Option<TestCluster>,
 }
 
-const fn seconds(name: &'static str) -> Metric {
+const fn metric_in_seconds(name: &'static str) -> Metric {
     Metric { name, unit: "s" }
 }
 
-const fn target_at_most(event: usize, max_seconds: f64) -> Aim {
-    Aim::ours(
+const fn target_at_most(event: usize, max_seconds: f64) -> Target {
+    Target::for_default_configuration(
         EVENTS[event].0,
         Reference::Itself,
         Bound::AtMost(max_seconds),
@@ -83,22 +83,22 @@ impl Load for Failover {
     fn metrics(&self) -> &'static [Metric] {
         &const {
             [
-                seconds(EVENTS[0].0),
-                seconds(EVENTS[1].0),
-                seconds(EVENTS[2].0),
-                seconds(EVENTS[3].0),
-                seconds(SWAP_REARM),
-                seconds(EVENTS[4].0),
-                seconds(EVENTS[5].0),
-                seconds(EVENTS[6].0),
-                seconds(EVENTS[7].0),
-                seconds(EVENTS[8].0),
-                seconds(HOST_GONE_FAST),
+                metric_in_seconds(EVENTS[0].0),
+                metric_in_seconds(EVENTS[1].0),
+                metric_in_seconds(EVENTS[2].0),
+                metric_in_seconds(EVENTS[3].0),
+                metric_in_seconds(SWAP_REARM),
+                metric_in_seconds(EVENTS[4].0),
+                metric_in_seconds(EVENTS[5].0),
+                metric_in_seconds(EVENTS[6].0),
+                metric_in_seconds(EVENTS[7].0),
+                metric_in_seconds(EVENTS[8].0),
+                metric_in_seconds(HOST_GONE_FAST),
             ]
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
                 target_at_most(0, 0.7),
@@ -110,17 +110,21 @@ impl Load for Failover {
                 target_at_most(6, 1.5),
                 target_at_most(7, 2.0),
                 target_at_most(8, 2.0),
-                Aim::p95(HOST_GONE, Bound::AtMost(2.5)),
-                Aim::ours(HOST_GONE_FAST, Reference::Itself, Bound::AtMost(0.5)),
+                Target::for_95th_percentile(HOST_GONE, Bound::AtMost(2.5)),
+                Target::for_default_configuration(
+                    HOST_GONE_FAST,
+                    Reference::Itself,
+                    Bound::AtMost(0.5),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs::CLUSTER
     }
 
@@ -128,18 +132,23 @@ impl Load for Failover {
         ROUNDS[usize::from(quick)]
     }
 
-    fn prepare(&mut self, _: &mut Rig, _: Column) -> Result<()> {
+    fn prepare_data(&mut self, _: &mut Rig, _: BenchConfig) -> Result<()> {
         self.lan = Some(TestCluster::new("lan")?);
         self.fast = Some(TestCluster::new("fast")?);
         Ok(())
     }
 
-    fn run(&mut self, _: &mut Rig, _: Column) -> Result<Readings> {
+    fn run_workload(&mut self, _: &mut Rig, _: BenchConfig) -> Result<Readings> {
         let mut readings = Readings::new();
         let lan = self.lan.as_mut().context("prepare was not called")?;
         lan.run_round(|cluster, clients| {
             for (name, event) in EVENTS {
-                readings.insert(name, cluster.run_event(event, clients).as_secs_f64());
+                readings.insert(
+                    name,
+                    cluster
+                        .trigger_and_measure_event(event, clients)
+                        .as_secs_f64(),
+                );
                 if event == Event::Swap {
                     readings.insert(SWAP_REARM, cluster.rearm_time.as_secs_f64());
                 }
@@ -149,13 +158,15 @@ impl Load for Failover {
         fast.run_round(|cluster, clients| {
             readings.insert(
                 HOST_GONE_FAST,
-                cluster.run_event(Event::HostGone, clients).as_secs_f64(),
+                cluster
+                    .trigger_and_measure_event(Event::HostGone, clients)
+                    .as_secs_f64(),
             );
         })?;
         Ok(readings)
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.lan = None;
         self.fast = None;
     }
@@ -179,7 +190,8 @@ pub struct TestCluster {
     pub rearm_time: Duration,
     lab: Arc<Lab>,
     rng: Rng,
-    /// The number of client threads in all rounds so far. Each thread has its own registers.
+    /// The number of client threads in all rounds so far. Each thread writes its own records
+    /// (registers) in the ledger application.
     threads: usize,
 }
 
@@ -194,8 +206,8 @@ impl TestCluster {
             max_restarts: 1,
             ..Setup::default()
         };
-        let site = catch_panic(&lab, || Site::in_sync(&lab, setup))?;
-        let rng = Rng::new(tests::rng::seed(profile));
+        let site = catch_panic(&lab, || Site::start_in_sync(&lab, setup))?;
+        let rng = Rng::new(tests::rng::choose_and_print_seed(profile));
         Ok(TestCluster {
             site,
             primary: 0,
@@ -224,24 +236,25 @@ impl TestCluster {
             work(self, &clients);
             let before = std::mem::replace(&mut self.threads, clients.threads);
             let history = clients.stop();
-            let mut observed = read_all(&self.site.nodes[self.primary].mounted_dir(), self.threads);
-            // The registers of earlier rounds have already been checked.
-            observed.retain(|(register, _)| thread_of(*register) >= before);
-            let result = check_final(&history, &observed);
+            let mut observed =
+                read_all_registers(&self.site.nodes[self.primary].mounted_dir(), self.threads);
+            // The ledger records (registers) written in earlier rounds have already been checked.
+            observed.retain(|(register, _)| client_thread_of_register(*register) >= before);
+            let result = check_final_state(&history, &observed);
             assert!(result.acknowledged > 0, "nothing was acknowledged");
-            result.assert_clean();
+            result.assert_no_problems();
         })
     }
 
     /// Sleeps for a random time, so that the next event hits a random point of the load.
     pub fn sleep_random(&mut self) {
         std::thread::sleep(Duration::from_micros(
-            self.rng.below(MAX_EVENT_DELAY.as_micros() as u64),
+            self.rng.random_below(MAX_EVENT_DELAY.as_micros() as u64),
         ));
     }
 }
 
-fn thread_of(register: Register) -> usize {
+fn client_thread_of_register(register: Register) -> usize {
     match register {
         Register::Slot(thread, _) | Register::Log(thread) | Register::Name(thread, _) => thread,
     }
@@ -300,20 +313,22 @@ pub enum Event {
 
 impl TestCluster {
     /// Triggers the event at a random time, and returns the measured interruption.
-    pub fn run_event(&mut self, event: Event, clients: &Clients) -> Duration {
+    pub fn trigger_and_measure_event(&mut self, event: Event, clients: &Clients) -> Duration {
         eprintln!("  {event:?}");
         let elapsed = match event {
-            Event::ApplicationRestarts => self.application_restarts(clients),
-            Event::ApplicationMoves => {
-                self.measure_failover(clients, |cluster| cluster.kill("application"))
+            Event::ApplicationRestarts => self.measure_application_restart(clients),
+            Event::ApplicationMoves => self.measure_failover(clients, |cluster| {
+                cluster.kill_primary_process("application")
+            }),
+            Event::EngineKilled => {
+                self.measure_failover(clients, |cluster| cluster.kill_primary_process("engine"))
             }
-            Event::EngineKilled => self.measure_failover(clients, |cluster| cluster.kill("engine")),
-            Event::Swap => self.swap(clients),
-            Event::SecondaryGone => self.secondary_gone(clients),
-            Event::SecondaryStopped => self.secondary_stopped(clients),
-            Event::LinkCut => self.link_cut(clients),
-            Event::WitnessAway => self.witness_away(clients),
-            Event::HostGone => self.host_gone(clients),
+            Event::Swap => self.measure_switchover(clients),
+            Event::SecondaryGone => self.measure_secondary_power_loss(clients),
+            Event::SecondaryStopped => self.measure_secondary_stop(clients),
+            Event::LinkCut => self.measure_link_cut(clients),
+            Event::WitnessAway => self.measure_secondary_loss_without_witness(clients),
+            Event::HostGone => self.measure_primary_power_loss(clients),
         };
         // Reset the restart budget, except after the first of the two application failures, which
         // must count.
@@ -321,26 +336,26 @@ impl TestCluster {
             self.site
                 .nodes
                 .iter()
-                .for_each(|node| drop(node.local_module_request("reset")));
+                .for_each(|node| drop(node.send_local_module_request("reset")));
         }
         self.site.wait_roles(self.primary);
         eprintln!("  {event:?}: {:.3} s", elapsed.as_secs_f64());
         elapsed
     }
 
-    fn name(&self, index: usize) -> &'static str {
+    fn node_name(&self, index: usize) -> &'static str {
         self.site.nodes[index].name
     }
 
-    /// Waits for a random time, and then starts measuring gaps.
-    fn start_measuring(&mut self, clients: &Clients) {
+    /// Waits for a random time, and then starts measuring the gaps between acknowledged writes.
+    fn start_measuring_gaps(&mut self, clients: &Clients) {
         self.sleep_random();
         clients.reset_timing();
         clients.wait_for_acks(3, LIMIT);
     }
 
     /// Kills the primary's engine or application, and returns the time of the kill.
-    fn kill(&self, process: &str) -> Instant {
+    fn kill_primary_process(&self, process: &str) -> Instant {
         let node = &self.site.nodes[self.primary];
         let pid = if process == "engine" {
             node.engine_pid()
@@ -349,7 +364,7 @@ impl TestCluster {
         };
         let pid = pid.unwrap_or_else(|| panic!("no {process} on {}", node.name));
         let now = Instant::now();
-        kill(pid, Signal::KILL);
+        send_signal(pid, Signal::KILL);
         now
     }
 
@@ -359,38 +374,38 @@ impl TestCluster {
         clients: &Clients,
         trigger: impl FnOnce(&mut TestCluster) -> Instant,
     ) -> Duration {
-        self.start_measuring(clients);
+        self.start_measuring_gaps(clients);
         let next = 1 - self.primary;
         let started = trigger(self);
-        clients.wait_for_acks_from(self.name(next), 1, LIMIT);
-        let first = clients.stats().first[self.name(next)];
+        clients.wait_for_acks_from(self.node_name(next), 1, LIMIT);
+        let first = clients.stats().first[self.node_name(next)];
         self.primary = next;
         first - started
     }
 
-    /// Waits until the primary acknowledges again, and returns the longest gap since
-    /// `start_measuring`. Asserts that the secondary acknowledged nothing.
+    /// Waits until the primary acknowledges writes again, and returns the longest gap since
+    /// `start_measuring_gaps`. Asserts that the secondary acknowledged nothing.
     fn measure_stall(&self, clients: &Clients) -> Duration {
-        clients.wait_for_acks_from(self.name(self.primary), ACKS_AFTER_STALL, LIMIT);
+        clients.wait_for_acks_from(self.node_name(self.primary), ACKS_AFTER_STALL, LIMIT);
         let stats = clients.stats();
         assert!(
-            !stats.first.contains_key(self.name(1 - self.primary)),
+            !stats.first.contains_key(self.node_name(1 - self.primary)),
             "the secondary acknowledged"
         );
         stats.longest_gap
     }
 
-    fn application_restarts(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring(clients);
-        self.kill("application");
+    fn measure_application_restart(&mut self, clients: &Clients) -> Duration {
+        self.start_measuring_gaps(clients);
+        self.kill_primary_process("application");
         self.measure_stall(clients)
     }
 
-    fn swap(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring(clients);
+    fn measure_switchover(&mut self, clients: &Clients) -> Duration {
+        self.start_measuring_gaps(clients);
         let (next, started) = (1 - self.primary, Instant::now());
-        self.site.nodes[self.primary].module_request("swap", json!({}));
-        clients.wait_for_acks_from(self.name(next), ACKS_AFTER_STALL, LIMIT);
+        self.site.nodes[self.primary].send_module_request("swap", json!({}));
+        clients.wait_for_acks_from(self.node_name(next), ACKS_AFTER_STALL, LIMIT);
         let gap = clients.stats().longest_gap;
         self.primary = next;
         self.site.wait_roles(next);
@@ -398,9 +413,9 @@ impl TestCluster {
         gap
     }
 
-    fn secondary_gone(&mut self, clients: &Clients) -> Duration {
+    fn measure_secondary_power_loss(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
-        self.start_measuring(clients);
+        self.start_measuring_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_stall(clients);
@@ -408,27 +423,27 @@ impl TestCluster {
         gap
     }
 
-    fn secondary_stopped(&mut self, clients: &Clients) -> Duration {
+    fn measure_secondary_stop(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
-        self.start_measuring(clients);
-        self.site.nodes[secondary].local_module_request("stop");
+        self.start_measuring_gaps(clients);
+        self.site.nodes[secondary].send_local_module_request("stop");
         self.site.nodes[secondary].wait_state("STOP", LIMIT);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_stall(clients);
-        self.site.nodes[secondary].local_module_request("start");
+        self.site.nodes[secondary].send_local_module_request("start");
         gap
     }
 
-    fn link_cut(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring(clients);
-        self.site.cut_between(0, true);
+    fn measure_link_cut(&mut self, clients: &Clients) -> Duration {
+        self.start_measuring_gaps(clients);
+        self.site.set_network_cut(0, true);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_stall(clients);
-        self.site.cut_between(0, false);
+        self.site.set_network_cut(0, false);
         gap
     }
 
-    fn witness_away(&mut self, clients: &Clients) -> Duration {
+    fn measure_secondary_loss_without_witness(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
         self.site.kill_witness();
         let is_witness_away =
@@ -438,7 +453,7 @@ impl TestCluster {
             LIMIT,
             is_witness_away,
         );
-        self.start_measuring(clients);
+        self.start_measuring_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_stall(clients);
@@ -447,7 +462,7 @@ impl TestCluster {
         gap
     }
 
-    fn host_gone(&mut self, clients: &Clients) -> Duration {
+    fn measure_primary_power_loss(&mut self, clients: &Clients) -> Duration {
         let failed = self.primary;
         let elapsed = self.measure_failover(clients, |cluster| {
             let now = Instant::now();
@@ -469,7 +484,7 @@ const FIRST_MODULE_MOVED: &str = "host gone: the first module writes on the othe
 const LAST_MODULE_MOVED: &str = "host gone: the last module writes on the other node";
 const TOGETHER_REARM: &str = "host returns: until all can fail over again";
 
-/// The `together` benchmark.
+/// The `together` benchmark: many modules fail over at the same time.
 #[derive(Default)]
 pub struct Together {
     cluster: Option<(Arc<Lab>, Site, usize)>,
@@ -500,31 +515,32 @@ impl Load for Together {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &[]
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs::CLUSTER
     }
 
     fn max_rounds(&self) -> u32 {
-        // The ledger's registers can be reset only by creating a new site.
+        // Only one round is possible, because the ledger application's data can be reset only by
+        // creating a new test cluster.
         1
     }
 
-    fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
-        let modules = rig.size(MODULES, QUICK_MODULES);
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
+        let modules = rig.select_full_or_quick(MODULES, QUICK_MODULES);
         let (lab, site) = start_many_modules("together", modules, TOGETHER_LIMIT)?;
         self.cluster = Some((lab, site, modules));
         Ok(())
     }
 
-    fn run(&mut self, _: &mut Rig, _: Column) -> Result<Readings> {
+    fn run_workload(&mut self, _: &mut Rig, _: BenchConfig) -> Result<Readings> {
         let (lab, site, modules) = self.cluster.as_mut().context("prepare was not called")?;
         catch_panic(lab, || {
             let clients: Vec<_> = (0..*modules)
@@ -564,7 +580,7 @@ impl Load for Together {
         })
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.cluster = None;
     }
 }

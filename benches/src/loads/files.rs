@@ -15,7 +15,8 @@ pub const LARGE: usize = 1 << 20;
 /// The highest latency that the histogram resolves, in nanoseconds (one minute).
 const MAX_LATENCY_NS: u64 = 60_000_000_000;
 
-/// A xorshift generator, which gives the same numbers in every run and column.
+/// A xorshift random number generator, which gives the same numbers in every run and benchmark
+/// configuration.
 #[derive(Clone, Debug)]
 pub struct XorShift(u64);
 
@@ -26,7 +27,7 @@ impl XorShift {
     }
 
     /// Returns the next number below `limit`.
-    pub fn below(&mut self, limit: u64) -> u64 {
+    pub fn next_below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -34,9 +35,9 @@ impl XorShift {
     }
 
     /// Returns `len` incompressible bytes.
-    pub fn bytes(&mut self, len: usize) -> Vec<u8> {
+    pub fn generate_bytes(&mut self, len: usize) -> Vec<u8> {
         (0..len.div_ceil(8))
-            .flat_map(|_| self.below(u64::MAX).to_le_bytes())
+            .flat_map(|_| self.next_below(u64::MAX).to_le_bytes())
             .take(len)
             .collect()
     }
@@ -52,15 +53,15 @@ impl Latencies {
     }
 
     /// Runs `work` and records its duration.
-    pub fn time<T>(&mut self, work: impl FnOnce() -> Result<T>) -> Result<T> {
+    pub fn time_operation<T>(&mut self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let start = Instant::now();
         let result = work()?;
-        self.add(start.elapsed());
+        self.record_latency(start.elapsed());
         Ok(result)
     }
 
     /// Records the duration of one operation.
-    pub fn add(&mut self, elapsed: Duration) {
+    pub fn record_latency(&mut self, elapsed: Duration) {
         self.0
             .saturating_record(u64::try_from(elapsed.as_nanos()).unwrap_or(MAX_LATENCY_NS));
     }
@@ -82,7 +83,7 @@ pub fn create_file(path: &Path, size: u64, unit: usize) -> Result<File> {
         .create(true)
         .truncate(true)
         .open(path)?;
-    let data = XorShift::new(1).bytes(unit);
+    let data = XorShift::new(1).generate_bytes(unit);
     for offset in (0..size).step_by(unit) {
         file.write_all_at(&data, offset)?;
     }
@@ -91,30 +92,40 @@ pub fn create_file(path: &Path, size: u64, unit: usize) -> Result<File> {
 }
 
 /// Opens an existing file for reading and writing.
-pub fn open(path: &Path) -> Result<File> {
+pub fn open_read_write(path: &Path) -> Result<File> {
     Ok(OpenOptions::new().read(true).write(true).open(path)?)
 }
 
 /// Writes `count` blocks at random offsets within the first `size` bytes, and returns their
 /// latencies.
-pub fn write_blocks(file: &File, size: u64, count: u64, rng: &mut XorShift) -> Result<Latencies> {
-    let data = rng.bytes(BLOCK);
+pub fn write_random_blocks(
+    file: &File,
+    size: u64,
+    count: u64,
+    rng: &mut XorShift,
+) -> Result<Latencies> {
+    let data = rng.generate_bytes(BLOCK);
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
-        let offset = rng.below(size / BLOCK as u64) * BLOCK as u64;
-        latencies.time(|| Ok(file.write_all_at(&data, offset)?))?;
+        let offset = rng.next_below(size / BLOCK as u64) * BLOCK as u64;
+        latencies.time_operation(|| Ok(file.write_all_at(&data, offset)?))?;
     }
     Ok(latencies)
 }
 
-/// Like [`write_blocks`], but writes to the echo server.
-pub fn echo_blocks(rig: &Rig, size: u64, count: u64, rng: &mut XorShift) -> Result<Latencies> {
-    let data = rng.bytes(BLOCK);
+/// Like [`write_random_blocks`], but writes to the echo server.
+pub fn write_blocks_to_echo_server(
+    rig: &Rig,
+    size: u64,
+    count: u64,
+    rng: &mut XorShift,
+) -> Result<Latencies> {
+    let data = rng.generate_bytes(BLOCK);
     let mut wire = rig.connect_echo()?;
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
-        let offset = rng.below(size / BLOCK as u64) * BLOCK as u64;
-        latencies.time(|| wire.write(&data, offset))?;
+        let offset = rng.next_below(size / BLOCK as u64) * BLOCK as u64;
+        latencies.time_operation(|| wire.write(&data, offset))?;
     }
     Ok(latencies)
 }
@@ -149,11 +160,11 @@ mod tests {
     fn generator_is_deterministic_and_bounded() {
         let take = |seed| {
             let mut rng = XorShift::new(seed);
-            (0..100).map(|_| rng.below(10)).collect::<Vec<_>>()
+            (0..100).map(|_| rng.next_below(10)).collect::<Vec<_>>()
         };
         assert_eq!(take(1), take(1));
         assert_ne!(take(1), take(2));
         assert!(take(3).iter().all(|n| *n < 10));
-        assert_eq!(XorShift::new(1).bytes(13).len(), 13);
+        assert_eq!(XorShift::new(1).generate_bytes(13).len(), 13);
     }
 }

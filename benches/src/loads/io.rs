@@ -9,13 +9,15 @@
 //! - `read`: cached reads, which never leave the primary and must be unaffected by replication.
 
 use super::files::{
-    BLOCK, LARGE, Latencies, XorShift, create_file, echo_blocks, measure_parallel_rate, open,
-    write_blocks,
+    BLOCK, LARGE, Latencies, XorShift, create_file, measure_parallel_rate, open_read_write,
+    write_blocks_to_echo_server, write_random_blocks,
 };
 use super::{Load, Needs};
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round, SOCKET_LATENCY, SOCKET_RATE};
+use crate::stats::{
+    Bound, Metric, Readings, Reference, Round, SOCKET_LATENCY, SOCKET_RATE, Target,
+};
 use anyhow::{Context, Result};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -51,52 +53,65 @@ impl Load for Write4k {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(P50, Reference::To(Column::Floor), Bound::AtMost(1.25)),
-                Aim::fsync(P50, Reference::To(Column::Fuse), Bound::AtMost(1.2)),
-                Aim::io_uring(P50, Column::Ours, SOCKET_LATENCY),
-                Aim::io_uring(P50, Column::Fsync, SOCKET_LATENCY),
+                Target::for_default_configuration(
+                    P50,
+                    Reference::To(BenchConfig::Floor),
+                    Bound::AtMost(1.25),
+                ),
+                Target::for_fsync_configuration(
+                    P50,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtMost(1.2),
+                ),
+                Target::for_io_uring_against_sockets(P50, BenchConfig::Ours, SOCKET_LATENCY),
+                Target::for_io_uring_against_sockets(P50, BenchConfig::Fsync, SOCKET_LATENCY),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Raw,
-            Column::Ours,
-            Column::Sockets,
-            Column::Fsync,
-            Column::FsyncSockets,
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Raw,
+            BenchConfig::Ours,
+            BenchConfig::Sockets,
+            BenchConfig::Fsync,
+            BenchConfig::FsyncSockets,
         ]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             echo_server: true,
             ..Needs::default()
         }
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let path = if column == Column::Raw {
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let path = if config == BenchConfig::Raw {
             rig.path("raw-b/echoed")
         } else {
-            rig.dir(column).join("file")
+            rig.working_dir(config).join("file")
         };
         create_file(&path, SIZE, BLOCK).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.size(20_000, 2_000);
+        let count = rig.select_full_or_quick(20_000, 2_000);
         let mut rng = XorShift::new(self.round);
-        let latencies = match column {
-            Column::Raw => echo_blocks(rig, SIZE, count, &mut rng)?,
-            _ => write_blocks(&open(&rig.dir(column).join("file"))?, SIZE, count, &mut rng)?,
+        let latencies = match config {
+            BenchConfig::Raw => write_blocks_to_echo_server(rig, SIZE, count, &mut rng)?,
+            _ => write_random_blocks(
+                &open_read_write(&rig.working_dir(config).join("file"))?,
+                SIZE,
+                count,
+                &mut rng,
+            )?,
         };
         Ok(Readings::from([
             (P50, latencies.percentile_us(50.0)),
@@ -104,8 +119,11 @@ impl Load for Write4k {
         ]))
     }
 
-    fn floor(&self, round: &Round) -> Option<Readings> {
-        let (fuse, raw) = (round.get(&Column::Fuse)?, round.get(&Column::Raw)?);
+    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+        let (fuse, raw) = (
+            round.get(&BenchConfig::Fuse)?,
+            round.get(&BenchConfig::Raw)?,
+        );
         Some(Readings::from([(P50, fuse[P50] + raw[P50])]))
     }
 }
@@ -129,40 +147,53 @@ impl Load for Writers4 {
         }]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.45)),
-                Aim::fsync(RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.7)),
-                Aim::io_uring(RATE, Column::Ours, SOCKET_RATE),
-                Aim::io_uring(RATE, Column::Fsync, SOCKET_RATE),
+                Target::for_default_configuration(
+                    RATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.45),
+                ),
+                Target::for_fsync_configuration(
+                    RATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.7),
+                ),
+                Target::for_io_uring_against_sockets(RATE, BenchConfig::Ours, SOCKET_RATE),
+                Target::for_io_uring_against_sockets(RATE, BenchConfig::Fsync, SOCKET_RATE),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Ours,
-            Column::Sockets,
-            Column::Fsync,
-            Column::FsyncSockets,
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Ours,
+            BenchConfig::Sockets,
+            BenchConfig::Fsync,
+            BenchConfig::FsyncSockets,
         ]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         (0..JOBS).try_for_each(|job| {
-            create_file(&rig.dir(column).join(job.to_string()), WRITERS_SIZE, BLOCK).map(drop)
+            create_file(
+                &rig.working_dir(config).join(job.to_string()),
+                WRITERS_SIZE,
+                BLOCK,
+            )
+            .map(drop)
         })
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let ops_per_job = rig.size(20_000, 2_000);
-        let dir = rig.dir(column);
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let ops_per_job = rig.select_full_or_quick(20_000, 2_000);
+        let dir = rig.working_dir(config);
         let per_second = measure_parallel_rate(JOBS, ops_per_job, |job| {
-            let file = open(&dir.join(job.to_string()))?;
-            write_blocks(
+            let file = open_read_write(&dir.join(job.to_string()))?;
+            write_random_blocks(
                 &file,
                 WRITERS_SIZE,
                 ops_per_job,
@@ -192,36 +223,44 @@ impl Load for SeqWrite {
         }]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(SEQ_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.5)),
-                Aim::fsync(SEQ_RATE, Reference::To(Column::Fuse), Bound::AtLeast(0.7)),
-                Aim::io_uring(SEQ_RATE, Column::Ours, SOCKET_RATE),
-                Aim::io_uring(SEQ_RATE, Column::Fsync, SOCKET_RATE),
+                Target::for_default_configuration(
+                    SEQ_RATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.5),
+                ),
+                Target::for_fsync_configuration(
+                    SEQ_RATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.7),
+                ),
+                Target::for_io_uring_against_sockets(SEQ_RATE, BenchConfig::Ours, SOCKET_RATE),
+                Target::for_io_uring_against_sockets(SEQ_RATE, BenchConfig::Fsync, SOCKET_RATE),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Ours,
-            Column::Sockets,
-            Column::Fsync,
-            Column::FsyncSockets,
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Ours,
+            BenchConfig::Sockets,
+            BenchConfig::Fsync,
+            BenchConfig::FsyncSockets,
         ]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        create_file(&rig.dir(column).join("file"), SEQ_SIZE, LARGE).map(drop)
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_file(&rig.working_dir(config).join("file"), SEQ_SIZE, LARGE).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let file = open(&rig.dir(column).join("file"))?;
-        let data = XorShift::new(7).bytes(LARGE);
-        let passes = rig.size(2, 1);
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let file = open_read_write(&rig.working_dir(config).join("file"))?;
+        let data = XorShift::new(7).generate_bytes(LARGE);
+        let passes = rig.select_full_or_quick(2, 1);
         let start = Instant::now();
         for _ in 0..passes {
             for offset in (0..SEQ_SIZE).step_by(LARGE) {
@@ -267,59 +306,69 @@ impl Load for Fdatasync {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(ONE_JOB, Reference::To(Column::Raw), Bound::AtMost(1.4)),
-                Aim::ours(FOUR_JOBS, Reference::To(Column::Raw), Bound::AtLeast(0.5)),
+                Target::for_default_configuration(
+                    ONE_JOB,
+                    Reference::To(BenchConfig::Raw),
+                    Bound::AtMost(1.4),
+                ),
+                Target::for_default_configuration(
+                    FOUR_JOBS,
+                    Reference::To(BenchConfig::Raw),
+                    Bound::AtLeast(0.5),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Raw,
-            Column::Ours,
-            Column::Sockets,
-            Column::Fsync,
-            Column::FsyncSockets,
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Raw,
+            BenchConfig::Ours,
+            BenchConfig::Sockets,
+            BenchConfig::Fsync,
+            BenchConfig::FsyncSockets,
         ]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             echo_server: true,
             ..Needs::default()
         }
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        for path in (0..JOBS).flat_map(|job| job_paths(rig, column, job)) {
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        for path in (0..JOBS).flat_map(|job| job_file_paths(rig, config, job)) {
             create_file(&path, SYNC_SIZE, BLOCK)?;
         }
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.size(2_000, 200);
+        let count = rig.select_full_or_quick(2_000, 200);
         let mut rng = XorShift::new(self.round);
-        let write = match column {
-            Column::Raw => echo_blocks(rig, SYNC_SIZE, count, &mut rng)?,
-            _ => write_blocks(
-                &open(&job_paths(rig, column, 0)[0])?,
+        let write = match config {
+            BenchConfig::Raw => write_blocks_to_echo_server(rig, SYNC_SIZE, count, &mut rng)?,
+            _ => write_random_blocks(
+                &open_read_write(&job_file_paths(rig, config, 0)[0])?,
                 SYNC_SIZE,
                 count,
                 &mut rng,
             )?,
         };
         rig.flush_file_system()?;
-        let one = flush_blocks(&job_paths(rig, column, 0), count, self.round)?;
-        let files: Vec<_> = (0..JOBS).map(|job| job_paths(rig, column, job)).collect();
+        let one = measure_write_and_flush(&job_file_paths(rig, config, 0), count, self.round)?;
+        let files: Vec<_> = (0..JOBS)
+            .map(|job| job_file_paths(rig, config, job))
+            .collect();
         let four = measure_parallel_rate(JOBS, count, |job| {
-            flush_blocks(&files[job as usize], count, job + 1).map(drop)
+            measure_write_and_flush(&files[job as usize], count, job + 1).map(drop)
         })?;
         Ok(Readings::from([
             (WRITE, write.percentile_us(50.0)),
@@ -328,8 +377,11 @@ impl Load for Fdatasync {
         ]))
     }
 
-    fn floor(&self, round: &Round) -> Option<Readings> {
-        let (fuse, raw) = (round.get(&Column::Fuse)?, round.get(&Column::Raw)?);
+    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+        let (fuse, raw) = (
+            round.get(&BenchConfig::Fuse)?,
+            round.get(&BenchConfig::Raw)?,
+        );
         let write = fuse[WRITE] + raw[WRITE];
         Some(Readings::from([
             (WRITE, write),
@@ -338,51 +390,57 @@ impl Load for Fdatasync {
     }
 }
 
-/// Returns the file of a job, or its two files in the raw column.
-fn job_paths(rig: &Rig, column: Column, job: u64) -> Vec<PathBuf> {
+/// Returns the file that a job writes, or in the `raw` configuration its two files, one for each
+/// host.
+fn job_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
-    match column {
-        Column::Raw => vec![rig.path("raw-a").join(&name), rig.path("raw-b").join(&name)],
-        _ => vec![rig.dir(column).join(name)],
+    match config {
+        BenchConfig::Raw => vec![rig.path("raw-a").join(&name), rig.path("raw-b").join(&name)],
+        _ => vec![rig.working_dir(config).join(name)],
     }
 }
 
-fn flush_blocks(paths: &[PathBuf], count: u64, seed: u64) -> Result<Latencies> {
+fn measure_write_and_flush(paths: &[PathBuf], count: u64, seed: u64) -> Result<Latencies> {
     let files = paths
         .iter()
-        .map(|path| open(path))
+        .map(|path| open_read_write(path))
         .collect::<Result<Vec<_>>>()?;
     let (first, second) = (files.first().context("no file to write")?, files.get(1));
     match second {
-        None => flush_each(count, seed, |data, offset| {
+        None => time_flushes_at_random_offsets(count, seed, |data, offset| {
             write_and_flush(first, data, offset)
         }),
-        Some(second) => flush_pairs(first, second, count, seed),
+        Some(second) => measure_concurrent_flushes(first, second, count, seed),
     }
 }
 
-fn flush_each(
+fn time_flushes_at_random_offsets(
     count: u64,
     seed: u64,
     mut flush: impl FnMut(&[u8], u64) -> Result<()>,
 ) -> Result<Latencies> {
     let mut rng = XorShift::new(seed);
-    let data = rng.bytes(BLOCK);
+    let data = rng.generate_bytes(BLOCK);
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
-        let offset = rng.below(SYNC_SIZE / BLOCK as u64) * BLOCK as u64;
-        latencies.time(|| flush(&data, offset))?;
+        let offset = rng.next_below(SYNC_SIZE / BLOCK as u64) * BLOCK as u64;
+        latencies.time_operation(|| flush(&data, offset))?;
     }
     Ok(latencies)
 }
 
 /// Writes and flushes both files concurrently, the second in a helper thread.
-fn flush_pairs(first: &File, second: &File, count: u64, seed: u64) -> Result<Latencies> {
+fn measure_concurrent_flushes(
+    first: &File,
+    second: &File,
+    count: u64,
+    seed: u64,
+) -> Result<Latencies> {
     let (request_tx, request_rx) = sync_channel::<u64>(1);
     let (result_tx, result_rx) = sync_channel::<Result<()>>(1);
     std::thread::scope(|scope| {
         scope.spawn(move || {
-            let data = XorShift::new(seed).bytes(BLOCK);
+            let data = XorShift::new(seed).generate_bytes(BLOCK);
             for offset in request_rx {
                 if result_tx
                     .send(write_and_flush(second, &data, offset))
@@ -392,7 +450,7 @@ fn flush_pairs(first: &File, second: &File, count: u64, seed: u64) -> Result<Lat
                 }
             }
         });
-        let latencies = flush_each(count, seed, |data, offset| {
+        let latencies = time_flushes_at_random_offsets(count, seed, |data, offset| {
             request_tx.send(offset)?;
             write_and_flush(first, data, offset)?;
             result_rx.recv()?
@@ -431,15 +489,15 @@ impl Load for Rtt {
         &const { [rtt_metric(0), rtt_metric(1), rtt_metric(2), rtt_metric(3)] }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const { [rtt_target(1), rtt_target(2), rtt_target(3)] }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Raw, Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Raw, BenchConfig::Ours]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             relay: true,
             echo_server: true,
@@ -447,26 +505,26 @@ impl Load for Rtt {
         }
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let path = if column == Column::Raw {
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let path = if config == BenchConfig::Raw {
             rig.path("raw-b/echoed")
         } else {
-            rig.dir(column).join("file")
+            rig.working_dir(config).join("file")
         };
         create_file(&path, RTT_SIZE, BLOCK).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.size(500, 50);
+        let count = rig.select_full_or_quick(500, 50);
         let mut readings = Readings::new();
         for (round_trip, metric) in RTT_METRICS {
             rig.set_round_trip(Duration::from_millis(round_trip));
             let mut rng = XorShift::new(self.round);
-            let latencies = match column {
-                Column::Raw => echo_blocks(rig, RTT_SIZE, count, &mut rng)?,
-                _ => write_blocks(
-                    &open(&rig.dir(column).join("file"))?,
+            let latencies = match config {
+                BenchConfig::Raw => write_blocks_to_echo_server(rig, RTT_SIZE, count, &mut rng)?,
+                _ => write_random_blocks(
+                    &open_read_write(&rig.working_dir(config).join("file"))?,
                     RTT_SIZE,
                     count,
                     &mut rng,
@@ -486,10 +544,10 @@ const fn rtt_metric(index: usize) -> Metric {
     }
 }
 
-const fn rtt_target(index: usize) -> Aim {
-    Aim::ours(
+const fn rtt_target(index: usize) -> Target {
+    Target::for_default_configuration(
         RTT_METRICS[index].1,
-        Reference::To(Column::Raw),
+        Reference::To(BenchConfig::Raw),
         Bound::AtMost(1.1),
     )
 }
@@ -519,33 +577,33 @@ impl Load for Read {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(
+                Target::for_default_configuration(
                     SMALL_RATE,
-                    Reference::To(Column::Fuse),
+                    Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.95),
                 ),
-                Aim::ours(
+                Target::for_default_configuration(
                     LARGE_RATE,
-                    Reference::To(Column::Fuse),
+                    Reference::To(BenchConfig::Fuse),
                     Bound::AtLeast(0.95),
                 ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Plain, BenchConfig::Fuse, BenchConfig::Ours]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        create_file(&rig.dir(column).join("file"), READ_SIZE, LARGE).map(drop)
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_file(&rig.working_dir(config).join("file"), READ_SIZE, LARGE).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let file = open(&rig.dir(column).join("file"))?;
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let mut buffer = vec![0; LARGE];
         let mut read_sequentially = |passes: u64| -> Result<f64> {
             let start = Instant::now();
@@ -555,15 +613,15 @@ impl Load for Read {
             Ok((passes * READ_SIZE) as f64 / start.elapsed().as_secs_f64() / 1e6)
         };
         read_sequentially(1)?; // Warm the cache.
-        let large = read_sequentially(rig.size(8, 2))?;
-        let count = rig.size(400_000, 40_000);
+        let large = read_sequentially(rig.select_full_or_quick(8, 2))?;
+        let count = rig.select_full_or_quick(400_000, 40_000);
         let mut rng = XorShift::new(3);
         let mut block = vec![0; BLOCK];
         let start = Instant::now();
         for _ in 0..count {
             file.read_exact_at(
                 &mut block,
-                rng.below(READ_SIZE / BLOCK as u64) * BLOCK as u64,
+                rng.next_below(READ_SIZE / BLOCK as u64) * BLOCK as u64,
             )?;
         }
         let small = f64::from(count) / start.elapsed().as_secs_f64() / 1e3;

@@ -12,23 +12,23 @@ mod sysbench;
 mod tree;
 mod verify;
 
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::{Needs, Rig};
-use crate::stats::{Aim, Metric, Readings, Round};
+use crate::stats::{Metric, Readings, Round, Target};
 use anyhow::Result;
 
-/// One benchmark, which runs the same workload in every column (configuration).
+/// One benchmark, which runs the same workload in every configuration.
 pub trait Load {
     /// Returns a one-line description of what it measures.
     fn description(&self) -> &'static str;
     /// Returns the metrics that it reports, in table order.
     fn metrics(&self) -> &'static [Metric];
     /// Returns the performance targets.
-    fn aims(&self) -> &'static [Aim];
-    /// Returns the columns that it can measure.
-    fn columns(&self) -> &'static [Column];
-    /// Returns the resources that it needs in addition to directories.
-    fn needs(&self) -> Needs {
+    fn performance_targets(&self) -> &'static [Target];
+    /// Returns the configurations that this benchmark can measure.
+    fn supported_configs(&self) -> &'static [BenchConfig];
+    /// Returns the resources that this benchmark needs in addition to directories.
+    fn required_resources(&self) -> Needs {
         Needs::default()
     }
     /// Returns the number of rounds to run if the command line specifies none.
@@ -40,22 +40,23 @@ pub trait Load {
     fn max_rounds(&self) -> u32 {
         u32::MAX
     }
-    /// Creates the initial data. It is called once per column and must do the same in each.
-    fn prepare(&mut self, _rig: &mut Rig, _column: Column) -> Result<()> {
+    /// Creates the initial data. It is called once per configuration and must do the same in each.
+    fn prepare_data(&mut self, _rig: &mut Rig, _config: BenchConfig) -> Result<()> {
         Ok(())
     }
     /// Runs the workload once.
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings>;
-    /// Returns the theoretical best values, derived from one round's readings of the other columns.
-    fn floor(&self, _round: &Round) -> Option<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings>;
+    /// Returns the theoretical best values, derived from one round's readings of the other
+    /// configurations.
+    fn compute_lower_bound(&self, _round: &Round) -> Option<Readings> {
         None
     }
     /// Stops everything that the benchmark started. The rig's engines are still running.
-    fn finish(&mut self) {}
+    fn tear_down(&mut self) {}
 }
 
 /// Returns every benchmark with its name, in the order in which `all` runs them.
-pub fn all() -> Vec<(&'static str, Box<dyn Load>)> {
+pub fn all_benchmarks() -> Vec<(&'static str, Box<dyn Load>)> {
     vec![
         ("write4k", Box::new(io::Write4k::default())),
         ("writers4", Box::new(io::Writers4)),

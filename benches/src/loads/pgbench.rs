@@ -2,11 +2,11 @@
 //! synchronous replication.
 
 use super::{Load, Needs};
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::options::Regime;
 use crate::postgres::Database;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round, SOCKET_RATE};
+use crate::stats::{Bound, Metric, Readings, Reference, Round, SOCKET_RATE, Target};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +27,7 @@ const RTT_CASES: [(u64, &str, &str); 6] = [
 #[derive(Default)]
 pub struct Pgbench {
     with_delay: bool,
-    databases: BTreeMap<Column, Database>,
+    databases: BTreeMap<BenchConfig, Database>,
 }
 
 impl Pgbench {
@@ -71,7 +71,7 @@ impl Load for Pgbench {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         if self.with_delay {
             &const { [rtt_target(1), rtt_target(2), rtt_target(3), rtt_target(5)] }
         } else {
@@ -79,47 +79,52 @@ impl Load for Pgbench {
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         if self.with_delay {
-            &[Column::Ours, Column::Fsync, Column::Async, Column::Peer]
+            &[
+                BenchConfig::Ours,
+                BenchConfig::Fsync,
+                BenchConfig::Async,
+                BenchConfig::Peer,
+            ]
         } else {
             &[
-                Column::Plain,
-                Column::Fuse,
-                Column::Ours,
-                Column::Sockets,
-                Column::Fsync,
-                Column::FsyncSockets,
-                Column::Peer,
+                BenchConfig::Plain,
+                BenchConfig::Fuse,
+                BenchConfig::Ours,
+                BenchConfig::Sockets,
+                BenchConfig::Fsync,
+                BenchConfig::FsyncSockets,
+                BenchConfig::Peer,
             ]
         }
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             relay: self.with_delay,
             ..Needs::default()
         }
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let mut database = Database::start(rig, column)?;
-        database.bench(rig.size(5, 1))?; // Warm the caches.
-        self.databases.insert(column, database);
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let mut database = Database::start(rig, config)?;
+        database.run_pgbench(rig.select_full_or_quick(5, 1))?; // Warm the caches.
+        self.databases.insert(config, database);
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let database = self
             .databases
-            .get_mut(&column)
+            .get_mut(&config)
             .context("prepare was not called")?;
         database.checkpoint()?;
         rig.flush_file_system()?;
         if !self.with_delay {
             return Ok(Readings::from([(
                 TPS,
-                database.bench(rig.size(15, 3))?.tps,
+                database.run_pgbench(rig.select_full_or_quick(15, 3))?.tps,
             )]));
         }
         let mut readings = Readings::new();
@@ -128,7 +133,7 @@ impl Load for Pgbench {
             readings.insert(
                 metric,
                 database
-                    .bench_with_clients(clients, rig.size(8, 2))?
+                    .run_pgbench_with_clients(clients, rig.select_full_or_quick(8, 2))?
                     .latency_ms,
             );
         }
@@ -136,10 +141,10 @@ impl Load for Pgbench {
         Ok(readings)
     }
 
-    fn floor(&self, round: &Round) -> Option<Readings> {
+    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
         let baseline_latency = |clients| {
             round
-                .get(&Column::Fsync)?
+                .get(&BenchConfig::Fsync)?
                 .get(RTT_CASES.iter().find(|case| case.2 == clients)?.1)
         };
         RTT_CASES
@@ -150,25 +155,33 @@ impl Load for Pgbench {
             .collect()
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.databases.clear();
     }
 }
 
-const LAN_TARGETS: [Aim; 7] = [
-    Aim::ours(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.1)),
-    Aim {
+const LAN_TARGETS: [Target; 7] = [
+    Target::for_default_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.1)),
+    Target {
         regimes: &[Regime::AsIs],
-        ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.6))
+        ..Target::for_default_configuration(
+            TPS,
+            Reference::To(BenchConfig::Plain),
+            Bound::AtLeast(0.6),
+        )
     },
-    Aim {
+    Target {
         regimes: &[Regime::LowLatency],
-        ..Aim::ours(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.7))
+        ..Target::for_default_configuration(
+            TPS,
+            Reference::To(BenchConfig::Plain),
+            Bound::AtLeast(0.7),
+        )
     },
-    Aim::fsync(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.3)),
-    Aim::fsync(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
-    Aim::io_uring(TPS, Column::Ours, SOCKET_RATE),
-    Aim::io_uring(TPS, Column::Fsync, SOCKET_RATE),
+    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.3)),
+    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.75)),
+    Target::for_io_uring_against_sockets(TPS, BenchConfig::Ours, SOCKET_RATE),
+    Target::for_io_uring_against_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
 ];
 
 const fn rtt_metric(index: usize) -> Metric {
@@ -178,10 +191,10 @@ const fn rtt_metric(index: usize) -> Metric {
     }
 }
 
-const fn rtt_target(index: usize) -> Aim {
-    Aim::fsync(
+const fn rtt_target(index: usize) -> Target {
+    Target::for_fsync_configuration(
         RTT_CASES[index].1,
-        Reference::To(Column::Floor),
+        Reference::To(BenchConfig::Floor),
         Bound::AtMost(1.15),
     )
 }
@@ -190,7 +203,7 @@ const RECOVERY_TIME: &str = "serves again";
 
 /// The `recovery` benchmark. WAL replay accounts for most of the time of a failover after a crash.
 #[derive(Default)]
-pub struct Recovery(BTreeMap<Column, Database>);
+pub struct Recovery(BTreeMap<BenchConfig, Database>);
 
 impl Load for Recovery {
     fn description(&self) -> &'static str {
@@ -204,36 +217,36 @@ impl Load for Recovery {
         }]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Aim::fsync(
+            [Target::for_fsync_configuration(
                 RECOVERY_TIME,
-                Reference::To(Column::Plain),
+                Reference::To(BenchConfig::Plain),
                 Bound::AtMost(2.0),
             )]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Fsync]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Plain, BenchConfig::Fuse, BenchConfig::Fsync]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        self.0.insert(column, Database::start(rig, column)?);
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        self.0.insert(config, Database::start(rig, config)?);
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let database = self.0.get_mut(&column).context("prepare was not called")?;
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let database = self.0.get_mut(&config).context("prepare was not called")?;
         Ok(Readings::from([(
             RECOVERY_TIME,
             database
-                .measure_recovery(rig, column, rig.size(1_000_000, 100_000))?
+                .measure_recovery(rig, config, rig.select_full_or_quick(1_000_000, 100_000))?
                 .as_secs_f64(),
         )]))
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.0.clear();
     }
 }

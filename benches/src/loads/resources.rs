@@ -9,14 +9,15 @@
 
 use super::Load;
 use super::files::{
-    BLOCK, LARGE, XorShift, create_file, measure_parallel_rate, open, write_blocks,
+    BLOCK, LARGE, XorShift, create_file, measure_parallel_rate, open_read_write,
+    write_random_blocks,
 };
-use super::resync::{create_tree, drop_caches, restart_pair_with, tree_file_path};
-use super::tree::walk;
-use crate::options::Column;
+use super::resync::{create_tree, drop_caches, restart_pair_with_tree, tree_file_path};
+use super::tree::stat_all_entries;
+use crate::options::BenchConfig;
 use crate::process;
 use crate::rig::{Needs, Rig};
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
@@ -74,26 +75,26 @@ impl Load for Resources {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &[]
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Fuse, Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Fuse, BenchConfig::Ours]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        create_file(&rig.dir(column).join("file"), SIZE, BLOCK).map(drop)
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_file(&rig.working_dir(config).join("file"), SIZE, BLOCK).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (primary, secondary) = engine_pids(rig, column)?;
-        let count: u64 = rig.size(50_000, 5_000);
-        let file = open(&rig.dir(column).join("file"))?;
-        let before = read_usage(rig, primary, secondary)?;
-        write_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let (primary, secondary) = engine_pids(rig, config)?;
+        let count: u64 = rig.select_full_or_quick(50_000, 5_000);
+        let file = open_read_write(&rig.working_dir(config).join("file"))?;
+        let before = read_engine_usage(rig, primary, secondary)?;
+        write_random_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
         file.sync_all()?; // Include writeback, which is accounted to the process that dirtied the pages.
-        let after = read_usage(rig, primary, secondary)?;
+        let after = read_engine_usage(rig, primary, secondary)?;
         Ok(after
             .into_iter()
             .map(|(metric, end)| (metric, (end - before[metric]) / count as f64))
@@ -101,18 +102,18 @@ impl Load for Resources {
     }
 }
 
-fn read_usage(rig: &Rig, primary: u32, secondary: Option<u32>) -> Result<Readings> {
+fn read_engine_usage(rig: &Rig, primary: u32, secondary: Option<u32>) -> Result<Readings> {
     let mut usage = Readings::from([
-        (CPU, process::cpu_seconds(primary)? * 1e6),
-        (SWITCHES, process::context_switches(primary)?),
-        (DISK, process::disk_bytes(primary)?),
-        (WIRE, process::wire_bytes(&rig.hosts().a)?),
+        (CPU, process::read_cpu_seconds(primary)? * 1e6),
+        (SWITCHES, process::count_context_switches(primary)?),
+        (DISK, process::read_disk_bytes_written(primary)?),
+        (WIRE, process::read_network_bytes(&rig.hosts().a)?),
     ]);
     if let Some(pid) = secondary {
         usage.extend([
-            (CPU_SECONDARY, process::cpu_seconds(pid)? * 1e6),
-            (SWITCHES_SECONDARY, process::context_switches(pid)?),
-            (DISK_SECONDARY, process::disk_bytes(pid)?),
+            (CPU_SECONDARY, process::read_cpu_seconds(pid)? * 1e6),
+            (SWITCHES_SECONDARY, process::count_context_switches(pid)?),
+            (DISK_SECONDARY, process::read_disk_bytes_written(pid)?),
         ]);
     }
     Ok(usage)
@@ -150,38 +151,38 @@ impl Load for Memory {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                memory_aim(WRITES),
-                memory_aim(WRITES_SECONDARY),
-                memory_aim(FIND),
-                memory_aim(FIND_SECONDARY),
-                memory_aim(PEAK),
-                memory_aim(PEAK_SECONDARY),
+                memory_target(WRITES),
+                memory_target(WRITES_SECONDARY),
+                memory_target(FIND),
+                memory_target(FIND_SECONDARY),
+                memory_target(PEAK),
+                memory_target(PEAK_SECONDARY),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Fuse, Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Fuse, BenchConfig::Ours]
     }
 
     fn max_rounds(&self) -> u32 {
         1
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let dir = rig.dir(column);
-        let (primary, secondary) = engine_pids(rig, column)?;
-        write_workload(rig, &dir)?;
-        let mut readings = Readings::from([(WRITES, process::memory(primary)?.current)]);
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let dir = rig.working_dir(config);
+        let (primary, secondary) = engine_pids(rig, config)?;
+        run_write_workload(rig, &dir)?;
+        let mut readings = Readings::from([(WRITES, process::read_memory_usage(primary)?.current)]);
         if let Some(pid) = secondary {
-            readings.insert(WRITES_SECONDARY, process::memory(pid)?.current);
+            readings.insert(WRITES_SECONDARY, process::read_memory_usage(pid)?.current);
         }
-        let count = rig.size(500_000, 5_000);
+        let count = rig.select_full_or_quick(500_000, 5_000);
         create_files(&dir.join("many"), count)?;
-        let found = walk(&dir.join("many"))?;
+        let found = stat_all_entries(&dir.join("many"))?;
         ensure!(
             found == count + count.div_ceil(PER_DIRECTORY),
             "found {found} entries instead of {count} files"
@@ -191,7 +192,7 @@ impl Load for Memory {
             (secondary, FIND_SECONDARY, PEAK_SECONDARY),
         ] {
             if let Some(pid) = pid {
-                let memory = process::memory(pid)?;
+                let memory = process::read_memory_usage(pid)?;
                 readings.extend([(now, memory.current), (peak, memory.peak)]);
             }
         }
@@ -199,24 +200,33 @@ impl Load for Memory {
     }
 }
 
-/// Returns the PIDs of a column's primary engine and, if it has one, its secondary engine.
-pub fn engine_pids(rig: &Rig, column: Column) -> Result<(u32, Option<u32>)> {
-    Ok(match column {
-        Column::Fuse => (rig.fuse.as_ref().context("no FUSE mount")?.pid(), None),
+/// Returns the PIDs of a configuration's primary engine and, if it has one, its secondary engine.
+pub fn engine_pids(rig: &Rig, config: BenchConfig) -> Result<(u32, Option<u32>)> {
+    Ok(match config {
+        BenchConfig::Fuse => (
+            rig.fuse
+                .as_ref()
+                .context("the unreplicated FUSE mount is not running")?
+                .pid(),
+            None,
+        ),
         _ => {
-            let pair = rig.pair.as_ref().context("no pair")?;
+            let pair = rig
+                .pair
+                .as_ref()
+                .context("the replicated pair is not running")?;
             (pair.primary.pid(), Some(pair.secondary_pid()?))
         }
     })
 }
 
-fn write_workload(rig: &Rig, dir: &Path) -> Result<()> {
-    let count = rig.size(50_000, 1_000);
-    let size = rig.size(1 << 30, 64 << 20);
+fn run_write_workload(rig: &Rig, dir: &Path) -> Result<()> {
+    let count = rig.select_full_or_quick(50_000, 1_000);
+    let size = rig.select_full_or_quick(1 << 30, 64 << 20);
     create_file(&dir.join("large"), size, LARGE)?;
     measure_parallel_rate(JOBS, count, |job| {
         let file = create_file(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
-        write_blocks(&file, 16 << 20, count, &mut XorShift::new(job + 1)).map(drop)
+        write_random_blocks(&file, 16 << 20, count, &mut XorShift::new(job + 1)).map(drop)
     })
     .map(drop)
 }
@@ -236,8 +246,8 @@ const fn megabyte_metric(name: &'static str) -> Metric {
     Metric { name, unit: "MB" }
 }
 
-const fn memory_aim(metric: &'static str) -> Aim {
-    Aim::ours(metric, Reference::Itself, MEMORY_BOUND)
+const fn memory_target(metric: &'static str) -> Target {
+    Target::for_default_configuration(metric, Reference::Itself, MEMORY_BOUND)
 }
 
 const HOT: &str = "log writes per 10,000 hot writes";
@@ -287,55 +297,67 @@ impl Load for Tracking {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(HOT, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(CREATIONS, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(CHMOD, Reference::Itself, Bound::AtMost(1.3)),
-                Aim::ours(TRACKING_WRITES, Reference::Itself, Bound::AtMost(1.3)),
+                Target::for_default_configuration(HOT, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_configuration(CREATIONS, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_configuration(CHMOD, Reference::Itself, Bound::AtMost(1.3)),
+                Target::for_default_configuration(
+                    TRACKING_WRITES,
+                    Reference::Itself,
+                    Bound::AtMost(1.3),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
     fn default_rounds(&self, _: bool) -> u32 {
         3
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (files, count) = (rig.size(FILES, FILES / 100), rig.size(COUNT, COUNT / 10));
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let (files, count) = (
+            rig.select_full_or_quick(FILES, FILES / 100),
+            rig.select_full_or_quick(COUNT, COUNT / 10),
+        );
         // Use two trees, so that neither workload finds regions that the other has marked dirty.
-        restart_pair_with(rig, |root| {
+        restart_pair_with_tree(rig, |root| {
             for name in ["modes", "data"] {
                 fs::create_dir(root.join(name))?;
                 create_tree(&root.join(name), files)?;
             }
             Ok(())
         })?;
-        rig.pair.as_ref().context("no pair")?.wait_until_idle(rig)?;
-        let root = rig.dir(column).join("tree");
+        rig.pair
+            .as_ref()
+            .context("the replicated pair is not running")?
+            .wait_until_idle(rig)?;
+        let root = rig.working_dir(config).join("tree");
         let normalise = |log: f64, done: u64| log * COUNT as f64 / done as f64;
         let mut readings = Readings::new();
-        let (modes, modes_log) = run_cold_and_hot(rig, &root.join("modes"), |root, pass| {
-            chmod_files(root, files, pass)
-        })?;
+        let (modes, modes_log) =
+            measure_activity_log_overhead(rig, &root.join("modes"), |root, pass| {
+                chmod_files(root, files, pass)
+            })?;
         readings.extend([(CHMOD, modes), (CHMOD_LOG, normalise(modes_log, files))]);
-        let (data, data_log) = run_cold_and_hot(rig, &root.join("data"), |root, pass| {
-            write_files(root, files, pass)
-        })?;
+        let (data, data_log) =
+            measure_activity_log_overhead(rig, &root.join("data"), |root, pass| {
+                write_files(root, files, pass)
+            })?;
         readings.extend([
             (TRACKING_WRITES, data),
             (WRITES_LOG, normalise(data_log, files)),
         ]);
         let size = 64 << 20;
         let file = create_file(&root.join("hot"), size, BLOCK)?;
-        write_blocks(&file, size, count, &mut XorShift::new(5))?;
+        write_random_blocks(&file, size, count, &mut XorShift::new(5))?;
         let (_, log) = measure_log_writes(rig, || {
-            write_blocks(&file, size, count, &mut XorShift::new(6)).map(drop)
+            write_random_blocks(&file, size, count, &mut XorShift::new(6)).map(drop)
         })?;
         readings.insert(HOT, normalise(log, count));
         fs::create_dir(root.join("new"))?;
@@ -350,15 +372,19 @@ impl Load for Tracking {
 /// Runs `work` and returns its duration in seconds and the number of synchronous activity log
 /// writes.
 fn measure_log_writes(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
-    let before = log_writes(rig)?;
+    let before = count_activity_log_writes(rig)?;
     let start = Instant::now();
     work()?;
     let elapsed = start.elapsed().as_secs_f64();
-    Ok((elapsed, log_writes(rig)? - before))
+    Ok((elapsed, count_activity_log_writes(rig)? - before))
 }
 
-fn log_writes(rig: &Rig) -> Result<f64> {
-    let counters = rig.pair.as_ref().context("no pair")?.counters(rig)?;
+fn count_activity_log_writes(rig: &Rig) -> Result<f64> {
+    let counters = rig
+        .pair
+        .as_ref()
+        .context("the replicated pair is not running")?
+        .query_counters(rig)?;
     counters["dirty_log_flushes"]
         .as_f64()
         .context("the status lacks the activity log write counter")
@@ -367,13 +393,13 @@ fn log_writes(rig: &Rig) -> Result<f64> {
 /// Runs `work` twice: with nothing marked dirty, and then with everything marked. The two passes
 /// differ only in the tracking overhead. Returns the ratio of their durations and the log writes of
 /// the first pass.
-fn run_cold_and_hot(
+fn measure_activity_log_overhead(
     rig: &Rig,
     root: &Path,
     work: impl Fn(&Path, u8) -> Result<()>,
 ) -> Result<(f64, f64)> {
     drop_caches(rig)?;
-    walk(root)?; // Cache names and attributes for both passes.
+    stat_all_entries(root)?; // Cache names and attributes for both passes.
     let (cold, log) = measure_log_writes(rig, || work(root, 0))?;
     let (hot, _) = measure_log_writes(rig, || work(root, 1))?;
     Ok((cold / hot, log))
@@ -491,22 +517,22 @@ impl Load for Idle {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(SERVE, Reference::Itself, Bound::AtMost(10.0)),
-                Aim::ours(PAGES, Reference::Itself, Bound::AtMost(2.0)),
-                Aim::ours(BUSY[0], Reference::Itself, Bound::AtMost(5.0)),
-                Aim::ours(BUSY[1], Reference::Itself, Bound::AtMost(5.0)),
+                Target::for_default_configuration(SERVE, Reference::Itself, Bound::AtMost(10.0)),
+                Target::for_default_configuration(PAGES, Reference::Itself, Bound::AtMost(2.0)),
+                Target::for_default_configuration(BUSY[0], Reference::Itself, Bound::AtMost(5.0)),
+                Target::for_default_configuration(BUSY[1], Reference::Itself, Bound::AtMost(5.0)),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs::CLUSTER
     }
 
@@ -514,18 +540,21 @@ impl Load for Idle {
         1
     }
 
-    fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         let (_, site) = super::failover::start_many_modules(
             "idle",
-            rig.size(MODULES, QUICK_MODULES),
+            rig.select_full_or_quick(MODULES, QUICK_MODULES),
             START_TIMEOUT,
         )?;
         self.site = Some(site);
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, _: Column) -> Result<Readings> {
-        let site = self.site.as_mut().context("the site was not prepared")?;
+    fn run_workload(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<Readings> {
+        let site = self
+            .site
+            .as_mut()
+            .context("the test cluster was not prepared")?;
         let mut readings = Readings::new();
         for index in 0..2 {
             site.power_off(index);
@@ -541,18 +570,18 @@ impl Load for Idle {
             status["can_fail_over"]["now"] == true
         });
         readings.insert(READY, started.elapsed().as_secs_f64());
-        std::thread::sleep(rig.size(SETTLE_TIME, SETTLE_TIME / 8));
-        let pids = [0, 1].map(|index| product_pids(&site.nodes[index]));
+        std::thread::sleep(rig.select_full_or_quick(SETTLE_TIME, SETTLE_TIME / 8));
+        let pids = [0, 1].map(|index| list_understudy_pids(&site.nodes[index]));
         let before = [read_idle_usage(&pids[0])?, read_idle_usage(&pids[1])?];
         let daemon = site.nodes[0]
             .daemon_pid()
             .context("the daemon has exited")? as u32;
-        let (cpu_before, sample_start) = (process::cpu_seconds(daemon)?, Instant::now());
-        std::thread::sleep(rig.size(SAMPLE_TIME, SAMPLE_TIME / 2));
+        let (cpu_before, sample_start) = (process::read_cpu_seconds(daemon)?, Instant::now());
+        std::thread::sleep(rig.select_full_or_quick(SAMPLE_TIME, SAMPLE_TIME / 2));
         let time = sample_start.elapsed().as_secs_f64();
         readings.insert(
             NO_PAGES,
-            (process::cpu_seconds(daemon)? - cpu_before) / time * 100.0,
+            (process::read_cpu_seconds(daemon)? - cpu_before) / time * 100.0,
         );
         for index in 0..2 {
             let after = read_idle_usage(&pids[index])?;
@@ -562,7 +591,7 @@ impl Load for Idle {
                 MEMORY[index],
                 pids[index]
                     .iter()
-                    .map(|&pid| process::proportional_memory(pid))
+                    .map(|&pid| process::read_proportional_memory(pid))
                     .sum::<Result<f64>>()?,
             );
         }
@@ -574,7 +603,7 @@ impl Load for Idle {
         Ok(readings)
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.site = None;
     }
 }
@@ -616,8 +645,8 @@ fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Read
         &format!("{base}/api/v1/users"),
     ]);
     let bearer = log_in(&user)?;
-    let memory = process::memory(daemon)?.current;
-    let (before, started) = (process::cpu_seconds(daemon)?, Instant::now());
+    let memory = process::read_memory_usage(daemon)?.current;
+    let (before, started) = (process::read_cpu_seconds(daemon)?, Instant::now());
     super::files::measure_parallel_rate(20, 1, |_| {
         let mut number = json!(0);
         while started.elapsed() < time {
@@ -625,16 +654,17 @@ fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Read
         }
         Ok(())
     })?;
-    let busy = (process::cpu_seconds(daemon)? - before) / started.elapsed().as_secs_f64() * 100.0;
+    let busy =
+        (process::read_cpu_seconds(daemon)? - before) / started.elapsed().as_secs_f64() * 100.0;
     Ok(Readings::from([
         (PAGES, busy),
         (PAGES_MEMORY[0], memory),
-        (PAGES_MEMORY[1], process::memory(daemon)?.current),
+        (PAGES_MEMORY[1], process::read_memory_usage(daemon)?.current),
     ]))
 }
 
 /// Returns the PIDs of a node's daemon, its engines and their writeback helpers.
-fn product_pids(node: &Node) -> Vec<u32> {
+fn list_understudy_pids(node: &Node) -> Vec<u32> {
     let is_product = |line: &str| {
         [" daemon ", " engine ", " writeback periodic"]
             .iter()
@@ -653,8 +683,8 @@ fn read_idle_usage(pids: &[u32]) -> Result<(f64, f64)> {
     let exit_message = "a daemon or an engine exited while idle";
     pids.iter().try_fold((0.0, 0.0), |sum, &pid| {
         Ok((
-            sum.0 + process::precise_cpu_seconds(pid).context(exit_message)?,
-            sum.1 + process::context_switches(pid).context(exit_message)?,
+            sum.0 + process::read_precise_cpu_seconds(pid).context(exit_message)?,
+            sum.1 + process::count_context_switches(pid).context(exit_message)?,
         ))
     })
 }

@@ -10,12 +10,12 @@
 //! - `Busy`: application throughput during a resync.
 
 use super::Load;
-use super::files::{BLOCK, LARGE, XorShift, create_file, open};
-use crate::options::Column;
+use super::files::{BLOCK, LARGE, XorShift, create_file, open_read_write};
+use crate::options::BenchConfig;
 use crate::postgres::Database;
 use crate::process;
-use crate::rig::{OURS, Pair, Rig};
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::rig::{DEFAULT_PAIR, Pair, Rig};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use rustix::mount::UnmountFlags;
 use std::fs::{self, File, OpenOptions};
@@ -102,56 +102,71 @@ impl Load for Resync {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(TREES[2].1, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(
+                Target::for_default_configuration(
+                    TREES[2].1,
+                    Reference::Itself,
+                    Bound::AtMost(4.0),
+                ),
+                Target::for_default_configuration(
                     TREES[2].2,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Aim::ours(SCALING_RATIO, Reference::Itself, Bound::AtMost(1.2)),
-                Aim::ours(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_configuration(
+                    SCALING_RATIO,
+                    Reference::Itself,
+                    Bound::AtMost(1.2),
+                ),
+                Target::for_default_configuration(PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_configuration(
+                    PEAK_SECONDARY,
+                    Reference::Itself,
+                    Bound::AtMost(250.0),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
     fn max_rounds(&self) -> u32 {
         1
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let mut readings = Readings::new();
         let mut times = Vec::new();
         let (trees, changed) = (
-            rig.size(&TREES[..], &TREES[..2]),
-            rig.size(CHANGED, CHANGED / 10),
+            rig.select_full_or_quick(&TREES[..], &TREES[..2]),
+            rig.select_full_or_quick(CHANGED, CHANGED / 10),
         );
         let mut peaks = [0.0_f64; 2];
         for (files, time, wire) in trees {
-            let files = rig.size(*files, files / 100);
-            restart_pair_with(rig, |root| create_tree(root, files).map(drop))?;
-            let root = rig.dir(column).join("tree");
+            let files = rig.select_full_or_quick(*files, files / 100);
+            restart_pair_with_tree(rig, |root| create_tree(root, files).map(drop))?;
+            let root = rig.working_dir(config).join("tree");
             let mut results = Vec::new();
             for iteration in 0..REPETITIONS {
                 let change = |root: &Path| {
                     overwrite_random_files(root, files, changed, iteration as u64 + 1)
                 };
                 results.push(measure_resync(rig, &root, change)?);
-                rig.check(column)?;
+                rig.check_engines_healthy(config)?;
             }
             results.sort_by(|a, b| a.seconds.total_cmp(&b.seconds));
             let median = &results[REPETITIONS / 2];
             readings.extend([(*time, median.seconds), (*wire, median.wire_bytes)]);
             times.push(median.seconds);
-            let pair = rig.pair.as_ref().context("no pair")?;
-            for (peak, now) in peaks.iter_mut().zip(pair.peak_memory()?) {
+            let pair = rig
+                .pair
+                .as_ref()
+                .context("the replicated pair is not running")?;
+            for (peak, now) in peaks.iter_mut().zip(pair.read_peak_memory()?) {
                 *peak = peak.max(now);
             }
         }
@@ -172,17 +187,17 @@ pub struct ResyncCost {
 }
 
 /// Restarts the pair from scratch, with a tree that `populate` creates before anything is mounted.
-pub fn restart_pair_with(rig: &mut Rig, populate: impl Fn(&Path) -> Result<()>) -> Result<()> {
+pub fn restart_pair_with_tree(rig: &mut Rig, populate: impl Fn(&Path) -> Result<()>) -> Result<()> {
     rig.pair = None;
     Pair::reset_replica(rig)?;
-    let root = rig.dir(Column::Ours).join("tree");
+    let root = rig.working_dir(BenchConfig::Ours).join("tree");
     if root.exists() {
         fs::remove_dir_all(&root)?;
     }
     fs::create_dir(&root)?;
     populate(&root)?;
     rig.flush_file_system()?;
-    rig.pair = Some(Pair::start(rig, OURS)?);
+    rig.pair = Some(Pair::start(rig, DEFAULT_PAIR)?);
     Ok(())
 }
 
@@ -192,14 +207,17 @@ pub fn measure_resync(
     root: &Path,
     change: impl Fn(&Path) -> Result<()>,
 ) -> Result<ResyncCost> {
-    let mut pair = rig.pair.take().context("no pair")?;
+    let mut pair = rig
+        .pair
+        .take()
+        .context("the replicated pair is not running")?;
     pair.wait_until_idle(rig)?;
     pair.kill_secondary()?;
     change(root)?;
     drop_caches(rig)?;
-    let before = process::wire_bytes(&rig.hosts().a)?;
+    let before = process::read_network_bytes(&rig.hosts().a)?;
     let elapsed = pair.restart_secondary(rig)?;
-    let wire_bytes = process::wire_bytes(&rig.hosts().a)? - before;
+    let wire_bytes = process::read_network_bytes(&rig.hosts().a)? - before;
     rig.pair = Some(pair);
     Ok(ResyncCost {
         seconds: elapsed.as_secs_f64(),
@@ -225,7 +243,7 @@ pub fn tree_file_path(root: &Path, n: u64) -> PathBuf {
 /// Creates `count` files of one block each, 1,000 per directory. Returns their total size in bytes.
 pub fn create_tree(root: &Path, count: u64) -> Result<u64> {
     let mut rng = XorShift::new(3);
-    let block = rng.bytes(BLOCK);
+    let block = rng.generate_bytes(BLOCK);
     for n in 0..count {
         let path = tree_file_path(root, n);
         if n % PER_DIRECTORY == 0 {
@@ -238,14 +256,14 @@ pub fn create_tree(root: &Path, count: u64) -> Result<u64> {
     Ok(count * BLOCK as u64)
 }
 
-/// Overwrites `changed` randomly chosen files of such a tree.
+/// Overwrites `changed` randomly chosen files of a tree made by [`create_tree`].
 pub fn overwrite_random_files(root: &Path, count: u64, changed: u64, seed: u64) -> Result<()> {
     let mut rng = XorShift::new(seed);
     for _ in 0..changed {
         let file = OpenOptions::new()
             .write(true)
-            .open(tree_file_path(root, rng.below(count)))?;
-        let block = rng.bytes(BLOCK);
+            .open(tree_file_path(root, rng.next_below(count)))?;
+        let block = rng.generate_bytes(BLOCK);
         file.write_all_at(&block, 0)?;
     }
     Ok(())
@@ -287,17 +305,17 @@ impl Load for Rename {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(DIRECTORY, Reference::Itself, Bound::AtMost(1.0)),
-                Aim::ours(
+                Target::for_default_configuration(DIRECTORY, Reference::Itself, Bound::AtMost(1.0)),
+                Target::for_default_configuration(
                     DIRECTORY_WIRE,
                     Reference::Itself,
                     Bound::AtMost((1 << 20) as f64),
                 ),
-                Aim::ours(FILE, Reference::Itself, Bound::AtMost(1.0)),
-                Aim::ours(
+                Target::for_default_configuration(FILE, Reference::Itself, Bound::AtMost(1.0)),
+                Target::for_default_configuration(
                     FILE_WIRE,
                     Reference::Itself,
                     Bound::AtMost((1 << 20) as f64),
@@ -306,23 +324,26 @@ impl Load for Rename {
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
     fn max_rounds(&self) -> u32 {
         1
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let (files, size) = (rig.size(FILES, FILES / 100), rig.size(10 << 30, 64 << 20));
-        restart_pair_with(rig, |root| {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let (files, size) = (
+            rig.select_full_or_quick(FILES, FILES / 100),
+            rig.select_full_or_quick(10 << 30, 64 << 20),
+        );
+        restart_pair_with_tree(rig, |root| {
             fs::create_dir_all(root.join("here/many"))?;
             fs::create_dir(root.join("there"))?;
             create_tree(&root.join("here/many"), files)?;
             create_file(&root.join("here/large"), size, LARGE).map(drop)
         })?;
-        let root = rig.dir(column).join("tree");
+        let root = rig.working_dir(config).join("tree");
         let directory = measure_resync(rig, &root, |root| {
             Ok(fs::rename(root.join("here/many"), root.join("there/many"))?)
         })?;
@@ -380,13 +401,17 @@ impl Load for Returns {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
-                Aim::ours(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(PRIMARY_CRASHED, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(
+                Target::for_default_configuration(STOPPED, Reference::Itself, Bound::AtMost(2.0)),
+                Target::for_default_configuration(REBOOTED, Reference::Itself, Bound::AtMost(4.0)),
+                Target::for_default_configuration(
+                    PRIMARY_CRASHED,
+                    Reference::Itself,
+                    Bound::AtMost(4.0),
+                ),
+                Target::for_default_configuration(
                     WIRE,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
@@ -395,25 +420,28 @@ impl Load for Returns {
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
-        let files = rig.size(RETURN_FILES, RETURN_FILES / 100);
-        restart_pair_with(rig, |root| create_tree(root, files).map(drop))
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
+        let files = rig.select_full_or_quick(RETURN_FILES, RETURN_FILES / 100);
+        restart_pair_with_tree(rig, |root| create_tree(root, files).map(drop))
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
-        let root = rig.dir(column).join("tree");
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
+        let root = rig.working_dir(config).join("tree");
         let (files, changed) = (
-            rig.size(RETURN_FILES, RETURN_FILES / 100),
-            rig.size(CHANGED, CHANGED / 10),
+            rig.select_full_or_quick(RETURN_FILES, RETURN_FILES / 100),
+            rig.select_full_or_quick(CHANGED, CHANGED / 10),
         );
         let mut readings = Readings::new();
         let mut max_wire_bytes = 0.0_f64;
         for (iteration, outage) in [STOPPED, REBOOTED, PRIMARY_CRASHED].into_iter().enumerate() {
-            let mut pair = rig.pair.take().context("no pair")?;
+            let mut pair = rig
+                .pair
+                .take()
+                .context("the replicated pair is not running")?;
             pair.wait_until_idle(rig)?;
             if outage == REBOOTED {
                 pair.kill_secondary()?
@@ -422,24 +450,25 @@ impl Load for Returns {
             }
             overwrite_random_files(&root, files, changed, iteration as u64 + 1)?;
             drop_caches(rig)?;
-            let before = process::wire_bytes(&rig.hosts().a)?;
-            let (pair, elapsed) = rejoin(rig, pair, outage)?;
-            max_wire_bytes = max_wire_bytes.max(process::wire_bytes(&rig.hosts().a)? - before);
+            let before = process::read_network_bytes(&rig.hosts().a)?;
+            let (pair, elapsed) = restart_after_outage(rig, pair, outage)?;
+            max_wire_bytes =
+                max_wire_bytes.max(process::read_network_bytes(&rig.hosts().a)? - before);
             readings.insert(outage, elapsed.as_secs_f64());
             rig.pair = Some(pair);
-            rig.check(column)?;
+            rig.check_engines_healthy(config)?;
         }
         readings.insert(WIRE, max_wire_bytes);
         Ok(readings)
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         // There is one mount for each simulated reboot, and possibly none.
         while rustix::mount::unmount(BOOT_ID_PATH, UnmountFlags::DETACH).is_ok() {}
     }
 }
 
-fn rejoin(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair, Duration)> {
+fn restart_after_outage(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair, Duration)> {
     if outage == PRIMARY_CRASHED {
         return pair.crash_and_restart_primary(rig, || simulate_reboot(rig));
     }
@@ -511,52 +540,70 @@ impl Load for Sparse {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(TIME, Reference::Itself, Bound::AtMost(4.0)),
-                Aim::ours(
+                Target::for_default_configuration(TIME, Reference::Itself, Bound::AtMost(4.0)),
+                Target::for_default_configuration(
                     SPARSE_WIRE,
                     Reference::Itself,
                     Bound::AtMost((CHANGED * (BLOCK as u64 + 256)) as f64),
                 ),
-                Aim::ours(SPARSE_PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(
+                Target::for_default_configuration(
+                    SPARSE_PEAK,
+                    Reference::Itself,
+                    Bound::AtMost(250.0),
+                ),
+                Target::for_default_configuration(
                     SPARSE_PEAK_SECONDARY,
                     Reference::Itself,
                     Bound::AtMost(250.0),
                 ),
-                Aim::ours(HOURS_AT_1_GBIT, Reference::Itself, Bound::AtMost(3.0)),
-                Aim::ours(HOURS_AT_10_GBIT, Reference::Itself, Bound::AtMost(1.0)),
+                Target::for_default_configuration(
+                    HOURS_AT_1_GBIT,
+                    Reference::Itself,
+                    Bound::AtMost(3.0),
+                ),
+                Target::for_default_configuration(
+                    HOURS_AT_10_GBIT,
+                    Reference::Itself,
+                    Bound::AtMost(1.0),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
     fn max_rounds(&self) -> u32 {
         1
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (size, changed, dense) = (
-            rig.size(4 << 40, 4 << 30),
-            rig.size(CHANGED, CHANGED / 10),
-            rig.size(2 << 30, 64 << 20),
+            rig.select_full_or_quick(4 << 40, 4 << 30),
+            rig.select_full_or_quick(CHANGED, CHANGED / 10),
+            rig.select_full_or_quick(2 << 30, 64 << 20),
         );
-        restart_pair_with(rig, |root| {
+        restart_pair_with_tree(rig, |root| {
             File::create_new(root.join("sparse"))?.set_len(size)?;
-            write_scattered(&root.join("sparse"), size, changed, 1)?;
+            write_scattered_blocks(&root.join("sparse"), size, changed, 1)?;
             create_file(&root.join("dense"), dense, LARGE).map(drop)
         })?;
-        let root = rig.dir(column).join("tree");
+        let root = rig.working_dir(config).join("tree");
         let cost = measure_resync(rig, &root, |root| {
-            write_scattered(&root.join("sparse"), size, changed, 2)
+            write_scattered_blocks(&root.join("sparse"), size, changed, 2)
         })?;
-        let dense_cost = measure_resync(rig, &root, |root| overwrite(&root.join("dense"), dense))?;
-        let peaks = rig.pair.as_ref().context("no pair")?.peak_memory()?;
+        let dense_cost = measure_resync(rig, &root, |root| {
+            overwrite_whole_file(&root.join("dense"), dense)
+        })?;
+        let peaks = rig
+            .pair
+            .as_ref()
+            .context("the replicated pair is not running")?
+            .read_peak_memory()?;
         let rate = dense as f64 / dense_cost.seconds;
         let hours = |link_rate: f64| TERABYTE / rate.min(link_rate) / 3600.0;
         Ok(Readings::from([
@@ -572,21 +619,27 @@ impl Load for Sparse {
 }
 
 /// Writes blocks at scattered offsets. The offsets are the same for every `value`.
-fn write_scattered(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
+fn write_scattered_blocks(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
     let (file, mut offsets, block) = (
-        open(path)?,
+        open_read_write(path)?,
         XorShift::new(7),
-        XorShift::new(value).bytes(BLOCK),
+        XorShift::new(value).generate_bytes(BLOCK),
     );
     for _ in 0..count {
-        file.write_all_at(&block, offsets.below(size / BLOCK as u64) * BLOCK as u64)?;
+        file.write_all_at(
+            &block,
+            offsets.next_below(size / BLOCK as u64) * BLOCK as u64,
+        )?;
     }
     Ok(())
 }
 
 /// Overwrites the whole file with different data.
-pub fn overwrite(path: &Path, size: u64) -> Result<()> {
-    let (file, data) = (open(path)?, XorShift::new(99).bytes(LARGE));
+pub fn overwrite_whole_file(path: &Path, size: u64) -> Result<()> {
+    let (file, data) = (
+        open_read_write(path)?,
+        XorShift::new(99).generate_bytes(LARGE),
+    );
     for offset in (0..size).step_by(LARGE) {
         file.write_all_at(&data, offset)?;
     }
@@ -630,44 +683,57 @@ impl Load for Busy {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
-        &const { [Aim::ours(TPS_RATIO, Reference::Itself, Bound::AtLeast(0.6))] }
+    fn performance_targets(&self) -> &'static [Target] {
+        &const {
+            [Target::for_default_configuration(
+                TPS_RATIO,
+                Reference::Itself,
+                Bound::AtLeast(0.6),
+            )]
+        }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours]
     }
 
     fn default_rounds(&self, _: bool) -> u32 {
         3
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        create_file(&rig.dir(column).join("file"), busy_file_size(rig), LARGE)?;
-        let mut database = Database::start(rig, column)?;
-        database.bench(rig.size(5, 1))?; // Warm up the caches.
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_file(
+            &rig.working_dir(config).join("file"),
+            busy_file_size(rig),
+            LARGE,
+        )?;
+        let mut database = Database::start(rig, config)?;
+        database.run_pgbench(rig.select_full_or_quick(5, 1))?; // Warm up the caches.
         self.database = Some(database);
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let database = self
             .database
             .as_mut()
             .context("the database was not prepared")?;
-        let seconds = rig.size(8, 1);
+        let seconds = rig.select_full_or_quick(8, 1);
         database.checkpoint()?;
         rig.flush_file_system()?;
-        let tps_in_sync = database.bench(seconds)?.tps;
-        let mut pair = rig.pair.take().context("no pair")?;
+        let tps_in_sync = database.run_pgbench(seconds)?.tps;
+        let mut pair = rig
+            .pair
+            .take()
+            .context("the replicated pair is not running")?;
         pair.wait_until_idle(rig)?;
         pair.kill_secondary()?;
-        overwrite(&rig.dir(column).join("file"), busy_file_size(rig))?;
+        overwrite_whole_file(&rig.working_dir(config).join("file"), busy_file_size(rig))?;
         database.checkpoint()?;
         rig.flush_file_system()?;
         pair.start_resync(rig)?;
         let started = std::time::Instant::now();
-        let tps_during_resync = database.bench(seconds)?.tps;
+        let tps_during_resync = database.run_pgbench(seconds)?.tps;
         ensure!(
             rig.is_quick() || !pair.is_in_sync(),
             "the resync finished before pgbench did; increase the amount of data to copy"
@@ -685,11 +751,11 @@ impl Load for Busy {
         ]))
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.database = None;
     }
 }
 
 fn busy_file_size(rig: &Rig) -> u64 {
-    rig.size(5 << 30, 1 << 30)
+    rig.select_full_or_quick(5 << 30, 1 << 30)
 }

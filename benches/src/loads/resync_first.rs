@@ -3,12 +3,12 @@
 
 use super::Load;
 use super::files::{LARGE, XorShift, create_file};
-use super::resync::{create_tree, restart_pair_with};
-use crate::hosts::run;
-use crate::options::Column;
+use super::resync::{create_tree, restart_pair_with_tree};
+use crate::hosts::run_and_capture_stdout;
+use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result};
 use std::fs;
 use std::io::{Read, Write};
@@ -25,7 +25,7 @@ const FILES: u64 = 100_000;
 const RSYNC_PORT: u16 = 8730;
 const STREAM_PORT: u16 = 8731;
 
-/// Measures the first copy.
+/// Measures the initial sync to an empty secondary.
 pub struct FirstCopy;
 
 impl Load for FirstCopy {
@@ -55,26 +55,38 @@ impl Load for FirstCopy {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(SMALL, Reference::To(Column::Peer), Bound::AtLeast(3.0)),
-                Aim::ours(LARGE_FILE, Reference::To(Column::Raw), Bound::AtLeast(0.8)),
-                Aim::ours(PEAK, Reference::Itself, Bound::AtMost(250.0)),
-                Aim::ours(PEAK_SECONDARY, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_configuration(
+                    SMALL,
+                    Reference::To(BenchConfig::Peer),
+                    Bound::AtLeast(3.0),
+                ),
+                Target::for_default_configuration(
+                    LARGE_FILE,
+                    Reference::To(BenchConfig::Raw),
+                    Bound::AtLeast(0.8),
+                ),
+                Target::for_default_configuration(PEAK, Reference::Itself, Bound::AtMost(250.0)),
+                Target::for_default_configuration(
+                    PEAK_SECONDARY,
+                    Reference::Itself,
+                    Bound::AtMost(250.0),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Raw, Column::Ours, Column::Peer]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Raw, BenchConfig::Ours, BenchConfig::Peer]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        if column != Column::Peer {
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        if config != BenchConfig::Peer {
             return Ok(());
         }
-        let root = rig.dir(Column::Peer);
+        let root = rig.working_dir(BenchConfig::Peer);
         for name in ["small", "large"] {
             fs::create_dir_all(root.join(name))?;
         }
@@ -82,22 +94,22 @@ impl Load for FirstCopy {
         create_file(&root.join("large/file"), file_size(rig), LARGE).map(drop)
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (files, size) = (file_count(rig), file_size(rig));
-        match column {
-            Column::Ours => measure_understudy(rig, files, size),
-            Column::Peer => measure_rsync(rig, files, size),
-            _ => measure_raw(rig, size),
+        match config {
+            BenchConfig::Ours => measure_initial_sync(rig, files, size),
+            BenchConfig::Peer => measure_rsync(rig, files, size),
+            _ => measure_network_and_disk(rig, size),
         }
     }
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.size(FILES, FILES / 100)
+    rig.select_full_or_quick(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.size(4 << 30, 64 << 20)
+    rig.select_full_or_quick(4 << 30, 64 << 20)
 }
 
 fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
@@ -106,12 +118,12 @@ fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
 
 /// Measures from the start of the engines until they are in sync, which includes the flush on the
 /// secondary.
-fn measure_understudy(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
+fn measure_initial_sync(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> {
     let mut times = Vec::new();
     let mut peaks = [0.0_f64; 2];
     for small in [true, false] {
         let started = std::cell::Cell::new(Instant::now());
-        restart_pair_with(rig, |root| {
+        restart_pair_with_tree(rig, |root| {
             if small {
                 create_tree(root, files)?;
             } else {
@@ -121,8 +133,11 @@ fn measure_understudy(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> 
             Ok(())
         })?;
         times.push(started.get().elapsed());
-        let pair = rig.pair.as_ref().context("no pair")?;
-        for (peak, now) in peaks.iter_mut().zip(pair.peak_memory()?) {
+        let pair = rig
+            .pair
+            .as_ref()
+            .context("the replicated pair is not running")?;
+        for (peak, now) in peaks.iter_mut().zip(pair.read_peak_memory()?) {
             *peak = peak.max(now);
         }
     }
@@ -137,7 +152,7 @@ fn measure_understudy(rig: &mut Rig, files: u64, size: u64) -> Result<Readings> 
 /// Measures `rsync -a` to a daemon on the other host, including a flush of the result.
 fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
     let (from, to, config) = (
-        rig.dir(Column::Peer),
+        rig.working_dir(BenchConfig::Peer),
         rig.path("peer-b"),
         rig.path("rsyncd.conf"),
     );
@@ -154,12 +169,15 @@ fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
         &format!("--port={RSYNC_PORT}"),
         &format!("--config={}", config.display()),
     ]);
-    let (address, log) = (rig.hosts().b.socket_addr(RSYNC_PORT), rig.log("rsyncd"));
+    let (address, log) = (
+        rig.hosts().b.socket_addr(RSYNC_PORT),
+        rig.log_path("rsyncd"),
+    );
     let _daemon = rig
         .hosts()
         .b
-        .inside(|| Server::start("the rsync daemon", &mut daemon, log, Signal::TERM))?;
-    rig.hosts().a.inside(|| {
+        .run_in_namespace(|| Server::start("the rsync daemon", &mut daemon, log, Signal::TERM))?;
+    rig.hosts().a.run_in_namespace(|| {
         let deadline = Instant::now() + Duration::from_secs(10);
         while TcpStream::connect(address).is_err() {
             anyhow::ensure!(
@@ -176,9 +194,9 @@ fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
             format!("{}/", from.join(name).display()),
             format!("rsync://{address}/to/{name}/"),
         );
-        rig.hosts()
-            .a
-            .inside(|| run(Command::new("rsync").args(["-a", &source, &target])).map(drop))?;
+        rig.hosts().a.run_in_namespace(|| {
+            run_and_capture_stdout(Command::new("rsync").args(["-a", &source, &target])).map(drop)
+        })?;
         rig.flush_file_system()?;
         Ok(start.elapsed())
     };
@@ -194,11 +212,14 @@ fn clear_directory(dir: &Path) -> Result<()> {
     Ok(fs::create_dir(dir)?)
 }
 
-/// Measures a plain TCP stream and a flushed file write, and returns the lower throughput.
-fn measure_raw(rig: &Rig, size: u64) -> Result<Readings> {
+/// Measures an unencrypted TCP stream and a flushed file write, and returns the lower throughput.
+fn measure_network_and_disk(rig: &Rig, size: u64) -> Result<Readings> {
     let address = rig.hosts().b.socket_addr(STREAM_PORT);
-    let listener = rig.hosts().b.inside(|| Ok(TcpListener::bind(address)?))?;
-    let data = XorShift::new(9).bytes(LARGE);
+    let listener = rig
+        .hosts()
+        .b
+        .run_in_namespace(|| Ok(TcpListener::bind(address)?))?;
+    let data = XorShift::new(9).generate_bytes(LARGE);
     let start = Instant::now();
     std::thread::scope(|scope| -> Result<()> {
         let receiver = scope.spawn(move || -> Result<u64> {
@@ -212,7 +233,10 @@ fn measure_raw(rig: &Rig, size: u64) -> Result<Readings> {
                 }
             }
         });
-        let mut stream = rig.hosts().a.inside(|| Ok(TcpStream::connect(address)?))?;
+        let mut stream = rig
+            .hosts()
+            .a
+            .run_in_namespace(|| Ok(TcpStream::connect(address)?))?;
         for _ in 0..size / LARGE as u64 {
             stream.write_all(&data)?;
         }

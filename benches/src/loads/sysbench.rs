@@ -2,21 +2,21 @@
 
 use super::Load;
 use crate::mysql::Database;
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result};
 use std::collections::BTreeMap;
 
 const TPS: &str = "transactions";
-const AIMS: [Aim; 2] = [
-    Aim::fsync(TPS, Reference::To(Column::Peer), Bound::AtLeast(1.0)),
-    Aim::fsync(TPS, Reference::To(Column::Plain), Bound::AtLeast(0.5)),
+const TARGETS: [Target; 2] = [
+    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Peer), Bound::AtLeast(1.0)),
+    Target::for_fsync_configuration(TPS, Reference::To(BenchConfig::Plain), Bound::AtLeast(0.5)),
 ];
 
-/// The `sysbench` benchmark, with one running database for each column.
+/// The `sysbench` benchmark, with one running database for each configuration.
 #[derive(Default)]
-pub struct Sysbench(BTreeMap<Column, Database>);
+pub struct Sysbench(BTreeMap<BenchConfig, Database>);
 
 impl Load for Sysbench {
     fn description(&self) -> &'static str {
@@ -30,30 +30,38 @@ impl Load for Sysbench {
         }]
     }
 
-    fn aims(&self) -> &'static [Aim] {
-        &AIMS
+    fn performance_targets(&self) -> &'static [Target] {
+        &TARGETS
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Ours, Column::Fsync, Column::Peer]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[
+            BenchConfig::Plain,
+            BenchConfig::Ours,
+            BenchConfig::Fsync,
+            BenchConfig::Peer,
+        ]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        let mut database = Database::start(rig, column)?;
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        let mut database = Database::start(rig, config)?;
         database.warm_up()?;
-        self.0.insert(column, database);
+        self.0.insert(config, database);
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let database = self
             .0
-            .get_mut(&column)
-            .context("the column was not prepared")?;
-        Ok(Readings::from([(TPS, database.measure(rig.size(4, 1))?)]))
+            .get_mut(&config)
+            .context("the database of this configuration was not prepared")?;
+        Ok(Readings::from([(
+            TPS,
+            database.measure_tps(rig.select_full_or_quick(4, 1))?,
+        )]))
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.0.clear();
     }
 }

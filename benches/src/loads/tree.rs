@@ -2,12 +2,12 @@
 //! and removing small files. These operations are replicated too, and each waits for the other
 //! host.
 
-use super::files::{BLOCK, Latencies, XorShift, echo_blocks};
+use super::files::{BLOCK, Latencies, XorShift, write_blocks_to_echo_server};
 use super::{Load, Needs};
-use crate::hosts::run;
-use crate::options::Column;
+use crate::hosts::run_and_capture_stdout;
+use crate::options::BenchConfig;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference, Round};
+use crate::stats::{Bound, Metric, Readings, Reference, Round, Target};
 use anyhow::{Context, Result};
 use std::fs::{self, File};
 use std::io::Write;
@@ -50,51 +50,72 @@ impl Load for Tree {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(UNTAR, Reference::To(Column::Fuse), Bound::AtLeast(0.5)),
-                Aim::ours(FIND, Reference::To(Column::Fuse), Bound::AtLeast(0.9)),
-                Aim::ours(REMOVE, Reference::To(Column::Fuse), Bound::AtLeast(0.45)),
+                Target::for_default_configuration(
+                    UNTAR,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.5),
+                ),
+                Target::for_default_configuration(
+                    FIND,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.9),
+                ),
+                Target::for_default_configuration(
+                    REMOVE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtLeast(0.45),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Fuse, Column::Ours, Column::Fsync]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Ours,
+            BenchConfig::Fsync,
+        ]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, _: Column) -> Result<()> {
+    fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         if self.archive.is_none() {
             self.archive = Some(create_archive(rig)?);
         }
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
         let archive = self
             .archive
             .as_ref()
             .context("the archive was not prepared")?;
-        let dir = rig.dir(column).join(self.round.to_string());
+        let dir = rig.working_dir(config).join(self.round.to_string());
         fs::create_dir(&dir)?;
         let start = Instant::now();
-        run(Command::new("tar")
-            .arg("-xf")
-            .arg(archive)
-            .arg("-C")
-            .arg(&dir))?;
+        run_and_capture_stdout(
+            Command::new("tar")
+                .arg("-xf")
+                .arg(archive)
+                .arg("-C")
+                .arg(&dir),
+        )?;
         let untar = start.elapsed();
         let start = Instant::now();
-        let found = walk(&dir)?;
+        let found = stat_all_entries(&dir)?;
         let find = start.elapsed();
         let start = Instant::now();
         fs::remove_dir_all(&dir)?;
         let remove = start.elapsed();
         // The file system processes freed inodes and blocks for some seconds, which would slow down
-        // the next column's file creation.
-        std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
+        // file creation in the next configuration.
+        std::thread::sleep(
+            rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
+        );
         let rate = |elapsed: Duration| found as f64 / elapsed.as_secs_f64();
         Ok(Readings::from([
             (UNTAR, rate(untar)),
@@ -108,7 +129,7 @@ impl Load for Tree {
 fn create_archive(rig: &Rig) -> Result<PathBuf> {
     let (root, archive) = (rig.path("tree"), rig.path("tree.tar"));
     let mut rng = XorShift::new(11);
-    for n in 0..rig.size(10_000, 1_000) {
+    for n in 0..rig.select_full_or_quick(10_000, 1_000) {
         let dir = root.join(format!(
             "d{:03}/e{:02}",
             n / PER_DIRECTORY / 10,
@@ -117,21 +138,23 @@ fn create_archive(rig: &Rig) -> Result<PathBuf> {
         if n % PER_DIRECTORY == 0 {
             fs::create_dir_all(&dir)?;
         }
-        let len = rng.below(16 << 10) as usize;
-        fs::write(dir.join(format!("file-{n:06}.c")), rng.bytes(len))?;
+        let len = rng.next_below(16 << 10) as usize;
+        fs::write(dir.join(format!("file-{n:06}.c")), rng.generate_bytes(len))?;
     }
-    run(Command::new("tar")
-        .arg("-cf")
-        .arg(&archive)
-        .arg("-C")
-        .arg(&root)
-        .arg("."))?;
+    run_and_capture_stdout(
+        Command::new("tar")
+            .arg("-cf")
+            .arg(&archive)
+            .arg("-C")
+            .arg(&root)
+            .arg("."),
+    )?;
     fs::remove_dir_all(&root)?;
     Ok(archive)
 }
 
 /// Walks the tree and calls `lstat` on every entry, like `find`. Returns the number of entries.
-pub fn walk(dir: &Path) -> Result<u64> {
+pub fn stat_all_entries(dir: &Path) -> Result<u64> {
     let mut found = 0;
     let mut pending = vec![dir.to_path_buf()];
     while let Some(dir) = pending.pop() {
@@ -175,71 +198,89 @@ impl Load for Create {
         ]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(CREATE, Reference::To(Column::Fuse), Bound::AtMost(2.0)),
-                Aim::fsync(CREATE, Reference::To(Column::Fuse), Bound::AtMost(1.3)),
-                Aim::ours(UNLINK, Reference::To(Column::Fuse), Bound::AtMost(2.2)),
+                Target::for_default_configuration(
+                    CREATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtMost(2.0),
+                ),
+                Target::for_fsync_configuration(
+                    CREATE,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtMost(1.3),
+                ),
+                Target::for_default_configuration(
+                    UNLINK,
+                    Reference::To(BenchConfig::Fuse),
+                    Bound::AtMost(2.2),
+                ),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
+    fn supported_configs(&self) -> &'static [BenchConfig] {
         &[
-            Column::Plain,
-            Column::Fuse,
-            Column::Raw,
-            Column::Ours,
-            Column::Fsync,
+            BenchConfig::Plain,
+            BenchConfig::Fuse,
+            BenchConfig::Raw,
+            BenchConfig::Ours,
+            BenchConfig::Fsync,
         ]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             echo_server: true,
             ..Needs::default()
         }
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.size(2_000, 200);
-        if column == Column::Raw {
-            let round_trip = echo_blocks(rig, 1 << 20, count, &mut XorShift::new(self.round))?
-                .percentile_us(50.0);
+        let count = rig.select_full_or_quick(2_000, 200);
+        if config == BenchConfig::Raw {
+            let round_trip =
+                write_blocks_to_echo_server(rig, 1 << 20, count, &mut XorShift::new(self.round))?
+                    .percentile_us(50.0);
             return Ok(Readings::from([
                 (CREATE, 2.0 * round_trip),
                 (UNLINK, round_trip),
             ]));
         }
-        let dir = rig.dir(column).join(self.round.to_string());
+        let dir = rig.working_dir(config).join(self.round.to_string());
         fs::create_dir(&dir)?;
-        let data = XorShift::new(self.round).bytes(BLOCK);
+        let data = XorShift::new(self.round).generate_bytes(BLOCK);
         let (mut created, mut unlinked) = (Latencies::new()?, Latencies::new()?);
         let paths: Vec<_> = (0..count)
             .map(|n| dir.join(format!("file-{n:06}")))
             .collect();
         for path in &paths {
-            created.time(|| Ok(File::create_new(path)?.write_all(&data)?))?;
+            created.time_operation(|| Ok(File::create_new(path)?.write_all(&data)?))?;
         }
         // Do not flush in between. Unlinking a file with unallocated blocks is cheap in the backing
         // file system, which exposes the replication overhead most clearly.
         for path in &paths {
-            unlinked.time(|| Ok(fs::remove_file(path)?))?;
+            unlinked.time_operation(|| Ok(fs::remove_file(path)?))?;
         }
         fs::remove_dir(&dir)?;
         // The file system processes freed inodes and blocks for some seconds, which would slow down
-        // the next column's file creation.
-        std::thread::sleep(rig.size(Duration::from_secs(5), Duration::from_millis(200)));
+        // file creation in the next configuration.
+        std::thread::sleep(
+            rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
+        );
         Ok(Readings::from([
             (CREATE, created.percentile_us(50.0)),
             (UNLINK, unlinked.percentile_us(50.0)),
         ]))
     }
 
-    fn floor(&self, round: &Round) -> Option<Readings> {
-        let (fuse, raw) = (round.get(&Column::Fuse)?, round.get(&Column::Raw)?);
+    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+        let (fuse, raw) = (
+            round.get(&BenchConfig::Fuse)?,
+            round.get(&BenchConfig::Raw)?,
+        );
         Some(
             [CREATE, UNLINK]
                 .into_iter()

@@ -4,10 +4,10 @@
 use super::Load;
 use super::files::{LARGE, create_file};
 use super::resync::{create_tree, drop_caches};
-use crate::hosts::run;
-use crate::options::Column;
+use crate::hosts::run_and_capture_stdout;
+use crate::options::BenchConfig;
 use crate::rig::Rig;
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::Path;
@@ -33,42 +33,45 @@ impl Load for Verify {
         }]
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
-            [Aim::ours(
+            [Target::for_default_configuration(
                 RATE,
-                Reference::To(Column::Peer),
+                Reference::To(BenchConfig::Peer),
                 Bound::AtLeast(0.8),
             )]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Ours, Column::Peer]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Ours, BenchConfig::Peer]
     }
 
-    fn prepare(&mut self, rig: &mut Rig, column: Column) -> Result<()> {
-        populate(rig, &rig.dir(column).join("tree"))?;
-        if column == Column::Peer {
-            populate(rig, &rig.path("peer-b").join("tree"))?;
+    fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
+        create_benchmark_tree(rig, &rig.working_dir(config).join("tree"))?;
+        if config == BenchConfig::Peer {
+            create_benchmark_tree(rig, &rig.path("peer-b").join("tree"))?;
         }
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         drop_caches(rig)?;
         let start = Instant::now();
-        if column == Column::Peer {
+        if config == BenchConfig::Peer {
             let second = rig.path("peer-b");
             std::thread::scope(|scope| {
-                let other = scope.spawn(|| b3sum(&second));
-                b3sum(&rig.dir(column))?;
+                let other = scope.spawn(|| hash_tree_with_b3sum(&second));
+                hash_tree_with_b3sum(&rig.working_dir(config))?;
                 other
                     .join()
                     .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
             })?;
         } else {
-            rig.pair.as_ref().context("no pair")?.verify(rig)?;
+            rig.pair
+                .as_ref()
+                .context("the replicated pair is not running")?
+                .run_verify(rig)?;
         }
         let bytes = (file_count(rig) * 4096 + file_size(rig)) as f64;
         Ok(Readings::from([(
@@ -79,20 +82,20 @@ impl Load for Verify {
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.size(FILES, FILES / 100)
+    rig.select_full_or_quick(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.size(2 << 30, 64 << 20)
+    rig.select_full_or_quick(2 << 30, 64 << 20)
 }
 
-fn populate(rig: &Rig, root: &Path) -> Result<()> {
+fn create_benchmark_tree(rig: &Rig, root: &Path) -> Result<()> {
     fs::create_dir(root)?;
     create_tree(root, file_count(rig))?;
     create_file(&root.join("large"), file_size(rig), LARGE).map(drop)
 }
 
-fn b3sum(root: &Path) -> Result<()> {
+fn hash_tree_with_b3sum(root: &Path) -> Result<()> {
     let mut find = Command::new("sh");
     find.args([
         "-c",
@@ -100,7 +103,7 @@ fn b3sum(root: &Path) -> Result<()> {
         "sh",
     ])
     .arg(root);
-    run(&mut find)
+    run_and_capture_stdout(&mut find)
         .map(drop)
         .context("b3sum failed; is it installed (apt-get install b3sum)?")
 }

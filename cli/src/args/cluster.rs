@@ -1,6 +1,6 @@
 //! The arguments of the commands that operate a cluster's modules.
 
-use super::duration;
+use super::parse_duration;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -36,7 +36,7 @@ pub struct OperationOptions {
     #[arg(long)]
     pub dry_run: bool,
     /// Stop waiting after this time; the operation itself continues
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Do not wait for the operation to complete
     #[arg(long)]
@@ -166,7 +166,7 @@ pub struct WaitArgs {
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,
     /// Stop waiting after this time
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
@@ -305,7 +305,7 @@ pub struct NodeReplaceArgs {
 #[derive(Clone, Debug, Args)]
 pub struct ShutdownArgs {
     /// Stop waiting after this time; the modules continue to stop
-    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "5m", value_parser = parse_duration)]
     pub timeout: Duration,
     /// Do nothing unless systemd is shutting the system down, so that a daemon restart does not
     /// affect modules
@@ -326,7 +326,7 @@ pub struct SupportArgs {
 #[derive(Clone, Debug, Args)]
 pub struct ReloadArgs {
     /// Stop waiting after this time
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 

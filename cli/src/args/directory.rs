@@ -1,7 +1,10 @@
 //! The arguments of the commands that work on one replicated directory: replication without a
 //! cluster, resync, verify, conflict copies and release.
 
-use super::{address, budget, duration, name, pattern, rate};
+use super::{
+    parse_duration, parse_exclude_pattern, parse_name, parse_rate, parse_socket_address,
+    parse_space_budget,
+};
 use clap::Args;
 use fsrepl::node::options::{Ack, Transport};
 use std::net::SocketAddr;
@@ -53,12 +56,12 @@ pub struct MountArgs {
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
     /// Address on which `understudy receive` listens on the secondary
-    #[arg(long, value_name = "IP:PORT", value_parser = address, required_unless_present = "passthrough")]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_address, required_unless_present = "passthrough")]
     pub to: Option<SocketAddr>,
     #[command(flatten)]
     pub protection: Protection,
     /// Name for `status` and `sync` [default: DIR]
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
     /// When a write is acknowledged: `memory`, once the secondary has applied it; `disk`, once it
     /// is on the disks of both servers; `fsync`, once it is queued for the secondary (for
@@ -73,7 +76,7 @@ pub struct MountArgs {
     pub alone: bool,
     /// Exclude matching paths, anchored at the root of DIR, such as `/cache/**` (`**` matches
     /// across directories); may be repeated
-    #[arg(long, value_name = "PATTERN", value_parser = pattern)]
+    #[arg(long, value_name = "PATTERN", value_parser = parse_exclude_pattern)]
     pub exclude: Vec<String>,
     /// Keep the CPU awake while replicating, for lower latency at the cost of more power
     #[arg(long)]
@@ -87,10 +90,10 @@ pub struct MountArgs {
     #[arg(long)]
     pub idmap: bool,
     /// Time without a response after which the secondary is considered lost
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     pub peer_timeout: Duration,
     /// Maximum resync rate, such as 50MiB/s [default: unlimited]
-    #[arg(long, value_name = "SIZE/s", value_parser = rate)]
+    #[arg(long, value_name = "SIZE/s", value_parser = parse_rate)]
     pub resync_max_rate: Option<u64>,
     /// Mount the file system layer without replication or activity log, for benchmarks
     #[arg(long, hide = true)]
@@ -104,7 +107,7 @@ pub struct ReceiveArgs {
     #[arg(value_name = "DIR")]
     pub dir: PathBuf,
     /// Address and port on which to listen for the primary
-    #[arg(long, value_name = "IP:PORT", value_parser = address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_address)]
     pub listen: SocketAddr,
     /// Key file shared by both servers (mode 0600, see `understudy keygen`); encrypts all traffic
     #[arg(
@@ -118,10 +121,10 @@ pub struct ReceiveArgs {
     #[arg(long)]
     pub insecure: bool,
     /// Name for `status` [default: DIR]
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_name)]
     pub name: Option<String>,
-    /// Replace data in DIR that is unrelated to the primary's or has diverged from it, after saving a
-    /// conflict copy; otherwise the primary is refused
+    /// Replace data in DIR that is unrelated to the primary's or has diverged from it, after saving
+    /// a conflict copy; otherwise the primary is refused
     #[arg(long)]
     pub discard_local: bool,
     /// Socket interface for replication: `io_uring`, which falls back to plain sockets if the
@@ -129,10 +132,10 @@ pub struct ReceiveArgs {
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
     /// Size limit for the pre-resync snapshot, or 0 to take none [default: half of the free space]
-    #[arg(long, value_name = "SIZE", value_parser = budget)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_space_budget)]
     pub keep_budget: Option<u64>,
     /// Time without a response after which the primary is considered lost
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     pub peer_timeout: Duration,
 }
 
@@ -145,7 +148,7 @@ pub struct SyncArgs {
     #[arg(long, value_name = "DIR")]
     pub directory: Option<String>,
     /// Stop waiting after this time
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
@@ -174,7 +177,7 @@ pub struct ResyncArgs {
     #[arg(long, conflicts_with_all = ["full", "no_wait"])]
     pub dry_run: bool,
     /// Stop waiting after this time; the resync continues
-    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "24h", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 
@@ -221,7 +224,7 @@ pub struct VerifyArgs {
     #[arg(long)]
     pub direct: bool,
     /// Maximum read rate on each server, such as 50MiB/s [default: unlimited]
-    #[arg(long, value_name = "SIZE/s", value_parser = rate)]
+    #[arg(long, value_name = "SIZE/s", value_parser = parse_rate)]
     pub max_rate: Option<u64>,
     /// Do not wait for completion; `understudy status` shows the progress
     #[arg(long, conflicts_with = "stop")]
@@ -230,7 +233,7 @@ pub struct VerifyArgs {
     #[arg(long, conflicts_with_all = ["repair", "direct", "max_rate", "preserve", "dry_run"])]
     pub stop: bool,
     /// Stop the comparison after this time
-    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "7d", value_parser = parse_duration)]
     pub timeout: Duration,
 }
 

@@ -44,7 +44,7 @@ const GROUPS: &[(&str, &[&str])] = &[
     ),
 ];
 
-fn all_commands() -> clap::Command {
+fn build_command_tree() -> clap::Command {
     Command::augment_subcommands(clap::Command::new("understudy"))
 }
 
@@ -52,7 +52,7 @@ fn all_commands() -> clap::Command {
 pub(super) fn template() -> StyledStr {
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
-    let commands = all_commands();
+    let commands = build_command_tree();
     let mut text = StyledStr::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (heading, names) in GROUPS {
         let _ = writeln!(text, "\n{header}{heading}:{header:#}");
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn every_visible_command_is_in_exactly_one_group() {
-        let commands = all_commands();
+        let commands = build_command_tree();
         let visible = commands
             .get_subcommands()
             .filter(|command| !command.is_hide_set());
@@ -91,7 +91,7 @@ mod tests {
         assert_eq!(listed, expected);
     }
 
-    /// Clap does not wrap a template.
+    /// Clap does not wrap the lines of a help template, so they must fit as written.
     #[test]
     fn command_list_fits_in_80_columns() {
         for line in template().to_string().lines() {
@@ -108,9 +108,9 @@ mod tests {
                 .find(|section| section.starts_with(heading))
                 .unwrap();
             let titles = section.lines().filter_map(|line| line.strip_prefix("### "));
-            let words: Vec<_> = titles.flat_map(|title| title.split([' ', ','])).collect();
+            let title_words: Vec<_> = titles.flat_map(|title| title.split([' ', ','])).collect();
             for name in *names {
-                assert!(words.contains(name), "{name} is not under {heading}");
+                assert!(title_words.contains(name), "{name} is not under {heading}");
             }
         }
     }

@@ -109,14 +109,14 @@ pub struct CreateArgs {
     #[arg(long, value_name = "UNIT", conflicts_with = "from")]
     pub from_unit: Option<String>,
     /// Value for a setting of the template; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = setting)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
     pub set: Vec<(String, String)>,
     /// Print the files instead of writing them
     #[arg(long)]
     pub dry_run: bool,
 }
 
-fn setting(text: &str) -> Result<(String, String), String> {
+fn parse_setting(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.to_owned()))
@@ -150,7 +150,7 @@ pub struct InitArgs {
     pub address: Vec<IpAddr>,
     /// A node and its addresses, one per network, in order; other nodes can be listed too, or can
     /// join later
-    #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = node)]
+    #[arg(long, value_name = "NAME=IP[,IP]...", value_parser = parse_new_node)]
     pub node: Vec<NewNode>,
     /// Print the file instead of writing it
     #[arg(long)]
@@ -182,7 +182,7 @@ pub struct InviteArgs {
     #[arg(long)]
     pub witness: bool,
     /// Cancel the invitation after this time, at most ten minutes
-    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = super::duration)]
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = super::parse_duration)]
     pub timeout: Duration,
 }
 
@@ -201,7 +201,7 @@ pub struct JoinArgs {
     #[arg(value_name = "CODE")]
     pub code: Code,
     /// Name of this node [default: the host name]
-    #[arg(long, value_name = "NAME", value_parser = name)]
+    #[arg(long, value_name = "NAME", value_parser = parse_node_name)]
     pub name: Option<String>,
     /// Addresses of this machine, one per network, in order [default: those from which the other
     /// node is reached]
@@ -212,8 +212,8 @@ pub struct JoinArgs {
     pub replace: bool,
 }
 
-fn name(text: &str) -> Result<String, String> {
-    if cluster::config::is_name(text) {
+fn parse_node_name(text: &str) -> Result<String, String> {
+    if cluster::config::is_valid_name(text) {
         Ok(text.to_owned())
     } else {
         Err("expected letters, digits, `.`, `_` and `-`".into())
@@ -229,7 +229,7 @@ pub struct NewNode {
     pub addresses: Vec<IpAddr>,
 }
 
-fn node(text: &str) -> Result<NewNode, String> {
+fn parse_new_node(text: &str) -> Result<NewNode, String> {
     let expected = || {
         "expected a name and addresses, such as alpha=10.0.0.1 or alpha=10.0.0.1,10.1.0.1"
             .to_owned()

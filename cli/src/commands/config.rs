@@ -14,20 +14,20 @@ use cluster::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigPushResponse, Diff,
     NodePushResult, PushOutcome, Request,
 };
-use cluster::config::check::{self, ConfigFinding, Severity, check_local, local_nodes};
+use cluster::config::check::{self, ConfigFinding, Severity, check_local_node, find_local_nodes};
 use cluster::config::load::{CLUSTER_FILE, MODULE_FILE, load_cluster_file, load_module_file};
-use cluster::config::{Cluster, Module, Problem, load_all, load_cluster};
+use cluster::config::{Cluster, Module, Problem, load_cluster, load_cluster_and_modules};
 use cluster::notify;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-pub fn config(args: &ConfigArgs, global: &Global) -> EngineResult {
+pub fn run_config_command(args: &ConfigArgs, global: &Global) -> EngineResult {
     match &args.command {
-        ConfigCommand::Check(args) => check(args, global),
-        ConfigCommand::Diff(args) => diff(args, global),
-        ConfigCommand::Push(args) => push(args, global),
+        ConfigCommand::Check(args) => run_config_check(args, global),
+        ConfigCommand::Diff(args) => run_config_diff(args, global),
+        ConfigCommand::Push(args) => run_config_push(args, global),
     }
 }
 
@@ -39,29 +39,29 @@ struct CheckReport {
     modules: usize,
 }
 
-fn check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
+fn run_config_check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
     let report = if args.files.is_empty() {
-        let mut report = check_directory(&global.config, args)?;
-        report.findings.extend(compare_nodes(global)?);
+        let mut report = check_config_directory(&global.config, args)?;
+        report.findings.extend(compare_node_settings(global)?);
         report
     } else {
-        check_files(&args.files, &global.config)?
+        check_config_files(&args.files, &global.config)?
     };
     if global.json {
         let is_valid = report.error_count() == 0;
         let (problems, findings) = (&report.problems, &report.findings);
-        output::object(&json!({ "ok": is_valid, "problems": problems, "findings": findings }));
+        output::print_json(&json!({ "ok": is_valid, "problems": problems, "findings": findings }));
     } else {
         report
             .problems
             .iter()
-            .for_each(|problem| output::line(&output::one_line(&problem.to_string())));
+            .for_each(|problem| output::print_line(&output::to_single_line(&problem.to_string())));
         report
             .findings
             .iter()
-            .for_each(|finding| output::line(&output::one_line(&finding.to_string())));
+            .for_each(|finding| output::print_line(&output::to_single_line(&finding.to_string())));
     }
-    match report.failure() {
+    match report.to_failure() {
         Some(failure) => Err(failure),
         None if global.json => Ok(()),
         None => {
@@ -70,7 +70,7 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
             } else {
                 (args.files.len(), "file")
             };
-            output::line(&format!(
+            output::print_line(&format!(
                 "no errors found ({count} {noun}{})",
                 if count == 1 { "" } else { "s" }
             ));
@@ -81,12 +81,12 @@ fn check(args: &ConfigCheckArgs, global: &Global) -> EngineResult {
 
 /// Returns the differences in settings that must be equal on all nodes. The result is empty if no
 /// daemon is running to query them.
-fn compare_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
+fn compare_node_settings(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
     let ConfigComparison {
         mut findings,
         unreachable,
         ..
-    } = match node::call(global, &Request::ConfigFacts {}, node::REQUEST_TIMEOUT) {
+    } = match node::call_daemon(global, &Request::ConfigFacts {}, node::REQUEST_TIMEOUT) {
         Err(failure) if node::is_daemon_down(&failure) => return Ok(Vec::new()),
         response => response?,
     };
@@ -100,8 +100,8 @@ fn compare_nodes(global: &Global) -> Result<Vec<ConfigFinding>, Failure> {
 }
 
 /// Prints the differences. Lines with `-` are from this node, and lines with `+` from the other.
-fn diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
-    let response: ConfigDiffResponse = node::call(
+fn run_config_diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
+    let response: ConfigDiffResponse = node::call_daemon(
         global,
         &Request::ConfigDiff {
             node: args.node.clone(),
@@ -118,7 +118,7 @@ fn diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
         ));
     }
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
     }
     for entry in &response.nodes {
         match &entry.diff {
@@ -140,28 +140,28 @@ fn diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
 
 fn print_diff(name: &str, diff: &str) {
     if diff.is_empty() {
-        output::line(&format!("{name}: no differences"));
+        output::print_line(&format!("{name}: no differences"));
     } else {
-        output::line(&format!("{name}: differs (- here, + there)"));
-        output::text(diff);
+        output::print_line(&format!("{name}: differs (- here, + there)"));
+        output::print_text(diff);
     }
 }
 
-fn push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
+fn run_config_push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
     let request = Request::ConfigPush {
         node: args.node.clone(),
         dry_run: args.pace.dry_run,
     };
-    let response: ConfigPushResponse = node::call(global, &request, args.pace.timeout)?;
+    let response: ConfigPushResponse = node::call_daemon(global, &request, args.pace.timeout)?;
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
         return Ok(());
     }
     response
         .here
         .iter()
         .flat_map(|local| &local.changes)
-        .for_each(|change| output::line(&format!("here: {}", format_change(change))));
+        .for_each(|change| output::print_line(&format!("here: {}", format_change(change))));
     for NodePushResult {
         node,
         answer: response,
@@ -175,12 +175,12 @@ fn push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
                 } else {
                     ""
                 };
-                output::line(&format!(
+                output::print_line(&format!(
                     "{node}: now has this node's configuration{suffix}"
                 ));
                 changes
                     .iter()
-                    .for_each(|change| output::line(&format!("  {}", format_change(change))));
+                    .for_each(|change| output::print_line(&format!("  {}", format_change(change))));
             }
         }
     }
@@ -189,22 +189,22 @@ fn push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
 
 impl CheckReport {
     fn error_count(&self) -> usize {
-        self.problems.len() + self.errors().count()
+        self.problems.len() + self.error_findings().count()
     }
 
-    fn errors(&self) -> impl Iterator<Item = &ConfigFinding> {
+    fn error_findings(&self) -> impl Iterator<Item = &ConfigFinding> {
         self.findings
             .iter()
             .filter(|finding| finding.severity == Severity::Error)
     }
 
     /// Returns a failure that quotes the first error, or `None` if there are no errors.
-    fn failure(&self) -> Option<Failure> {
+    fn to_failure(&self) -> Option<Failure> {
         let first = self
             .problems
             .first()
             .map(Problem::to_string)
-            .or_else(|| self.errors().next().map(format_finding))?;
+            .or_else(|| self.error_findings().next().map(format_finding))?;
         let reason = match self.error_count() {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),
@@ -225,9 +225,9 @@ fn format_finding(finding: &ConfigFinding) -> String {
 }
 
 /// Checks a whole configuration directory, and this machine if it is one of the nodes.
-fn check_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckReport, Failure> {
+fn check_config_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckReport, Failure> {
     let mut report = CheckReport::default();
-    let (cluster, modules) = match load_all(dir) {
+    let (cluster, modules) = match load_cluster_and_modules(dir) {
         Ok(loaded) => loaded,
         Err(problems) => return Ok(CheckReport { problems, ..report }),
     };
@@ -239,11 +239,11 @@ fn check_directory(dir: &Path, args: &ConfigCheckArgs) -> Result<CheckReport, Fa
         }
     }
     report.modules = valid_modules.len();
-    report.findings = check_machine(&cluster, &valid_modules, args)?;
+    report.findings = check_local_prerequisites(&cluster, &valid_modules, args)?;
     Ok(report)
 }
 
-fn check_machine(
+fn check_local_prerequisites(
     cluster: &Cluster,
     modules: &[Module],
     args: &ConfigCheckArgs,
@@ -263,10 +263,10 @@ fn check_machine(
                 format!("specify one of {}", names.join(", ")),
             )
         })?;
-        return Ok(check_local(cluster, modules, node));
+        return Ok(check_local_node(cluster, modules, node));
     }
-    Ok(match local_nodes(cluster).as_slice() {
-        [node] => check_local(cluster, modules, node),
+    Ok(match find_local_nodes(cluster).as_slice() {
+        [node] => check_local_node(cluster, modules, node),
         local => {
             let text = match local.len() {
                 0 => "this machine has none of the nodes' addresses: only the files were checked"
@@ -288,7 +288,7 @@ fn check_machine(
 
 /// Checks individual files. A module is checked against the `cluster.toml` of its own configuration
 /// directory, or else against this node's.
-fn check_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, Failure> {
+fn check_config_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, Failure> {
     let mut report = CheckReport::default();
     for file in files {
         match file.file_name().and_then(|name| name.to_str()) {
@@ -332,28 +332,28 @@ fn cluster_file_for(file: &Path, config: &Path) -> PathBuf {
         .unwrap_or_else(|| config.join(CLUSTER_FILE))
 }
 
-pub fn reload(args: &ReloadArgs, global: &Global) -> EngineResult {
-    let response: ConfigChanges = node::call(global, &Request::Reload {}, args.timeout)?;
+pub fn run_reload(args: &ReloadArgs, global: &Global) -> EngineResult {
+    let response: ConfigChanges = node::call_daemon(global, &Request::Reload {}, args.timeout)?;
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
         return Ok(());
     }
     if response.changes.is_empty() {
-        output::line("nothing has changed");
+        output::print_line("nothing has changed");
     }
     response
         .changes
         .iter()
-        .for_each(|change| output::line(&format_change(change)));
+        .for_each(|change| output::print_line(&format_change(change)));
     Ok(())
 }
 
 /// Formats a change as `FILE: CHANGE`.
 pub fn format_change(change: &ConfigChange) -> String {
-    output::one_line(&format!("{}: {}", change.file, change.change))
+    output::to_single_line(&format!("{}: {}", change.file, change.change))
 }
 
-pub fn notify(args: &NotifyArgs, global: &Global) -> EngineResult {
+pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     let NotifyCommand::Test = args.command;
     let operation = "cannot send a test notification";
     let cluster = load_cluster(&global.config).map_err(|problems| {
@@ -364,9 +364,9 @@ pub fn notify(args: &NotifyArgs, global: &Global) -> EngineResult {
             "correct it; `understudy config check` lists all errors",
         )
     })?;
-    let local = check::local_nodes(&cluster);
+    let local = check::find_local_nodes(&cluster);
     let node = local.first().map_or("this machine", |node| &node.name);
-    let results = notify::send_test(&cluster.notify, &cluster.name, node);
+    let results = notify::send_test_notification(&cluster.notify, &cluster.name, node);
     if results.is_empty() {
         let hint = "add a notification channel there; docs/notifications.md has examples";
         return Err(Failure::new(
@@ -378,11 +378,11 @@ pub fn notify(args: &NotifyArgs, global: &Global) -> EngineResult {
     }
     for (channel, outcome) in &results {
         let error = outcome.as_ref().err();
-        output::line(&if global.json {
+        output::print_line(&if global.json {
             json!({ "schema": output::SCHEMA, "event": "notified", "who": channel, "error": error })
                 .to_string()
         } else {
-            output::one_line(&format!(
+            output::to_single_line(&format!(
                 "{channel}: {}",
                 error.map_or("sent", String::as_str)
             ))
@@ -414,7 +414,7 @@ mod tests {
          addresses = [\"203.0.113.1\"]\n";
     const MODULE: &str = "schema = 1\nkind = \"service\"\nnodes = [\"a\"]\n";
 
-    fn config_dir(cluster: &str, module: &str) -> tempfile::TempDir {
+    fn create_config_dir(cluster: &str, module: &str) -> tempfile::TempDir {
         let dir = tempfile::tempdir().expect("temporary directory");
         std::fs::create_dir_all(dir.path().join("modules/m")).expect("created");
         std::fs::write(dir.path().join("cluster.toml"), cluster).expect("written");
@@ -431,22 +431,22 @@ mod tests {
 
     #[test]
     fn valid_configuration_of_another_machine_passes() {
-        let dir = config_dir(CLUSTER, MODULE);
-        let report = check_directory(dir.path(), &default_args()).expect("checked");
+        let dir = create_config_dir(CLUSTER, MODULE);
+        let report = check_config_directory(dir.path(), &default_args()).expect("checked");
         assert_eq!((report.error_count(), report.modules), (0, 1));
         assert!(
             report.findings[0]
                 .text
                 .contains("none of the nodes' addresses")
         );
-        assert!(report.failure().is_none());
+        assert!(report.to_failure().is_none());
         let named = ConfigCheckArgs {
             node: Some("a".into()),
             ..default_args()
         };
-        let failure = check_directory(dir.path(), &named)
+        let failure = check_config_directory(dir.path(), &named)
             .expect("checked")
-            .failure()
+            .to_failure()
             .expect("the node's address is not on this machine");
         assert_eq!(failure.kind.exit_code(), 2);
         let unknown = ConfigCheckArgs {
@@ -454,7 +454,7 @@ mod tests {
             ..default_args()
         };
         assert!(
-            check_directory(dir.path(), &unknown)
+            check_config_directory(dir.path(), &unknown)
                 .err()
                 .expect("refused")
                 .to_string()
@@ -464,10 +464,10 @@ mod tests {
 
     #[test]
     fn failure_quotes_first_error() {
-        let dir = config_dir(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
-        let report = check_directory(dir.path(), &default_args()).expect("checked");
+        let dir = create_config_dir(CLUSTER, &MODULE.replace("kind", "boot = 1\nx = 1\nkind"));
+        let report = check_config_directory(dir.path(), &default_args()).expect("checked");
         assert_eq!(report.problems.len(), 2);
-        let failure = report.failure().expect("the configuration has errors");
+        let failure = report.to_failure().expect("the configuration has errors");
         assert_eq!(failure.kind.exit_code(), 2);
         let message = failure.to_string();
         assert!(
@@ -478,27 +478,27 @@ mod tests {
 
     #[test]
     fn individual_files_are_checked() {
-        let dir = config_dir(CLUSTER, MODULE);
+        let dir = create_config_dir(CLUSTER, MODULE);
         let (cluster, module) = (
             dir.path().join("cluster.toml"),
             dir.path().join("modules/m/module.toml"),
         );
         let nowhere = Path::new("/nowhere");
         assert_eq!(
-            check_files(&[cluster, module.clone()], nowhere)
+            check_config_files(&[cluster, module.clone()], nowhere)
                 .expect("checked")
                 .error_count(),
             0
         );
         std::fs::write(dir.path().join("cluster.toml"), "").expect("written");
         assert_eq!(
-            check_files(&[module], nowhere)
+            check_config_files(&[module], nowhere)
                 .expect("checked")
                 .problems
                 .len(),
             4,
             "a module must be checked against its own cluster.toml"
         );
-        assert!(check_files(&[dir.path().join("start")], nowhere).is_err());
+        assert!(check_config_files(&[dir.path().join("start")], nowhere).is_err());
     }
 }

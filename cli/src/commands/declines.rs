@@ -9,25 +9,25 @@ use std::collections::BTreeMap;
 /// secondary also declines for transient reasons.
 const MAX_ATTEMPTS: u64 = 3;
 
-/// Counts only attempts since the first check, because the operator may just have removed the cause
-/// of the earlier ones.
+/// Counts the resync attempts that the secondary has declined since the first check. Earlier ones
+/// are ignored, because the operator may just have removed their cause.
 #[derive(Default)]
-pub struct Declines {
-    /// The first value of the counter, by directory name.
+pub struct ResyncDeclineTracker {
+    /// The secondary's failure count at the first check, by directory name.
     initial: BTreeMap<Option<String>, u64>,
 }
 
-impl Declines {
+impl ResyncDeclineTracker {
     /// Evaluates a status of the primary of `name`.
     ///
     /// # Errors
     /// The resync of one of its directories is blocked.
-    pub fn check(&mut self, name: &str, status: &Status) -> EngineResult {
+    pub fn check_resync_not_blocked(&mut self, name: &str, status: &Status) -> EngineResult {
         if !status.by_directory.is_empty() {
             return status
                 .by_directory
                 .iter()
-                .try_for_each(|directory| self.check(name, directory));
+                .try_for_each(|directory| self.check_resync_not_blocked(name, directory));
         }
         let count = status
             .counters
@@ -55,21 +55,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_new_failures_of_one_directory_block() {
+    fn resync_is_blocked_only_by_new_failures_of_one_directory() {
         let directory = |name: &str, count| Status {
             directory_name: Some(name.into()),
             reason: format!("reason of {name}"),
             counters: [(SECONDARY_FAILURES.into(), count)].into(),
             ..Status::default()
         };
-        let mut declines = Declines::default();
+        let mut declines = ResyncDeclineTracker::default();
         let mut check = |data, wal| {
             let status = Status {
                 by_directory: vec![directory("data", data), directory("wal", wal)],
                 ..Status::default()
             };
             declines
-                .check("db", &status)
+                .check_resync_not_blocked("db", &status)
                 .map_err(|failure| failure.reason)
         };
         assert_eq!(check(50, 7), Ok(()));

@@ -33,7 +33,7 @@ pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
         let hint = "use a name from cluster.toml";
         return Err(fail(FailureKind::Usage, "there is no such node", hint));
     };
-    let is_reachable = node::status(global, None).is_ok_and(|status| {
+    let is_reachable = node::fetch_cluster_status(global, None).is_ok_and(|status| {
         let mut nodes = status.nodes.iter();
         nodes.any(|node| node.node == *name && node.reachable)
     });
@@ -42,12 +42,12 @@ pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
         return Err(fail(FailureKind::Refused, "it is running", hint));
     }
     if !dry_run {
-        fencer::confirm(&global.run, peer.id).map_err(|err| {
+        fencer::confirm_peer_powered_off(&global.run, peer.id).map_err(|err| {
             let hint = format!("check that {} is writable", global.run.display());
             fail(FailureKind::Failed, &err.to_string(), &hint)
         })?;
     }
-    output::line(&if global.json {
+    output::print_line(&if global.json {
         json!({
             "schema": output::SCHEMA,
             "event": "fence_confirmed",

@@ -6,14 +6,14 @@ use clap::CommandFactory;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 
-pub fn completions(args: &CompletionsArgs) -> EngineResult {
+pub fn print_shell_completions(args: &CompletionsArgs) -> EngineResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "understudy", &mut script);
-    output::text(&String::from_utf8_lossy(&script));
+    output::print_text(&String::from_utf8_lossy(&script));
     Ok(())
 }
 
-pub fn man(args: &ManArgs) -> EngineResult {
+pub fn generate_man_pages(args: &ManArgs) -> EngineResult {
     match &args.all {
         Some(directory) => {
             clap_mangen::generate_to(Cli::command(), directory).map_err(|error| {
@@ -26,12 +26,12 @@ pub fn man(args: &ManArgs) -> EngineResult {
                 )
             })?
         }
-        None => output::text(&render_page(args.command.as_deref())?),
+        None => output::print_text(&render_man_page(args.command.as_deref())?),
     }
     Ok(())
 }
 
-fn render_page(command: Option<&str>) -> Result<String, Failure> {
+fn render_man_page(command: Option<&str>) -> Result<String, Failure> {
     let mut root = Cli::command();
     root.build();
     let selected = match command {
@@ -71,18 +71,18 @@ mod tests {
     #[test]
     fn pages_exist_only_for_visible_commands() {
         assert!(
-            render_page(None)
+            render_man_page(None)
                 .expect("the page is rendered")
                 .contains("understudy")
         );
-        let mount = render_page(Some("mount")).expect("the page is rendered");
+        let mount = render_man_page(Some("mount")).expect("the page is rendered");
         assert!(
             mount.contains("understudy\\-mount") && mount.contains("peer\\-timeout"),
             "{mount}"
         );
         assert!(!mount.contains("passthrough"));
         assert_eq!(
-            render_page(Some("demo-part"))
+            render_man_page(Some("demo-part"))
                 .expect_err("hidden")
                 .kind
                 .exit_code(),

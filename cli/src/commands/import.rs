@@ -22,19 +22,19 @@ pub fn run(args: &ImportArgs, global: &Global) -> EngineResult {
     match &args.from {
         ImportFrom::Safekit(args) => {
             let (import, name) = import_safekit(args, global)?;
-            write_and_report(import, name, &args.options, global)
+            write_module_and_report(import, name, &args.options, global)
         }
         ImportFrom::Keepalived(args) => {
             let mut source = Source::default();
             append_with_includes(&args.file, 0, &mut source)?;
-            let site = describe_site(&args.options, global, Vec::new());
+            let context = build_import_context(&args.options, global, Vec::new());
             let import = keepalived::import_module(
                 &display_name(&args.file),
                 source,
                 args.instance.as_deref(),
-                &site,
+                &context,
             )?;
-            write_and_report(import, None, &args.options, global)
+            write_module_and_report(import, None, &args.options, global)
         }
     }
 }
@@ -70,7 +70,7 @@ fn import_safekit(
         }
         None => Default::default(),
     };
-    let site = describe_site(&args.options, global, names);
+    let context = build_import_context(&args.options, global, names);
     let text = read_config_text(&file)?;
     let scripts = module_dir.join("bin");
     let scripts = if scripts.is_dir() {
@@ -82,7 +82,7 @@ fn import_safekit(
         .file_name()
         .map(|name| name.to_string_lossy().into_owned());
     Ok((
-        safekit::import_module(&display_name(&file), &text, scripts, notes, &site)?,
+        safekit::import_module(&display_name(&file), &text, scripts, notes, &context)?,
         name,
     ))
 }
@@ -97,7 +97,7 @@ fn display_name(file: &Path) -> String {
 
 /// Describes the target cluster for an importer. `imported_nodes` are the node names from the other
 /// product, which are used only if no others are known.
-fn describe_site(
+fn build_import_context(
     options: &ImportOptions,
     global: &Global,
     imported_nodes: Vec<String>,
@@ -113,11 +113,11 @@ fn describe_site(
             options.nodes.clone()
         },
         local_node: cluster.as_ref().and_then(|cluster| {
-            check::local_nodes(cluster)
+            check::find_local_nodes(cluster)
                 .first()
                 .map(|node| node.name.clone())
         }),
-        prefix_of: check::prefix_of,
+        prefix_of: check::find_local_prefix_length,
         file_exists: |path| Path::new(path).exists(),
         directories: options.directory.clone(),
     }
@@ -266,7 +266,7 @@ fn read_scripts(dir: &Path) -> Result<Vec<RenderedFile>, Failure> {
 }
 
 /// Writes the module, validates it like `config check`, and prints the result.
-fn write_and_report(
+fn write_module_and_report(
     import: Import,
     default_name: Option<String>,
     options: &ImportOptions,
@@ -278,7 +278,7 @@ fn write_and_report(
         .or(import.name)
         .or(default_name)
         .unwrap_or_default();
-    if !config::is_name(&name) {
+    if !config::is_valid_name(&name) {
         return Err(usage_error(
             OPERATION,
             &format!("`{name}` is not a valid module name"),
@@ -298,12 +298,12 @@ fn write_and_report(
     let checked = validate_module(&global.config, &name);
     if global.json {
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
-        output::object(
+        output::print_json(
             &json!({ "module": name, "folder": dir, "files": paths, "notes": notes, "checked": checked.is_some(),
                                 "problems": checked.as_deref().unwrap_or_default() }),
         );
     } else {
-        output::line(&format!("created {}", dir.display()));
+        output::print_line(&format!("created {}", dir.display()));
         print_notes(&notes, global);
         let start = if kind == ModuleKind::Mirror {
             format!("promote {name} --accept first")
@@ -315,7 +315,7 @@ fn write_and_report(
         } else {
             ""
         };
-        output::line(&match checked.as_deref() {
+        output::print_line(&match checked.as_deref() {
             None => "not checked: there is no cluster.toml yet; create one with `understudy init`"
                 .to_owned(),
             Some([]) => format!(
@@ -324,7 +324,7 @@ fn write_and_report(
             ),
             Some(problems) => problems
                 .iter()
-                .map(|problem| output::one_line(&problem.to_string()))
+                .map(|problem| output::to_single_line(&problem.to_string()))
                 .collect::<Vec<_>>()
                 .join("\n"),
         });
@@ -344,11 +344,11 @@ fn write_and_report(
 
 fn print_notes(notes: &[Note], global: &Global) {
     if global.json {
-        output::object(&json!({ "event": "notes", "notes": notes }));
+        output::print_json(&json!({ "event": "notes", "notes": notes }));
     } else {
         notes
             .iter()
-            .for_each(|note| output::line(&output::one_line(&note.to_string())));
+            .for_each(|note| output::print_line(&output::to_single_line(&note.to_string())));
     }
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Creates the configuration directory of a two-node cluster that does not include this machine.
-fn temp_config_dir() -> TempDir {
+fn create_temp_config_dir() -> TempDir {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     let node = |(name, octet)| {
         format!("[[node]]\nname = \"{name}\"\naddresses = [\"203.0.113.{octet}\"]\n")
@@ -29,7 +29,7 @@ fn example_path(name: &str) -> String {
     format!("{}/src/import/examples/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-fn import(dir: &Path, extra_args: &[&str]) -> EngineResult {
+fn run_import(dir: &Path, extra_args: &[&str]) -> EngineResult {
     let config = dir.display().to_string();
     let cli =
         Cli::try_parse_from([&["understudy", "--config", &config, "import"], extra_args].concat())
@@ -41,14 +41,14 @@ fn import(dir: &Path, extra_args: &[&str]) -> EngineResult {
 }
 
 /// Runs an import that must fail and returns its error message.
-fn import_error(extra_args: &[&str]) -> String {
-    import(temp_config_dir().path(), extra_args)
+fn expect_import_error(extra_args: &[&str]) -> String {
+    run_import(create_temp_config_dir().path(), extra_args)
         .expect_err("refused")
         .to_string()
 }
 
 /// Loads the imported module as the daemon would, and returns it together with its import notes.
-fn load_imported(dir: &Path, name: &str) -> (Module, String) {
+fn load_imported_module(dir: &Path, name: &str) -> (Module, String) {
     let cluster = config::load_cluster(dir).expect("load the cluster");
     let notes =
         fs::read_to_string(dir.join("modules").join(name).join("README.md")).expect("notes");
@@ -66,8 +66,8 @@ fn assert_notes_contain(notes: &str, fragments: &[&str]) {
 
 #[test]
 fn imports_safekit_mirror() {
-    let dir = temp_config_dir();
-    import(
+    let dir = create_temp_config_dir();
+    run_import(
         dir.path(),
         &[
             "safekit",
@@ -77,7 +77,7 @@ fn imports_safekit_mirror() {
         ],
     )
     .expect("imported");
-    let (module, notes) = load_imported(dir.path(), "crm");
+    let (module, notes) = load_imported_module(dir.path(), "crm");
     assert_eq!(
         (module.kind, module.boot, module.ack, module.failback),
         (ModuleKind::Mirror, Boot::Last, Ack::Disk, true)
@@ -162,7 +162,7 @@ fn imports_safekit_mirror() {
         ],
     );
     let failure =
-        import(dir.path(), &["safekit", &example_path("crm")]).expect_err("the target exists");
+        run_import(dir.path(), &["safekit", &example_path("crm")]).expect_err("the target exists");
     assert!(
         failure.to_string().contains("it already exists"),
         "{failure}"
@@ -173,8 +173,8 @@ fn imports_safekit_mirror() {
 /// command that reports a failed start.
 #[test]
 fn safekit_scripts_run_unmodified() {
-    let dir = temp_config_dir();
-    import(dir.path(), &["safekit", &example_path("crm")]).expect("imported");
+    let dir = create_temp_config_dir();
+    run_import(dir.path(), &["safekit", &example_path("crm")]).expect("imported");
     let run_script = |script: &str, force: &str| {
         let mut command = std::process::Command::new(dir.path().join("modules/crm").join(script));
         let state = [
@@ -217,8 +217,8 @@ fn safekit_scripts_run_unmodified() {
 
 #[test]
 fn imports_safekit_farm() {
-    let dir = temp_config_dir();
-    import(
+    let dir = create_temp_config_dir();
+    run_import(
         dir.path(),
         &[
             "safekit",
@@ -228,7 +228,7 @@ fn imports_safekit_farm() {
         ],
     )
     .expect("imported");
-    let (module, notes) = load_imported(dir.path(), "web");
+    let (module, notes) = load_imported_module(dir.path(), "web");
     let farm = module.farm.expect("the module is a farm");
     let ports: Vec<u16> = farm.balance.iter().map(|rule| rule.port).collect();
     assert_eq!(
@@ -249,9 +249,9 @@ fn imports_safekit_farm() {
 
 #[test]
 fn imports_keepalived_instance() {
-    let dir = temp_config_dir();
+    let dir = create_temp_config_dir();
     let file = example_path("keepalived.conf");
-    let ambiguous_error = import_error(&["keepalived", &file]);
+    let ambiguous_error = expect_import_error(&["keepalived", &file]);
     assert!(
         ambiguous_error.contains(
             "several instances: edge, spare; each becomes a separate module: select one with \
@@ -259,7 +259,7 @@ fn imports_keepalived_instance() {
         ),
         "{ambiguous_error}"
     );
-    import(
+    run_import(
         dir.path(),
         &[
             "keepalived",
@@ -271,7 +271,7 @@ fn imports_keepalived_instance() {
         ],
     )
     .expect("imported");
-    let (module, notes) = load_imported(dir.path(), "edge");
+    let (module, notes) = load_imported_module(dir.path(), "edge");
     assert_eq!(
         (module.kind, module.preferred, module.failback),
         (ModuleKind::Mirror, Some(module.nodes[0]), true)
@@ -327,8 +327,8 @@ fn imports_keepalived_instance() {
         ],
     );
 
-    import(dir.path(), &["keepalived", &file, "--instance", "spare"]).expect("imported");
-    let (module, notes) = load_imported(dir.path(), "spare");
+    run_import(dir.path(), &["keepalived", &file, "--instance", "spare"]).expect("imported");
+    let (module, notes) = load_imported_module(dir.path(), "spare");
     assert_eq!(module.kind, ModuleKind::Service);
     assert_notes_contain(
         &notes,
@@ -340,7 +340,7 @@ fn imports_keepalived_instance() {
 /// import would not find the instance `db`.
 #[test]
 fn keepalived_import_follows_includes() {
-    let dir = temp_config_dir();
+    let dir = create_temp_config_dir();
     let file = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).expect("written");
     file(
         "k.conf",
@@ -353,7 +353,7 @@ fn keepalived_import_follows_includes() {
     );
     file("k.d/no.txt", b"{");
     let path = dir.path().join("k.conf").display().to_string();
-    import(
+    run_import(
         dir.path(),
         &[
             "keepalived",
@@ -365,7 +365,7 @@ fn keepalived_import_follows_includes() {
         ],
     )
     .expect("imported");
-    let (module, notes) = load_imported(dir.path(), "db");
+    let (module, notes) = load_imported_module(dir.path(), "db");
     assert_eq!(module.virtual_ips.len(), 1);
     assert_notes_contain(
         &notes,
@@ -382,7 +382,7 @@ fn invalid_input_produces_clear_error() {
     let path = dir.path().join("userconfig.xml");
     let error_for = |bytes: &[u8]| {
         fs::write(&path, bytes).expect("written");
-        import_error(&["safekit", &path.display().to_string(), "--name", "m"])
+        expect_import_error(&["safekit", &path.display().to_string(), "--name", "m"])
     };
     let entities = "<!DOCTYPE safe [<!ENTITY a \"aaaa\"><!ENTITY b \
          \"&a;&a;&a;&a;\">]><safe><service mode=\"&b;\"/></safe>";
@@ -397,16 +397,18 @@ fn invalid_input_produces_clear_error() {
     assert!(error_for(b"<safe><service mode=\"duo\"/></safe>").contains("mode=\"duo\""));
     assert!(error_for(b"PK\x03\x04").contains("is an archive; unpack it"));
     assert!(error_for(&vec![b' '; 3 << 20]).contains("larger than 1 MiB"));
-    assert!(import_error(&["safekit", "/dev/zero", "--name", "m"]).contains("larger than 1 MiB"));
-    assert!(import_error(&["safekit", "/nowhere/crm"]).contains("No such file"));
     assert!(
-        import_error(&["safekit", &dir.path().join("none").display().to_string()])
+        expect_import_error(&["safekit", "/dev/zero", "--name", "m"]).contains("larger than 1 MiB")
+    );
+    assert!(expect_import_error(&["safekit", "/nowhere/crm"]).contains("No such file"));
+    assert!(
+        expect_import_error(&["safekit", &dir.path().join("none").display().to_string()])
             .contains("No such file")
     );
-    assert!(import_error(&["keepalived", "/dev/null"]).contains("no vrrp_instance"));
+    assert!(expect_import_error(&["keepalived", "/dev/null"]).contains("no vrrp_instance"));
     fs::write(&path, "vrrp_instance a {\nstate \"MASTER\n").expect("written");
     assert!(
-        import_error(&["keepalived", &path.display().to_string()])
+        expect_import_error(&["keepalived", &path.display().to_string()])
             .contains(":2: unterminated quotation mark")
     );
 }
@@ -414,7 +416,7 @@ fn invalid_input_produces_clear_error() {
 /// Macros that reference each other can expand exponentially, like the XML "billion laughs" attack.
 #[test]
 fn macro_expansion_is_bounded() {
-    let dir = temp_config_dir();
+    let dir = create_temp_config_dir();
     let mut text = "<safe><macro name=\"m0\" value=\"0123456789\"/>".to_owned();
     for number in 1..60 {
         let previous = number - 1;
@@ -423,12 +425,12 @@ fn macro_expansion_is_bounded() {
     text += "<service mode=\"mirror\"><rfs><replicated dir=\"/srv/%m59%%nobody%\"/></rfs><user/></service></safe>";
     let path = dir.path().join("userconfig.xml");
     fs::write(&path, text).expect("written");
-    import(
+    run_import(
         dir.path(),
         &["safekit", &path.display().to_string(), "--name", "m"],
     )
     .expect("imported");
-    let (_, notes) = load_imported(dir.path(), "m");
+    let (_, notes) = load_imported_module(dir.path(), "m");
     assert_notes_contain(
         &notes,
         &[

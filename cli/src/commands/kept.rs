@@ -28,14 +28,16 @@ const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 pub fn run(args: &KeptArgs, global: &Global) -> EngineResult {
     let arguments: Vec<&str> = args.words.iter().map(String::as_str).collect();
     match arguments[..] {
-        [] => list(None, global),
-        [name, "restore"] => restore(name, args, global),
-        [name, "waive"] => waive(name, args, global),
-        ["remove", id] => remove(None, id, global),
-        ["export", id, to] => export(None, id, to, global),
-        [name, "export", id, to] => export(Some(name), id, to, global),
-        [name] if !["remove", "export", "waive"].contains(&name) => list(Some(name), global),
-        [name, "remove", id] => remove(Some(name), id, global),
+        [] => print_copies_and_snapshots(None, global),
+        [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
+        [name, "waive"] => waive_conflict_copy(name, args, global),
+        ["remove", id] => remove_conflict_copy(None, id, global),
+        ["export", id, to] => export_conflict_copy(None, id, to, global),
+        [name, "export", id, to] => export_conflict_copy(Some(name), id, to, global),
+        [name] if !["remove", "export", "waive"].contains(&name) => {
+            print_copies_and_snapshots(Some(name), global)
+        }
+        [name, "remove", id] => remove_conflict_copy(Some(name), id, global),
         _ => Err(Failure::new(
             FailureKind::Usage,
             "invalid arguments",
@@ -68,9 +70,15 @@ impl CopyHolder {
         }
     }
 
-    fn query<A: DeserializeOwned>(&self, request: Request, global: &Global) -> Result<A, Failure> {
+    fn send_engine_request<A: DeserializeOwned>(
+        &self,
+        request: Request,
+        global: &Global,
+    ) -> Result<A, Failure> {
         match self {
-            CopyHolder::Engine(name) => engine::call(&global.run, name, &request, REQUEST_TIMEOUT),
+            CopyHolder::Engine(name) => {
+                engine::call_engine(&global.run, name, &request, REQUEST_TIMEOUT)
+            }
             CopyHolder::Module(name, node) => {
                 let engine_request = EngineRequest {
                     module: name.clone(),
@@ -78,7 +86,7 @@ impl CopyHolder {
                     directory: None,
                     request,
                 };
-                node::call(
+                node::call_daemon(
                     global,
                     &api::Request::Engine(engine_request),
                     REQUEST_TIMEOUT,
@@ -90,7 +98,8 @@ impl CopyHolder {
 
     /// Lists the conflict copies of this replica.
     fn list_copies(&self, global: &Global) -> Result<ConflictCopies, Failure> {
-        let mut response: ConflictCopies = self.query(Request::ListConflictCopies {}, global)?;
+        let mut response: ConflictCopies =
+            self.send_engine_request(Request::ListConflictCopies {}, global)?;
         let with_origin = |copy| ConflictCopyInfo {
             module: Some(self.name().to_owned()),
             node: self.node().map(str::to_owned),
@@ -103,7 +112,7 @@ impl CopyHolder {
 
 /// Returns the cluster status, or an empty status if the daemon is not running.
 fn fetch_cluster_status(global: &Global) -> Result<ClusterStatus, Failure> {
-    match node::status(global, None) {
+    match node::fetch_cluster_status(global, None) {
         Ok(cluster) => Ok(cluster),
         Err(failure) if node::is_daemon_down(&failure) => Ok(ClusterStatus::default()),
         Err(failure) => Err(failure),
@@ -112,12 +121,12 @@ fn fetch_cluster_status(global: &Global) -> Result<ClusterStatus, Failure> {
 
 /// Returns the replicas selected by `name`, or all of them for `None`: the mirror modules on every
 /// reachable node, and the local engines that belong to no module.
-fn select_holders(
+fn select_replicas(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
 ) -> Result<Vec<CopyHolder>, Failure> {
-    let running = engine::list(&global.run)?;
+    let running = engine::list_running_engines(&global.run)?;
     let mut holders = Vec::new();
     for module in cluster
         .modules
@@ -136,7 +145,9 @@ fn select_holders(
     }
     match name {
         Some(name) if cluster.module(name).is_some() => {}
-        Some(name) => holders.push(CopyHolder::Engine(replica::resolve_running(name, &running))),
+        Some(name) => holders.push(CopyHolder::Engine(replica::resolve_running_replica(
+            name, &running,
+        ))),
         None => holders.extend(
             running
                 .into_iter()
@@ -179,14 +190,14 @@ fn select_holders(
 
 /// Lists the conflict copies of each selected replica. A failed query is logged as a warning; an
 /// error is returned only if every query fails.
-fn collect_copies(
+fn collect_conflict_copies(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
 ) -> Result<Vec<(CopyHolder, ConflictCopies)>, Failure> {
     let mut found = Vec::new();
     let mut last_error = None;
-    for holder in select_holders(name, cluster, global)? {
+    for holder in select_replicas(name, cluster, global)? {
         match holder.list_copies(global) {
             Ok(copies) => found.push((holder, copies)),
             Err(failure) => {
@@ -212,17 +223,17 @@ fn collect_snapshots(
     cluster: &ClusterStatus,
     global: &Global,
 ) -> Vec<(String, SnapshotStatus)> {
-    let running = engine::list(&global.run).unwrap_or_default();
+    let running = engine::list_running_engines(&global.run).unwrap_or_default();
     let is_selected = |candidate: &str| {
         name.is_none_or(|name| {
-            name == candidate || replica::resolve_running(name, &running) == candidate
+            name == candidate || replica::resolve_running_replica(name, &running) == candidate
         })
     };
     let engines = running
         .iter()
         .filter(|name| !cluster.manages_engine(name) && is_selected(name))
         .map(|name| {
-            let response = engine::call::<ConflictCopies>(
+            let response = engine::call_engine::<ConflictCopies>(
                 &global.run,
                 name,
                 &Request::ListConflictCopies {},
@@ -243,7 +254,7 @@ fn collect_snapshots(
 }
 
 /// Restores the snapshot that was taken before an unfinished resync.
-fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
+fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     let response: RestoreResponse = if fetch_cluster_status(global)?
         .module(name)
         .is_some_and(ModuleStatus::is_mirror)
@@ -253,12 +264,12 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
             node: args.node.clone(),
             dry_run: args.dry_run,
         };
-        node::call(global, &request, RESTORE_TIMEOUT)?
+        node::call_daemon(global, &request, RESTORE_TIMEOUT)?
     } else {
-        let running = engine::list(&global.run)?;
-        engine::call(
+        let running = engine::list_running_engines(&global.run)?;
+        engine::call_engine(
             &global.run,
-            &replica::resolve_running(name, &running),
+            &replica::resolve_running_replica(name, &running),
             &Request::KeptRestore {
                 dry_run: args.dry_run,
             },
@@ -266,23 +277,23 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
         )?
     };
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
     } else if let Some(restored) = response.put_back.filter(|_| !args.dry_run) {
         let (names, objects, bytes) = (
             restored.names,
             restored.objects,
             render::format_bytes(restored.bytes),
         );
-        output::line(&format!(
+        output::print_line(&format!(
             "{name} was restored to its pre-resync snapshot: {names} names, {objects} objects \
              and {bytes} of content. The data is outdated; to serve it, run `understudy promote \
              {name} --accept outdated`"
         ));
         if restored.crash_consistent {
-            output::line(&format!("The restored data is {CRASH_CONSISTENT}."));
+            output::print_line(&format!("The restored data is {CRASH_CONSISTENT}."));
         }
     } else {
-        output::line(&format!(
+        output::print_line(&format!(
             "the pre-resync snapshot of {name} can be restored; nothing was changed"
         ));
     }
@@ -290,16 +301,18 @@ fn restore(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
 }
 
 /// Allows a blocked resync to proceed without its conflict copy.
-fn waive(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
+fn waive_conflict_copy(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     let (dry_run, mut last_error) = (args.dry_run, None);
     let is_chosen =
         |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
-    // Only the secondary can have an outstanding copy.
-    for holder in select_holders(Some(name), &fetch_cluster_status(global)?, global)?
+    // Only the secondary can have a conflict copy that it has not yet been able to make.
+    for holder in select_replicas(Some(name), &fetch_cluster_status(global)?, global)?
         .into_iter()
         .filter(is_chosen)
     {
-        let at_risk = match holder.query::<WaiveResponse>(Request::KeptWaive { dry_run }, global) {
+        let at_risk = match holder
+            .send_engine_request::<WaiveResponse>(Request::KeptWaive { dry_run }, global)
+        {
             Ok(WaiveResponse {
                 waived: true,
                 at_risk,
@@ -314,19 +327,19 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
         let node = holder.node().unwrap_or("this node");
         if global.json {
             let node = holder.node();
-            output::object(
+            output::print_json(
                 &json!({ "module": name, "node": node, "dry_run": dry_run, "at_risk": at_risk }),
             );
         } else if dry_run {
             for data in &at_risk {
-                output::text(&render::data_at_risk(node, data));
+                output::print_text(&render::render_data_at_risk(node, data));
             }
-            output::line(&format!(
+            output::print_line(&format!(
                 "the resync of {name} would discard the data that only {node} has; nothing was \
                  changed"
             ));
         } else {
-            output::line(&format!(
+            output::print_line(&format!(
                 "the resync of {name} will now discard the data that only {node} has"
             ));
         }
@@ -342,11 +355,11 @@ fn waive(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     }))
 }
 
-fn list(name: Option<&str>, global: &Global) -> EngineResult {
+fn print_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResult {
     let cluster = fetch_cluster_status(global);
     let empty_status = ClusterStatus::default();
     let snapshots = collect_snapshots(name, cluster.as_ref().unwrap_or(&empty_status), global);
-    let found = match cluster.and_then(|cluster| collect_copies(name, &cluster, global)) {
+    let found = match cluster.and_then(|cluster| collect_conflict_copies(name, &cluster, global)) {
         // A snapshot can be reported even when no engine is running.
         Err(_) if !snapshots.is_empty() => Vec::new(),
         other => other?,
@@ -365,38 +378,42 @@ fn list(name: Option<&str>, global: &Global) -> EngineResult {
         let pending = pending.iter().map(|(holder, copy)| {
             json!({ "module": holder.name(), "node": holder.node(), "path": copy.path, "error": copy.error })
         });
-        output::object(
+        output::print_json(
             &json!({ "kept": all, "pending": Vec::from_iter(pending), "consistent": snapshots.iter().map(with_origin).collect::<Vec<_>>() }),
         );
         return Ok(());
     }
-    snapshots
-        .iter()
-        .for_each(|(name, snapshot)| output::text(&render::pre_resync_snapshot(name, snapshot)));
+    snapshots.iter().for_each(|(name, snapshot)| {
+        output::print_text(&render::render_pre_resync_snapshot(name, snapshot))
+    });
     for (holder, copy) in &pending {
-        output::text(&render::pending_copy(holder.name(), holder.node(), copy));
+        output::print_text(&render::render_pending_conflict_copy(
+            holder.name(),
+            holder.node(),
+            copy,
+        ));
     }
     if all.is_empty() && !(snapshots.is_empty() && pending.is_empty()) {
         return Ok(());
     }
     if all.is_empty() {
-        output::line("no conflict copies");
+        output::print_line("no conflict copies");
     } else {
         all.iter()
-            .for_each(|tree| output::text(&render::conflict_copy(tree)));
+            .for_each(|tree| output::print_text(&render::render_conflict_copy(tree)));
     }
     Ok(())
 }
 
 /// Finds the replica that holds the conflict copy `id`. `verb` names the operation in the error
 /// message.
-fn find_holder(
+fn find_replica_with_copy(
     name: Option<&str>,
     id: &str,
     verb: &str,
     global: &Global,
 ) -> Result<CopyHolder, Failure> {
-    let found = collect_copies(name, &fetch_cluster_status(global)?, global)?
+    let found = collect_conflict_copies(name, &fetch_cluster_status(global)?, global)?
         .into_iter()
         .find(|(_, copies)| copies.kept.iter().any(|copy| copy.id == id));
     found.map(|(holder, _)| holder).ok_or_else(|| {
@@ -413,22 +430,27 @@ fn find_holder(
     })
 }
 
-fn remove(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
-    let holder = find_holder(name, id, "remove", global)?;
-    holder.query::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
+fn remove_conflict_copy(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
+    let holder = find_replica_with_copy(name, id, "remove", global)?;
+    holder.send_engine_request::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
     if global.json {
         let (name, node) = (holder.name(), holder.node());
-        output::object(&json!({ "module": name, "node": node, "removed": id }));
+        output::print_json(&json!({ "module": name, "node": node, "removed": id }));
     }
     Ok(())
 }
 
 /// Exports a conflict copy to a directory on the node that holds the copy.
-fn export(name: Option<&str>, id: &str, destination: &str, global: &Global) -> EngineResult {
-    let holder = find_holder(name, id, "copy", global)?;
+fn export_conflict_copy(
+    name: Option<&str>,
+    id: &str,
+    destination: &str,
+    global: &Global,
+) -> EngineResult {
+    let holder = find_replica_with_copy(name, id, "copy", global)?;
     let destination =
         std::path::absolute(destination).unwrap_or_else(|_| Path::new(destination).to_owned());
-    let response: ExportResponse = holder.query(
+    let response: ExportResponse = holder.send_engine_request(
         Request::KeptExport {
             id: id.to_owned(),
             to: destination.clone(),
@@ -440,7 +462,7 @@ fn export(name: Option<&str>, id: &str, destination: &str, global: &Global) -> E
         let mut value = json!(response);
         value["module"] = json!(name);
         value["node"] = json!(node);
-        output::object(&value);
+        output::print_json(&value);
         return Ok(());
     }
     let location = node.map(|node| format!(" on {node}")).unwrap_or_default();
@@ -451,7 +473,7 @@ fn export(name: Option<&str>, id: &str, destination: &str, global: &Global) -> E
         "only the files that had changed: individual files can be used, but a database cannot be \
          started on it"
     };
-    output::line(&output::one_line(&format!(
+    output::print_line(&output::to_single_line(&format!(
         "{}{location} contains {contents}",
         destination.display()
     )));

@@ -16,10 +16,10 @@ const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay before retrying a failed request to the daemon.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-pub fn log(args: &LogArgs, global: &Global) -> EngineResult {
-    let result = node::call::<LogResponse>(
+pub fn print_module_log(args: &LogArgs, global: &Global) -> EngineResult {
+    let result = node::call_daemon::<LogResponse>(
         global,
-        &build_request(
+        &build_log_request(
             args,
             &LogRequest {
                 count: Some(args.lines.into()),
@@ -46,7 +46,7 @@ pub fn log(args: &LogArgs, global: &Global) -> EngineResult {
     }
 }
 
-fn build_request(args: &LogArgs, log: &LogRequest) -> Request {
+fn build_log_request(args: &LogArgs, log: &LogRequest) -> Request {
     Request::ReadLog(LogRequest {
         module: args.module.clone(),
         node: args.node.clone(),
@@ -65,7 +65,7 @@ fn print_log_file(args: &LogArgs, global: &Global, daemon_error: Failure) -> Eng
         return Err(daemon_error);
     }
     let count = args.lines as usize;
-    let entries = events::read(&file, count).map_err(|err| Failure {
+    let entries = events::read_log_tail(&file, count).map_err(|err| Failure {
         reason: format!(
             "{}; failed to read the log file: {err}",
             daemon_error.reason
@@ -87,8 +87,11 @@ fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
             wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
             ..LogRequest::default()
         };
-        match node::call::<LogResponse>(global, &build_request(args, &poll), node::REQUEST_TIMEOUT)
-        {
+        match node::call_daemon::<LogResponse>(
+            global,
+            &build_log_request(args, &poll),
+            node::REQUEST_TIMEOUT,
+        ) {
             Ok(response) => {
                 for entry in response.events {
                     after = after.max(entry.seq);
@@ -104,17 +107,17 @@ fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
 }
 
 fn print_entry(entry: &Entry, as_json: bool) {
-    output::line(&if as_json {
+    output::print_line(&if as_json {
         json!(entry).to_string()
     } else {
-        render::cluster::log_line(entry)
+        render::cluster::format_log_line(entry)
     });
 }
 
 /// Interval between status polls of `wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn wait(args: &WaitArgs, global: &Global) -> EngineResult {
+pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
     let started = Instant::now();
     let target_state = args.target_state().ok_or_else(|| {
         let reason = format!("{} is not a valid state", args.state.display());
@@ -125,9 +128,9 @@ pub fn wait(args: &WaitArgs, global: &Global) -> EngineResult {
             "pass STOP, WAIT, ALONE, PRIM, SECOND or UP to --state",
         )
     })?;
-    let mut module = node::module(global, &args.module)?;
+    let mut module = node::fetch_module_status(global, &args.module)?;
     let name = args.node.clone().unwrap_or_else(|| module.node.clone());
-    if module.on_node(&name).is_none() {
+    if module.state_on_node(&name).is_none() {
         let node_names: Vec<&str> = module
             .nodes
             .iter()
@@ -142,8 +145,8 @@ pub fn wait(args: &WaitArgs, global: &Global) -> EngineResult {
         ));
     }
     loop {
-        let node_status = module.on_node(&name).cloned().unwrap_or_default();
-        if has_reached(&node_status, target_state) {
+        let node_status = module.state_on_node(&name).cloned().unwrap_or_default();
+        if has_reached_state(&node_status, target_state) {
             return print_wait_result(args, &name, &node_status, started, global);
         }
         if started.elapsed() >= args.timeout {
@@ -163,15 +166,15 @@ pub fn wait(args: &WaitArgs, global: &Global) -> EngineResult {
         }
         std::thread::sleep(POLL_INTERVAL);
         // The daemon may be restarting, so a failed poll is ignored.
-        if let Ok(latest) = node::module(global, &args.module) {
+        if let Ok(latest) = node::fetch_module_status(global, &args.module) {
             module = latest;
         }
     }
 }
 
-/// Returns true if the node is reachable and in `state`. Every state except `STOP` and
-/// `LONG_POLL_TIMEOUT` also requires the node to be ready.
-fn has_reached(node_status: &ModuleOnNode, state: TargetState) -> bool {
+/// Returns true if the node is reachable and in `state`. Every state except STOP and WAIT also
+/// requires the node to be ready.
+fn has_reached_state(node_status: &ModuleOnNode, state: TargetState) -> bool {
     let is_inactive = matches!(state, TargetState::Stop | TargetState::Wait);
     node_status.reachable
         && node_status.state == state.as_str()
@@ -189,7 +192,7 @@ fn print_wait_result(
         let seconds = started.elapsed().as_secs_f64();
         let value = json!({ "module": args.module, "node": name, "state": node_status.state, "readiness": node_status.readiness,
                             "reason": node_status.reason, "reason_code": node_status.reason_code, "seconds": seconds });
-        output::object(&value);
+        output::print_json(&value);
     }
     Ok(())
 }
@@ -214,27 +217,27 @@ mod tests {
                 ..ModuleOnNode::default()
             }
         };
-        assert!(has_reached(
+        assert!(has_reached_state(
             &node_status("PRIM", Readiness::Ready, true),
             TargetState::Prim
         ));
-        assert!(!has_reached(
+        assert!(!has_reached_state(
             &node_status("PRIM", Readiness::Transient, true),
             TargetState::Prim
         ));
-        assert!(!has_reached(
+        assert!(!has_reached_state(
             &node_status("PRIM", Readiness::Ready, false),
             TargetState::Prim
         ));
-        assert!(!has_reached(
+        assert!(!has_reached_state(
             &node_status("ALONE", Readiness::Ready, true),
             TargetState::Prim
         ));
-        assert!(has_reached(
+        assert!(has_reached_state(
             &node_status("WAIT", Readiness::Transient, true),
             TargetState::Wait
         ));
-        assert!(has_reached(
+        assert!(has_reached_state(
             &node_status("STOP", Readiness::NotReady, true),
             TargetState::Stop
         ));

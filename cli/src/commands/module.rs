@@ -2,7 +2,7 @@
 
 use crate::args::{CreateArgs, Global, ModuleCommand, ModuleCommandArgs, TemplatesArgs};
 use crate::output;
-use cluster::config::create::{detect_values, validate_name, write_module};
+use cluster::config::create::{detect_template_values, validate_module_name, write_module};
 use cluster::config::{self, Problem};
 use cluster::templates::{self, RenderedFile, Template, Values};
 use fsrepl::node::options::EngineResult;
@@ -12,8 +12,8 @@ use std::path::Path;
 
 pub fn run(args: &ModuleCommandArgs, global: &Global) -> EngineResult {
     match &args.command {
-        ModuleCommand::Templates(args) => list(args, global),
-        ModuleCommand::Create(args) => create(args, global),
+        ModuleCommand::Templates(args) => list_templates(args, global),
+        ModuleCommand::Create(args) => create_module(args, global),
     }
 }
 
@@ -22,7 +22,7 @@ pub(super) fn usage_error(summary: &str, reason: &dyn std::fmt::Display, hint: &
 }
 
 fn find_template(name: &str) -> Result<&'static Template, Failure> {
-    templates::find(name).map_err(|err| {
+    templates::find_template(name).map_err(|err| {
         usage_error(
             "cannot use that template",
             &err,
@@ -31,18 +31,23 @@ fn find_template(name: &str) -> Result<&'static Template, Failure> {
     })
 }
 
-fn list(args: &TemplatesArgs, global: &Global) -> EngineResult {
+fn list_templates(args: &TemplatesArgs, global: &Global) -> EngineResult {
     let selected = args.name.as_deref().map(find_template).transpose()?;
     let all: Vec<&Template> = selected.map_or_else(
-        || templates::templates().iter().collect(),
+        || templates::all_templates().iter().collect(),
         |selected| vec![selected],
     );
     if global.json {
-        let templates: Vec<Value> = all.iter().map(|template| template_json(template)).collect();
-        output::line(&json!({ "schema": output::SCHEMA, "templates": templates }).to_string());
+        let templates: Vec<Value> = all
+            .iter()
+            .map(|template| template_to_json(template))
+            .collect();
+        output::print_line(
+            &json!({ "schema": output::SCHEMA, "templates": templates }).to_string(),
+        );
     } else if selected.is_some() {
         all.iter()
-            .for_each(|template| output::text(&format_keys(template)));
+            .for_each(|template| output::print_text(&format_template_keys(template)));
     } else {
         let width = all
             .iter()
@@ -50,20 +55,20 @@ fn list(args: &TemplatesArgs, global: &Global) -> EngineResult {
             .max()
             .unwrap_or(0);
         for template in all {
-            output::line(&format!(
+            output::print_line(&format!(
                 "{:<width$}  {:<7}  {}{}",
                 template.name,
                 template.kind,
                 template.summary,
-                test_status(template)
+                describe_test_status(template)
             ));
         }
-        output::line("\nto list the keys of a template: understudy module templates NAME");
+        output::print_line("\nto list the keys of a template: understudy module templates NAME");
     }
     Ok(())
 }
 
-fn test_status(template: &Template) -> String {
+fn describe_test_status(template: &Template) -> String {
     if template.proven {
         format!(" (tested with {})", template.proven_on)
     } else {
@@ -71,7 +76,7 @@ fn test_status(template: &Template) -> String {
     }
 }
 
-fn template_json(template: &Template) -> Value {
+fn template_to_json(template: &Template) -> Value {
     let keys: Vec<Value> = template
         .keys
         .iter()
@@ -81,13 +86,13 @@ fn template_json(template: &Template) -> Value {
             "proven_on": template.proven_on, "keys": keys })
 }
 
-fn format_keys(template: &Template) -> String {
+fn format_template_keys(template: &Template) -> String {
     let mut text = format!(
         "{}  {}\n  {}{}\n",
         template.name,
         template.kind,
         template.summary,
-        test_status(template)
+        describe_test_status(template)
     );
     for key in &template.keys {
         let requirement = match (&key.default, key.required) {
@@ -103,8 +108,8 @@ fn format_keys(template: &Template) -> String {
     text
 }
 
-fn create(args: &CreateArgs, global: &Global) -> EngineResult {
-    validate_name(&args.name)?;
+fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
+    validate_module_name(&args.name)?;
     let mut values = Values::new();
     for (key, value) in &args.set {
         if values.insert(key.clone(), value.clone()).is_some() {
@@ -118,15 +123,15 @@ fn create(args: &CreateArgs, global: &Global) -> EngineResult {
     let proposal = args
         .from_unit
         .as_deref()
-        .map(|unit| super::unit::propose(unit, &mut values))
+        .map(|unit| super::unit::propose_module(unit, &mut values))
         .transpose()?;
     let template = find_template(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
     let hint = format!("see `understudy module templates {}`", template.name);
-    let detected = detect_values(template, &mut values, &global.config)?;
-    let mut files = templates::render(template, &values)
+    let detected = detect_template_values(template, &mut values, &global.config)?;
+    let mut files = templates::render_template(template, &values)
         .map_err(|err| usage_error("cannot create the module", &err, &hint))?;
     if let Some(proposal) = &proposal {
-        files[0].bytes = proposal.complete_module_file(&files[0].bytes);
+        files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
     }
     if args.dry_run {
         // With `--from-unit`, print only `module.toml`: the scripts are long and come unchanged
@@ -146,13 +151,13 @@ fn create(args: &CreateArgs, global: &Global) -> EngineResult {
     let checked = validate_module(&global.config, &args.name);
     if !global.json {
         if !detected.is_empty() {
-            output::line(&format!("detected: {}", detected.join(", ")));
+            output::print_line(&format!("detected: {}", detected.join(", ")));
         }
         proposal
             .iter()
-            .for_each(|proposal| output::text(&proposal.explanation()));
+            .for_each(|proposal| output::print_text(&proposal.render_explanation()));
     }
-    print_created(
+    print_created_module(
         &module_dir,
         &files,
         checked.as_deref(),
@@ -195,13 +200,13 @@ pub(super) fn print_files(files: &[RenderedFile], global: &Global) {
             .iter()
             .map(|file| json!({ "path": file.path, "executable": file.executable, "text": String::from_utf8_lossy(&file.bytes) }))
             .collect();
-        return output::line(
+        return output::print_line(
             &json!({ "schema": output::SCHEMA, "event": "dry_run", "files": all }).to_string(),
         );
     }
     for file in files {
         let suffix = if file.executable { " (executable)" } else { "" };
-        output::line(&format!(
+        output::print_line(&format!(
             "==> {}{suffix} <==\n{}",
             file.path,
             String::from_utf8_lossy(&file.bytes)
@@ -209,7 +214,7 @@ pub(super) fn print_files(files: &[RenderedFile], global: &Global) {
     }
 }
 
-fn print_created(
+fn print_created_module(
     module_dir: &Path,
     files: &[RenderedFile],
     checked: Option<&[Problem]>,
@@ -220,15 +225,15 @@ fn print_created(
         let paths: Vec<&str> = files.iter().map(|file| file.path.as_str()).collect();
         let value = json!({ "schema": output::SCHEMA, "module": args.name, "folder": module_dir.display().to_string(), "files": paths,
                             "checked": checked.is_some(), "problems": checked.unwrap_or_default() });
-        return output::line(&value.to_string());
+        return output::print_line(&value.to_string());
     }
-    output::line(&format!(
+    output::print_line(&format!(
         "{} created from {}",
         module_dir.display(),
         args.from_unit.as_deref().unwrap_or(template.name)
     ));
     match checked {
-        None => output::line(
+        None => output::print_line(
             "not validated: there is no cluster.toml yet; create one with `understudy init`",
         ),
         Some([]) => {
@@ -239,14 +244,14 @@ fn print_created(
                 ),
                 _ => format!("`understudy start {}`", args.name),
             };
-            output::line(&format!(
+            output::print_line(&format!(
                 "next: `understudy config push`, then {start}; see {}/README.md for details",
                 module_dir.display()
             ));
         }
         Some(problems) => problems
             .iter()
-            .for_each(|problem| output::line(&output::one_line(&problem.to_string()))),
+            .for_each(|problem| output::print_line(&output::to_single_line(&problem.to_string()))),
     }
 }
 
@@ -256,8 +261,8 @@ mod tests {
 
     #[test]
     fn template_listing_shows_every_key() {
-        for template in templates::templates() {
-            let text = format_keys(template);
+        for template in templates::all_templates() {
+            let text = format_template_keys(template);
             assert!(
                 template
                     .keys

@@ -18,12 +18,15 @@ use std::path::Path;
 use std::process::Command;
 use std::time::SystemTime;
 
-pub fn mount(args: &MountArgs, global: &Global) -> EngineResult {
-    engine::primary::run(mount_options(args, global)?, output::reporter(global.json))
+pub fn run_mount(args: &MountArgs, global: &Global) -> EngineResult {
+    engine::primary::run(
+        build_mount_options(args, global)?,
+        output::create_event_reporter(global.json),
+    )
 }
 
-fn mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
-    let dir = replica::canonical_directory(&args.dir)?;
+fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Failure> {
+    let dir = replica::canonicalize_directory(&args.dir)?;
     Ok(MountOptions {
         name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
@@ -43,15 +46,15 @@ fn mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions, Fail
     })
 }
 
-pub fn receive(args: &ReceiveArgs, global: &Global) -> EngineResult {
+pub fn run_receive(args: &ReceiveArgs, global: &Global) -> EngineResult {
     engine::receive::run(
-        receive_options(args, global)?,
-        output::reporter(global.json),
+        build_receive_options(args, global)?,
+        output::create_event_reporter(global.json),
     )
 }
 
-fn receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveOptions, Failure> {
-    let dir = replica::canonical_directory(&args.dir)?;
+fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveOptions, Failure> {
+    let dir = replica::canonicalize_directory(&args.dir)?;
     Ok(ReceiveOptions {
         name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
@@ -66,12 +69,16 @@ fn receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveOptions
     })
 }
 
-pub fn engine(args: &EngineArgs, global: &Global) -> EngineResult {
-    stream::enable_rotation();
-    cluster::engine::run(&args.spec, global.runtime_dirs(), output::reporter(true))
+pub fn run_engine(args: &EngineArgs, global: &Global) -> EngineResult {
+    stream::enable_log_rotation();
+    cluster::engine::run(
+        &args.spec,
+        global.runtime_dirs(),
+        output::create_event_reporter(true),
+    )
 }
 
-pub fn daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
+pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
     let program = std::env::current_exe().map_err(|err| {
         let hint = "mount /proc";
         Failure::new(
@@ -93,8 +100,8 @@ pub fn daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
     let after_exit = daemon::run(&options, move || {
         // Has an effect only if systemd is waiting for the notification.
         let _ = cluster::notify_systemd_ready();
-        output::line(&if json {
-            json!({ "schema": output::SCHEMA, "event": "ready", "time": output::time(SystemTime::now()) }).to_string()
+        output::print_line(&if json {
+            json!({ "schema": output::SCHEMA, "event": "ready", "time": output::format_timestamp(SystemTime::now()) }).to_string()
         } else {
             "ready".to_owned()
         });
@@ -122,7 +129,7 @@ fn reexec(program: &Path) -> Failure {
 /// The directory of the witness records, relative to the state directory.
 const WITNESS_RECORDS_DIR: &str = "witness";
 
-pub fn witness(args: &WitnessArgs, global: &Global) -> EngineResult {
+pub fn run_witness(args: &WitnessArgs, global: &Global) -> EngineResult {
     // Register the handlers before starting the server, so that no signal is missed.
     let mut signals = Signals::new([SIGTERM, SIGINT]).map_err(|err| {
         Failure::new(
@@ -137,16 +144,16 @@ pub fn witness(args: &WitnessArgs, global: &Global) -> EngineResult {
         &args.keys,
         &global.state.join(WITNESS_RECORDS_DIR),
     )?;
-    output::reporter(global.json)(EngineEvent::Ready);
+    output::create_event_reporter(global.json)(EngineEvent::Ready);
     signals.forever().next();
     drop(server);
     Ok(())
 }
 
-pub fn keygen(args: &KeygenArgs, global: &Global) -> EngineResult {
-    engine::keygen(&args.file)?;
+pub fn run_keygen(args: &KeygenArgs, global: &Global) -> EngineResult {
+    engine::generate_key_file(&args.file)?;
     let file = args.file.display().to_string();
-    output::line(&if global.json {
+    output::print_line(&if global.json {
         json!({"schema": output::SCHEMA, "file": file}).to_string()
     } else {
         format!("{file} created; copy it to the other server and keep it secret (mode 0600)")

@@ -2,7 +2,7 @@
 //! `resync` starts a resync immediately or estimates its cost; `release` turns it back into a plain
 //! directory.
 
-use super::declines::Declines;
+use super::declines::ResyncDeclineTracker;
 use crate::args::{Global, ReleaseArgs, ReleaseLoss, ResyncArgs, SyncArgs};
 use crate::engine::Request;
 use crate::engine::api::{Confirmed, Status, SyncResponse};
@@ -22,28 +22,28 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub fn sync(args: &SyncArgs, global: &Global) -> EngineResult {
-    let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
+pub fn run_sync(args: &SyncArgs, global: &Global) -> EngineResult {
+    let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let start = Instant::now();
     let SyncResponse { mut nodes, .. } =
         replica.send_request(Request::Sync {}, args.timeout, global)?;
-    for sibling in replica.siblings(global)? {
+    for sibling in replica.list_sibling_replicas(global)? {
         let timeout = args.timeout.saturating_sub(start.elapsed());
         let synced: SyncResponse =
             sibling.send_request(Request::Sync {}, timeout.max(POLL_INTERVAL), global)?;
         nodes = nodes.min(synced.nodes);
     }
     if global.json {
-        output::object(
+        output::print_json(
             &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
         );
     } else if nodes < 2 {
-        crate::stream::line(
+        crate::stream::write_log_line(
             "understudy: warning: only this node was flushed, because no secondary is in sync; \
              see `understudy status`",
         );
     } else {
-        output::line(&format!(
+        output::print_line(&format!(
             "{} is flushed to disk on both nodes",
             replica.name()
         ));
@@ -54,8 +54,8 @@ pub fn sync(args: &SyncArgs, global: &Global) -> EngineResult {
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub fn resync(args: &ResyncArgs, global: &Global) -> EngineResult {
-    let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
+pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
+    let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
     if args.estimate || args.dry_run {
         let estimate: Estimate =
@@ -63,16 +63,16 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> EngineResult {
         if global.json {
             let mut value = json!(estimate);
             value["name"] = name.into();
-            output::object(&value);
+            output::print_json(&value);
         } else {
-            output::line(&render::estimate(&estimate));
+            output::print_line(&render::format_resync_estimate(&estimate));
         }
         return Ok(());
     }
     let start = Instant::now();
     let mut conflict_copies = Vec::new();
     if args.full {
-        conflict_copies = super::verify::full_resync(&replica, args, global)?;
+        conflict_copies = super::verify::run_full_resync(&replica, args, global)?;
     } else {
         replica.send_request::<Confirmed>(
             Request::Resync { full: false },
@@ -85,7 +85,7 @@ pub fn resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     }
     if global.json {
         let seconds = start.elapsed().as_secs_f64();
-        output::object(
+        output::print_json(
             &json!({ "name": name, "in_sync": !args.no_wait, "seconds": seconds,
             "conflict_copies": conflict_copies }),
         );
@@ -104,7 +104,7 @@ fn wait_until_in_sync(
     let bar = std::io::stderr().is_terminal().then(new_progress_bar);
     // A full resync has already been awaited to its end.
     let mut has_started = args.full;
-    let mut declines = Declines::default();
+    let mut declines = ResyncDeclineTracker::default();
     loop {
         let status: Status = replica.send_request(Request::Status {}, RESPONSE_TIMEOUT, global)?;
         has_started |= status.state != State::Prim || start.elapsed() > Duration::from_secs(2);
@@ -114,7 +114,7 @@ fn wait_until_in_sync(
             }
             return Ok(());
         }
-        declines.check(replica.name(), &status)?;
+        declines.check_resync_not_blocked(replica.name(), &status)?;
         if let Some(bar) = &bar {
             update_progress_bar(bar, &status);
         }
@@ -152,7 +152,7 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
     };
     bar.set_length(total);
     bar.set_position(done.min(total));
-    bar.set_message(render::resync_progress(resync));
+    bar.set_message(render::format_resync_progress(resync));
 }
 
 // `understudy release` turns the replicated directories of this node back into plain ones. The
@@ -161,7 +161,7 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
 /// The suffix of the files in which the daemon records a running application.
 const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
-pub fn release(args: &ReleaseArgs, global: &Global) -> EngineResult {
+pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
     // In a module with several directories, each replica is named `MODULE:DIRECTORY`.
     let name_matches =
         |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
@@ -216,11 +216,11 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> EngineResult {
     // Validate every replica before changing any.
     let opened = records
         .iter()
-        .map(|record| open_checked(record, args, global))
+        .map(|record| open_if_releasable(record, args, global))
         .collect::<Result<Vec<_>, _>>()?;
     for (record, offline) in records.iter().zip(opened) {
         let is_outdated = data_state(&offline) == Some(DataState::Outdated);
-        offline.release(&global.state)?;
+        offline.convert_to_ordinary_directory(&global.state)?;
         let message = if is_outdated {
             "is a plain directory again; its data is older than the other node's"
         } else {
@@ -228,7 +228,8 @@ pub fn release(args: &ReleaseArgs, global: &Global) -> EngineResult {
         };
         print_released("released", message, record, global);
     }
-    let Some(drop_ins) = DropIns::of_node(&global.config, &global.state, &global.run) else {
+    let Some(drop_ins) = DropIns::for_system_node(&global.config, &global.state, &global.run)
+    else {
         return Ok(());
     };
     drop_ins.remove(is_selected).map_err(|err| {
@@ -256,12 +257,12 @@ fn ensure_not_running(
         ))
     };
     let mut managed_module = None;
-    let mut running = engine::list(&global.run)?;
-    match node::status(global, None) {
+    let mut running = engine::list_running_engines(&global.run)?;
+    match node::fetch_cluster_status(global, None) {
         Ok(cluster) => {
             let is_running_here = |module: &ModuleStatus| {
                 module
-                    .on_node(&cluster.node)
+                    .state_on_node(&cluster.node)
                     .is_some_and(|node_status| node_status.state != "STOP")
             };
             for module in cluster
@@ -306,7 +307,7 @@ fn ensure_not_running(
     }
 }
 
-fn open_checked(
+fn open_if_releasable(
     record: &ReplicaRecord,
     args: &ReleaseArgs,
     global: &Global,
@@ -317,7 +318,7 @@ fn open_checked(
             match dir.exists() {
                 true => failure,
                 false => {
-                    let file = Registry::new(&global.state).path(dir);
+                    let file = Registry::new(&global.state).record_path(dir);
                     let hint = format!(
                         "mount its disk, or remove {} if the directory was deleted on purpose",
                         file.display()
@@ -348,7 +349,7 @@ fn open_checked(
             "inconsistent",
         );
     }
-    if !args.accept.contains(&ReleaseLoss::Kept) && conflict_commands::has_any(dir)? {
+    if !args.accept.contains(&ReleaseLoss::Kept) && conflict_commands::has_conflict_copy(dir)? {
         return refuse(
             "it holds conflict copies that would be lost; `understudy kept` lists and exports them",
             "kept",
@@ -358,13 +359,13 @@ fn open_checked(
 }
 
 fn data_state(offline: &OfflineReplica) -> Option<DataState> {
-    offline.identity().map(|identity| identity.data())
+    offline.identity().map(|identity| identity.data_state())
 }
 
 fn print_released(event: &str, message: &str, record: &ReplicaRecord, global: &Global) {
-    output::line(&if global.json {
+    output::print_line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": event, "name": record.name, "directory": record.dir }).to_string()
     } else {
-        output::one_line(&format!("{} {message}", record.dir))
+        output::to_single_line(&format!("{} {message}", record.dir))
     });
 }

@@ -12,7 +12,7 @@ use crate::{engine, node, output};
 use cluster::api::console::SetupComplete;
 use cluster::api::setup::{NewCluster, Step};
 use cluster::api::{ConsoleLink, NodeReplaceResponse, Request, ShutdownResponse};
-use cluster::config::edit::cluster_template;
+use cluster::config::edit::render_cluster_template;
 use cluster::config::load::{CLUSTER_FILE, load_cluster_file};
 use cluster::daemon::http::console::setup;
 use cluster::invite::guest::{self, JoinOptions, Joined};
@@ -34,21 +34,21 @@ const ROUTE_PROBE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 /// The name of the key file in the configuration template.
 const KEY_FILE: &str = "cluster.key";
 
-pub fn init(args: &InitArgs, global: &Global) -> EngineResult {
+pub fn run_init(args: &InitArgs, global: &Global) -> EngineResult {
     let nodes = if args.node.is_empty() {
-        vec![local_node(&args.address)?]
+        vec![describe_local_node(&args.address)?]
     } else {
         args.node.clone()
     };
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let addresses: Vec<_> = nodes.iter().map(|node| node.addresses.clone()).collect();
-    let text = cluster_template(&args.name, &names, &addresses);
+    let text = render_cluster_template(&args.name, &names, &addresses);
     if args.dry_run {
-        output::text(&text);
+        output::print_text(&text);
         return Ok(());
     }
     let (file, key, key_created) = create_cluster_files(&text, global)?;
-    print_created(&file, &key, key_created, &nodes, global);
+    print_created_cluster(&file, &key, key_created, &nodes, global);
     Ok(())
 }
 
@@ -56,22 +56,25 @@ pub fn init(args: &InitArgs, global: &Global) -> EngineResult {
 /// files and whether the key was created.
 fn create_cluster_files(text: &str, global: &Global) -> Result<(PathBuf, PathBuf, bool), Failure> {
     let file = global.config.join(CLUSTER_FILE);
-    fs::create_dir_all(&global.config).map_err(|err| create_error(&file, &err))?;
+    fs::create_dir_all(&global.config).map_err(|err| build_create_error(&file, &err))?;
     if file.exists() {
-        return Err(create_error(&file, &io::ErrorKind::AlreadyExists.into()));
+        return Err(build_create_error(
+            &file,
+            &io::ErrorKind::AlreadyExists.into(),
+        ));
     }
-    write_validated(&file, text, global)?;
+    write_validated_config(&file, text, global)?;
     let key = global.config.join(KEY_FILE);
     let key_created = !key.exists();
     if key_created {
-        engine::keygen(&key)?;
+        engine::generate_key_file(&key)?;
     }
     Ok((file, key, key_created))
 }
 
 /// Describes this machine as a node, named after its host name. If `addresses` is empty, the source
 /// address of the default route is used.
-fn local_node(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
+fn describe_local_node(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
     let name = invite::local_node_name(1);
     if !addresses.is_empty() {
         return Ok(NewNode {
@@ -79,7 +82,7 @@ fn local_node(addresses: &[IpAddr]) -> Result<NewNode, Failure> {
             addresses: addresses.to_vec(),
         });
     }
-    let detected = invite::address_towards(ROUTE_PROBE_ADDRESS).map_err(|err| {
+    let detected = invite::source_address_for(ROUTE_PROBE_ADDRESS).map_err(|err| {
         let hint = "specify this machine's address with --address";
         Failure::new(
             FailureKind::Usage,
@@ -102,7 +105,7 @@ fn format_addresses(addresses: &[IpAddr]) -> String {
         .join(" and ")
 }
 
-fn create_error(file: &Path, err: &io::Error) -> Failure {
+fn build_create_error(file: &Path, err: &io::Error) -> Failure {
     let (err, hint) = match err.kind() {
         io::ErrorKind::AlreadyExists => (
             "it already exists".to_owned(),
@@ -123,17 +126,17 @@ fn create_error(file: &Path, err: &io::Error) -> Failure {
 
 /// Writes the configuration to a temporary file, validates it, and renames it into place. Never
 /// overwrites an existing file.
-fn write_validated(file: &Path, text: &str, global: &Global) -> EngineResult {
+fn write_validated_config(file: &Path, text: &str, global: &Global) -> EngineResult {
     let mut temp_file = tempfile::Builder::new()
         .prefix(".cluster-")
         .suffix(".toml")
         .permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))
         .tempfile_in(&global.config)
-        .map_err(|err| create_error(file, &err))?;
+        .map_err(|err| build_create_error(file, &err))?;
     temp_file
         .write_all(text.as_bytes())
         .and_then(|()| temp_file.as_file().sync_all())
-        .map_err(|err| create_error(file, &err))?;
+        .map_err(|err| build_create_error(file, &err))?;
     if let Err(problems) = load_cluster_file(temp_file.path()) {
         let first = problems.first().map(|problem| {
             format!(
@@ -151,14 +154,20 @@ fn write_validated(file: &Path, text: &str, global: &Global) -> EngineResult {
     }
     temp_file
         .persist_noclobber(file)
-        .map_err(|err| create_error(file, &err.error))?;
+        .map_err(|err| build_create_error(file, &err.error))?;
     Ok(())
 }
 
-fn print_created(file: &Path, key: &Path, key_created: bool, nodes: &[NewNode], global: &Global) {
+fn print_created_cluster(
+    file: &Path,
+    key: &Path,
+    key_created: bool,
+    nodes: &[NewNode],
+    global: &Global,
+) {
     let (file, key) = (file.display().to_string(), key.display().to_string());
     if global.json {
-        return output::line(
+        return output::print_line(
             &json!({ "schema": output::SCHEMA, "file": file, "key_file": key, "key_made": key_created })
                 .to_string(),
         );
@@ -167,16 +176,18 @@ fn print_created(file: &Path, key: &Path, key_created: bool, nodes: &[NewNode], 
         .iter()
         .map(|node| format!("{} at {}", node.name, format_addresses(&node.addresses)))
         .collect();
-    output::line(&format!("{file} created: {}", nodes.join(", ")));
-    output::line(&if key_created {
+    output::print_line(&format!("{file} created: {}", nodes.join(", ")));
+    output::print_line(&if key_created {
         format!("{key} created")
     } else {
         format!("{key} already exists and is reused")
     });
-    output::line("next: run `understudy invite`, which prints the command for the other machine");
+    output::print_line(
+        "next: run `understudy invite`, which prints the command for the other machine",
+    );
 }
 
-pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
+pub fn run_invite(args: &InviteArgs, global: &Global) -> EngineResult {
     let role = if args.witness {
         InvitedAs::Witness
     } else {
@@ -205,19 +216,19 @@ pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
                 "on the {machine}, run as root:\n\
                  \n  {command}\n\
                  \n\
-                 The code is valid for one machine and expires within ten minutes. Waiting for the \
-                 machine to join; press Ctrl-C to cancel the invitation."
+                 The code is valid for one machine and expires within ten minutes. Waiting for \
+                 the machine to join; press Ctrl-C to cancel the invitation."
             )
         },
     );
-    let joined = host.wait(args.timeout, |progress| {
+    let joined = host.wait_for_join(args.timeout, |progress| {
         let Some((event, from, text)) = progress.failed_attempt() else {
             return;
         };
         print_event(
             global,
             &json!({ "event": event, "from": from, "text": text }),
-            || output::one_line(&text),
+            || output::to_single_line(&text),
         );
     })?;
     // Release the port for the daemon.
@@ -234,7 +245,7 @@ pub fn invite(args: &InviteArgs, global: &Global) -> EngineResult {
                 "{} has joined ({})\n{}",
                 joined.name,
                 addresses.join(", "),
-                next_step_hint(args.witness, has_other_nodes, daemon_start.as_ref().ok())
+                format_next_step_hint(args.witness, has_other_nodes, daemon_start.as_ref().ok())
             )
         },
     );
@@ -245,13 +256,13 @@ fn print_event(global: &Global, event: &Value, text: impl Fn() -> String) {
     if global.json {
         let mut event = event.clone();
         event["schema"] = output::SCHEMA.into();
-        output::line(&event.to_string());
+        output::print_line(&event.to_string());
     } else {
-        output::line(&text());
+        output::print_line(&text());
     }
 }
 
-fn next_step_hint(
+fn format_next_step_hint(
     witness: bool,
     has_other_nodes: bool,
     daemon_start: Option<&node::DaemonStart>,
@@ -280,8 +291,8 @@ fn next_step_hint(
     }
 }
 
-pub fn join(args: &JoinArgs, global: &Global) -> EngineResult {
-    let joined = guest::join(&JoinOptions {
+pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
+    let joined = guest::join_cluster(&JoinOptions {
         to: args.to,
         code: args.code.clone(),
         name: args.name.clone(),
@@ -331,15 +342,15 @@ pub fn join(args: &JoinArgs, global: &Global) -> EngineResult {
             )
         }
     };
-    output::line(&if global.json { event.to_string() } else { text });
+    output::print_line(&if global.json { event.to_string() } else { text });
     daemon_start
 }
 
 /// Prints a single-use login link for the web console.
-pub fn console(args: &ConsoleArgs, global: &Global) -> EngineResult {
+pub fn run_console(args: &ConsoleArgs, global: &Global) -> EngineResult {
     match (
-        node::call(global, &Request::Console {}, node::REQUEST_TIMEOUT),
-        setup::next_step(&global.config),
+        node::call_daemon(global, &Request::Console {}, node::REQUEST_TIMEOUT),
+        setup::detect_setup_step(&global.config),
     ) {
         (Err(failure), Some(Step::Server))
             if node::is_daemon_down(&failure)
@@ -361,25 +372,25 @@ pub fn console(args: &ConsoleArgs, global: &Global) -> EngineResult {
         (Err(failure), Some(step)) if node::is_daemon_down(&failure) => {
             serve_setup_page(args, step, global)
         }
-        (link, _) => link.map(|link| print_link(&link, global)),
+        (link, _) => link.map(|link| print_console_link(&link, global)),
     }
 }
 
-fn print_link(link: &ConsoleLink, global: &Global) {
+fn print_console_link(link: &ConsoleLink, global: &Global) {
     if global.json {
-        return output::object(link);
+        return output::print_json(link);
     }
-    output::line(&link.url);
-    output::line(
+    output::print_line(&link.url);
+    output::print_line(
         "\n\
          The link can be used once and expires in ten minutes. The browser shows a warning \
          because it does not trust this cluster yet. Check that",
     );
-    output::line(&format!(
+    output::print_line(&format!(
         "the certificate's SHA-256 fingerprint is {}",
         link.fingerprint
     ));
-    output::line(&match link.authority.as_str() {
+    output::print_line(&match link.authority.as_str() {
         "" => "This server is not set up yet; open the link to set it up. Leave this command \
              running: Ctrl-C stops the setup page."
             .to_owned(),
@@ -390,11 +401,11 @@ fn print_link(link: &ConsoleLink, global: &Global) {
 }
 
 fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineResult {
-    let address = local_node(args.address.as_slice())?.addresses[0];
+    let address = describe_local_node(args.address.as_slice())?.addresses[0];
     let global_options = global.clone();
     let init = Box::new(move |new_cluster: NewCluster| {
         create_cluster_files(
-            &cluster_template(
+            &render_cluster_template(
                 &new_cluster.name,
                 &[&new_cluster.node],
                 &[new_cluster.addresses],
@@ -418,8 +429,8 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
         } else {
             child = node::start_unit_or_child(global, "understudy.service", &["daemon"])?;
             Some(
-                node::call(global, &Request::Console {}, node::REQUEST_TIMEOUT)
-                    .inspect(|link| print_link(link, global))?,
+                node::call_daemon(global, &Request::Console {}, node::REQUEST_TIMEOUT)
+                    .inspect(|link| print_console_link(link, global))?,
             )
         };
         Ok(SetupComplete {
@@ -428,11 +439,11 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
             at_boot: child.is_none(),
         })
     };
-    let SetupComplete { at_boot, .. } = setup::serve(
+    let SetupComplete { at_boot, .. } = setup::serve_setup_console(
         (&global.config, &global.run),
         address,
         step,
-        |link| print_link(link, global),
+        |link| print_console_link(link, global),
         init,
         start,
     )?;
@@ -461,25 +472,25 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
 // this node before the machine goes down. Other nodes take over, and the modules start again on
 // this node after the next boot.
 
-pub fn node(args: &NodeArgs, global: &Global) -> EngineResult {
+pub fn run_node(args: &NodeArgs, global: &Global) -> EngineResult {
     let NodeCommand::Replace(args) = &args.command;
-    replace(args, global)
+    replace_node(args, global)
 }
 
 /// Replaces a node. The daemon responds once every reachable node has recorded the replacement
 /// durably, so there is nothing further to wait for.
-fn replace(args: &NodeReplaceArgs, global: &Global) -> EngineResult {
+fn replace_node(args: &NodeReplaceArgs, global: &Global) -> EngineResult {
     let request = Request::NodeReplace {
         node: args.node.clone(),
         dry_run: args.pace.dry_run,
     };
-    let response: NodeReplaceResponse = node::call(global, &request, args.pace.timeout)?;
+    let response: NodeReplaceResponse = node::call_daemon(global, &request, args.pace.timeout)?;
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
     } else {
         format_replace_response(&response)
             .iter()
-            .for_each(|line| output::line(&output::one_line(line)));
+            .for_each(|line| output::print_line(&output::to_single_line(line)));
     }
     Ok(())
 }
@@ -519,15 +530,16 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
     lines
 }
 
-pub fn shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
+pub fn run_shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
     if args.with_system && !is_system_shutting_down()? {
         return Ok(());
     }
     if args.dry_run {
-        return shutdown_dry_run(global);
+        return print_shutdown_dry_run(global);
     }
-    let ShutdownResponse { stopped, .. } = node::call(global, &Request::Shutdown {}, args.timeout)?;
-    output::line(&if global.json {
+    let ShutdownResponse { stopped, .. } =
+        node::call_daemon(global, &Request::Shutdown {}, args.timeout)?;
+    output::print_line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": "done", "verb": "shutdown", "stopped": stopped })
             .to_string()
     } else {
@@ -538,11 +550,11 @@ pub fn shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
     Ok(())
 }
 
-fn shutdown_dry_run(global: &Global) -> EngineResult {
-    let cluster = node::status(global, None)?;
+fn print_shutdown_dry_run(global: &Global) -> EngineResult {
+    let cluster = node::fetch_cluster_status(global, None)?;
     let is_running_here = |module: &&cluster::api::status::ModuleStatus| {
         module
-            .on_node(&cluster.node)
+            .state_on_node(&cluster.node)
             .is_some_and(|node_status| node_status.state != "STOP")
     };
     let names: Vec<&str> = cluster
@@ -551,7 +563,7 @@ fn shutdown_dry_run(global: &Global) -> EngineResult {
         .filter(is_running_here)
         .map(|module| module.name.as_str())
         .collect();
-    output::line(&if global.json {
+    output::print_line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": "dry_run", "verb": "shutdown", "modules": names }).to_string()
     } else {
         format!(

@@ -22,18 +22,18 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The escape sequence that clears the screen and moves the cursor to the top.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-pub fn status(args: &StatusArgs, global: &Global) -> EngineResult {
+pub fn run_status(args: &StatusArgs, global: &Global) -> EngineResult {
     if args.check {
-        return check(args.name.as_deref(), global);
+        return run_monitoring_check(args.name.as_deref(), global);
     }
     if args.watch {
-        return watch(args.name.as_deref(), global);
+        return watch_status(args.name.as_deref(), global);
     }
     let status = Status::collect(args.name.as_deref(), global)?;
     if global.json {
-        output::line(&status.json().to_string());
+        output::print_line(&status.to_json().to_string());
     } else {
-        output::text(&status.text(stream::colours(&std::io::stdout())));
+        output::print_text(&status.render_text(stream::should_use_colours(&std::io::stdout())));
     }
     // A module without its daemon is an error, even if it is serving.
     match status.daemon_error {
@@ -51,17 +51,19 @@ enum EngineReport {
 }
 
 impl EngineReport {
-    fn status(&self) -> Option<&engine::api::Status> {
+    fn as_status(&self) -> Option<&engine::api::Status> {
         match self {
-            EngineReport::Responded(status) => Some(status),
+            EngineReport::Responded(as_status) => Some(as_status),
             EngineReport::Unreachable { .. } => None,
         }
     }
 
-    fn text(&self, now: SystemTime) -> String {
+    fn render_text(&self, now: SystemTime) -> String {
         match self {
-            EngineReport::Responded(status) => render::replica(status, now),
-            EngineReport::Unreachable { name, error } => render::unreachable_replica(name, error),
+            EngineReport::Responded(as_status) => render::render_replica(as_status, now),
+            EngineReport::Unreachable { name, error } => {
+                render::render_unreachable_replica(name, error)
+            }
         }
     }
 }
@@ -78,11 +80,11 @@ struct Status {
 
 impl Status {
     fn collect(name: Option<&str>, global: &Global) -> Result<Status, Failure> {
-        let cluster = match node::status(global, None) {
+        let cluster = match node::fetch_cluster_status(global, None) {
             Ok(status) => status,
             Err(failure) if node::is_daemon_down(&failure) => {
-                let replicas = query_engines(name, global)?;
-                let unsupervised = unsupervised_modules(&replicas, global);
+                let replicas = query_selected_engines(name, global)?;
+                let unsupervised = summarize_unsupervised_modules(&replicas, global);
                 return Ok(Status {
                     daemon: None,
                     replicas,
@@ -98,7 +100,7 @@ impl Status {
             daemon_error: None,
             unsupervised: Vec::new(),
         };
-        let running: Vec<String> = engine::list(&global.run)?
+        let running: Vec<String> = engine::list_running_engines(&global.run)?
             .into_iter()
             .filter(|running| !cluster.manages_engine(running))
             .collect();
@@ -107,29 +109,29 @@ impl Status {
                 let replicas = if running.is_empty() {
                     Vec::new()
                 } else {
-                    query_all(&global.run, &running)?
+                    query_all_engines(&global.run, &running)?
                 };
                 Ok(fetched(Some(cluster), replicas))
             }
             Some(name) if cluster.module(name).is_some() => {
-                let one = node::status(global, Some(name))?;
+                let one = node::fetch_cluster_status(global, Some(name))?;
                 Ok(fetched(Some(one), Vec::new()))
             }
             Some(argument) => {
-                let name = replica::resolve_running(argument, &running);
+                let name = replica::resolve_running_replica(argument, &running);
                 if running.contains(&name) {
                     return Ok(fetched(None, vec![query_engine(&global.run, &name)?]));
                 }
-                Err(node::module(global, argument)
+                Err(node::fetch_module_status(global, argument)
                     .err()
-                    .unwrap_or_else(|| nothing_running(&global.run)))
+                    .unwrap_or_else(|| nothing_running_error(&global.run)))
             }
         }
     }
 
     /// Returns the daemon's status in its documented form, or only the replicas if there is no
     /// daemon.
-    fn json(&self) -> Value {
+    fn to_json(&self) -> Value {
         match &self.daemon {
             None if self.unsupervised.is_empty() => {
                 json!({ "schema": output::SCHEMA, "modules": self.replicas })
@@ -147,21 +149,24 @@ impl Status {
         }
     }
 
-    fn text(&self, colours: bool) -> String {
+    fn render_text(&self, colours: bool) -> String {
         let now = SystemTime::now();
         let mut blocks: Vec<String> = self
             .replicas
             .iter()
-            .map(|replica| replica.text(now))
+            .map(|replica| replica.render_text(now))
             .collect();
         if let Some(cluster) = &self.daemon {
-            blocks.insert(0, render::cluster::cluster(cluster, now, colours));
+            blocks.insert(
+                0,
+                render::cluster::render_cluster_status(cluster, now, colours),
+            );
         }
         if !self.unsupervised.is_empty() {
             let rendered = self
                 .unsupervised
                 .iter()
-                .flat_map(render::cluster::summary_lines)
+                .flat_map(render::cluster::render_health_lines)
                 .map(|line| line.trim_start().to_owned() + "\n");
             blocks.insert(0, rendered.collect());
         }
@@ -170,16 +175,19 @@ impl Status {
 }
 
 /// Returns the health of the running replicas that belong to the stopped daemon.
-fn unsupervised_modules(replicas: &[EngineReport], global: &Global) -> Vec<HealthSummary> {
+fn summarize_unsupervised_modules(
+    replicas: &[EngineReport],
+    global: &Global,
+) -> Vec<HealthSummary> {
     let managed = replicas
         .iter()
-        .filter_map(EngineReport::status)
+        .filter_map(EngineReport::as_status)
         .filter(|replica| cluster::engine::is_daemon_managed(&global.run, &replica.name));
     let serves =
         |replica: &engine::api::Status| matches!(replica.state, State::Prim | State::Alone);
     let mut found: Vec<HealthSummary> = managed
         .map(|replica| {
-            health::evaluate_without_daemon(
+            health::evaluate_health_without_daemon(
                 replica.name.split(':').next().unwrap_or(&replica.name),
                 serves(replica),
             )
@@ -190,24 +198,27 @@ fn unsupervised_modules(replicas: &[EngineReport], global: &Global) -> Vec<Healt
     found
 }
 
-fn query_engine(status: &Path, name: &str) -> Result<EngineReport, Failure> {
-    engine::call(status, name, &engine::Request::Status {}, ENGINE_TIMEOUT)
+fn query_engine(run_dir: &Path, name: &str) -> Result<EngineReport, Failure> {
+    engine::call_engine(run_dir, name, &engine::Request::Status {}, ENGINE_TIMEOUT)
         .map(EngineReport::Responded)
 }
 
-fn query_engines(name: Option<&str>, global: &Global) -> Result<Vec<EngineReport>, Failure> {
-    let running = engine::list(&global.run)?;
+fn query_selected_engines(
+    name: Option<&str>,
+    global: &Global,
+) -> Result<Vec<EngineReport>, Failure> {
+    let running = engine::list_running_engines(&global.run)?;
     match name {
         Some(argument) => Ok(vec![query_engine(
             &global.run,
-            &replica::resolve_running(argument, &running),
+            &replica::resolve_running_replica(argument, &running),
         )?]),
-        None => query_all(&global.run, &running),
+        None => query_all_engines(&global.run, &running),
     }
 }
 
 /// Returns the status or error of every replica. Fails if none responds.
-fn query_all(run_dir: &Path, running: &[String]) -> Result<Vec<EngineReport>, Failure> {
+fn query_all_engines(run_dir: &Path, running: &[String]) -> Result<Vec<EngineReport>, Failure> {
     let mut replicas = Vec::new();
     let mut last = None;
     for name in running {
@@ -221,13 +232,15 @@ fn query_all(run_dir: &Path, running: &[String]) -> Result<Vec<EngineReport>, Fa
         }));
     }
     match last {
-        Some(failure) if replicas.iter().all(|replica| replica.status().is_none()) => Err(failure),
-        None if replicas.is_empty() => Err(nothing_running(run_dir)),
+        Some(failure) if replicas.iter().all(|replica| replica.as_status().is_none()) => {
+            Err(failure)
+        }
+        None if replicas.is_empty() => Err(nothing_running_error(run_dir)),
         _ => Ok(replicas),
     }
 }
 
-fn nothing_running(run_dir: &Path) -> Failure {
+fn nothing_running_error(run_dir: &Path) -> Failure {
     Failure::new(
         FailureKind::Unreachable,
         "cannot show the status",
@@ -242,16 +255,17 @@ fn nothing_running(run_dir: &Path) -> Failure {
 
 /// Implements `--check` for monitoring systems. The plugin exit codes 1 to 3 are produced through
 /// the failure kinds that have those codes.
-fn check(name: Option<&str>, global: &Global) -> EngineResult {
+fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
     let fetched = match name {
-        Some(name) => node::module(global, name).and_then(|_| node::status(global, Some(name))),
-        None => node::status(global, None),
+        Some(name) => node::fetch_module_status(global, name)
+            .and_then(|_| node::fetch_cluster_status(global, Some(name))),
+        None => node::fetch_cluster_status(global, None),
     };
     let (code, line) = match fetched {
-        Ok(cluster) => render::cluster::plugin_line(&cluster, name, SystemTime::now()),
+        Ok(cluster) => render::cluster::render_monitoring_output(&cluster, name, SystemTime::now()),
         Err(failure) if node::is_daemon_down(&failure) => {
-            let remaining = query_engines(name, global)
-                .map(|replicas| unsupervised_modules(&replicas, global))
+            let remaining = query_selected_engines(name, global)
+                .map(|replicas| summarize_unsupervised_modules(&replicas, global))
                 .unwrap_or_default();
             let found: Vec<_> = remaining
                 .iter()
@@ -262,24 +276,24 @@ fn check(name: Option<&str>, global: &Global) -> EngineResult {
                     3,
                     format!(
                         "UNDERSTUDY UNKNOWN - {}",
-                        output::one_line(&failure.to_string())
+                        output::to_single_line(&failure.to_string())
                     ),
                 ),
-                count => render::cluster::plugin_text(found, String::new, count),
+                count => render::cluster::format_monitoring_result(found, String::new, count),
             }
         }
         Err(failure) => (
             3,
             format!(
                 "UNDERSTUDY UNKNOWN - {}",
-                output::one_line(&failure.to_string())
+                output::to_single_line(&failure.to_string())
             ),
         ),
     };
     if global.json {
-        output::object(&json!({ "code": code, "text": line }));
+        output::print_json(&json!({ "code": code, "text": line }));
     } else {
-        output::line(&line);
+        output::print_line(&line);
     }
     let kind = match code {
         0 => return Ok(()),
@@ -297,7 +311,7 @@ fn check(name: Option<&str>, global: &Global) -> EngineResult {
 
 /// Shows the status until interrupted. After the first success, it waits for a daemon that has gone
 /// away.
-fn watch(name: Option<&str>, global: &Global) -> EngineResult {
+fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
     let terminal = std::io::stdout().is_terminal() && !global.json;
     let mut before: Option<Status> = None;
     let mut last_error = None;
@@ -306,9 +320,9 @@ fn watch(name: Option<&str>, global: &Global) -> EngineResult {
             Ok(now) => {
                 last_error = None;
                 if terminal {
-                    output::text(&format!(
+                    output::print_text(&format!(
                         "{CLEAR}{}",
-                        now.text(stream::colours(&std::io::stdout()))
+                        now.render_text(stream::should_use_colours(&std::io::stdout()))
                     ));
                 } else {
                     print_changes(before.as_ref(), &now, global.json);
@@ -329,25 +343,25 @@ fn watch(name: Option<&str>, global: &Global) -> EngineResult {
 }
 
 fn print_changes(before: Option<&Status>, now: &Status, json: bool) {
-    let rendered = |status: &Status| strip_volatile_fields(status.json());
+    let rendered = |status: &Status| strip_volatile_fields(status.to_json());
     if json {
         if before.is_none_or(|before| rendered(before) != rendered(now)) {
-            output::line(&now.json().to_string());
+            output::print_line(&now.to_json().to_string());
         }
         return;
     }
-    let time = output::time(SystemTime::now());
+    let time = output::format_timestamp(SystemTime::now());
     if let Some(cluster) = &now.daemon {
         let old = before.and_then(|before| before.daemon.as_ref());
-        render::cluster::changes(old, cluster)
+        render::cluster::describe_status_changes(old, cluster)
             .iter()
-            .for_each(|line| output::line(&format!("{time}  {line}")));
+            .for_each(|line| output::print_line(&format!("{time}  {line}")));
     }
     let state = |replica: &EngineReport| match replica {
         EngineReport::Responded(status) => format!(
             "{}  {}  {}",
             status.name,
-            render::state_and_data(status),
+            render::format_state_and_data(status),
             status.reason
         ),
         EngineReport::Unreachable { name, error } => format!("{name}  {error}"),
@@ -359,7 +373,10 @@ fn print_changes(before: Option<&Status>, now: &Status, json: bool) {
                 .iter()
                 .any(|old| state(old) == state(replica))
         }) {
-            output::line(&output::one_line(&format!("{time}  {}", state(replica))));
+            output::print_line(&output::to_single_line(&format!(
+                "{time}  {}",
+                state(replica)
+            )));
         }
     }
 }
@@ -379,9 +396,9 @@ fn strip_volatile_fields(mut status: Value) -> Value {
     status
 }
 
-pub fn farm(args: &FarmArgs, global: &Global) -> EngineResult {
+pub fn run_farm(args: &FarmArgs, global: &Global) -> EngineResult {
     let FarmCommand::Whose { client, module } = &args.command;
-    let response: ClientOwners = node::call(
+    let response: ClientOwners = node::call_daemon(
         global,
         &Request::Whose {
             client: client.clone(),
@@ -390,12 +407,11 @@ pub fn farm(args: &FarmArgs, global: &Global) -> EngineResult {
         node::REQUEST_TIMEOUT,
     )?;
     if global.json {
-        output::object(&response);
+        output::print_json(&response);
     } else {
-        response
-            .rules
-            .iter()
-            .for_each(|rule| output::line(&output::one_line(&describe_assignment(rule))));
+        response.rules.iter().for_each(|rule| {
+            output::print_line(&output::to_single_line(&describe_assignment(rule)))
+        });
     }
     Ok(())
 }

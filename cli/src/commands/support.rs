@@ -4,7 +4,7 @@
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
 use cluster::api::{Request, SupportBundle};
-use cluster::daemon::operator::redact;
+use cluster::daemon::operator::redact_secrets;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
@@ -30,19 +30,22 @@ const SYSTEM_FILES: [&str; 5] = [
 ];
 
 pub fn run(args: &SupportArgs, global: &Global) -> EngineResult {
-    let mut file = create(&args.file)?;
+    let mut file = create_bundle_file(&args.file)?;
     let (mut nodes, mut missing) = (vec![], vec![]);
     let mut local_files = collect_local_files(global);
-    match node::status(global, None) {
+    match node::fetch_cluster_status(global, None) {
         Ok(cluster) => {
-            local_files.insert(0, file_entry("status.json", pretty(&json!(cluster))));
+            local_files.insert(
+                0,
+                build_file_entry("status.json", to_pretty_json(&json!(cluster))),
+            );
             nodes.push(json!({ "node": cluster.node, "files": local_files }));
             for other in cluster
                 .nodes
                 .iter()
                 .filter(|other| other.node != cluster.node)
             {
-                match node::call::<SupportBundle>(
+                match node::call_daemon::<SupportBundle>(
                     global,
                     &Request::Support {
                         node: Some(other.node.clone()),
@@ -61,25 +64,25 @@ pub fn run(args: &SupportArgs, global: &Global) -> EngineResult {
             missing.push(json!({ "node": "all others", "error": failure.to_string() }));
         }
     }
-    let time = output::time(SystemTime::now());
+    let time = output::format_timestamp(SystemTime::now());
     let bundle = json!({ "schema": output::SCHEMA, "time": time, "version": env!("CARGO_PKG_VERSION"), "nodes": nodes, "missing": missing });
-    file.write_all(pretty(&bundle).as_bytes())
+    file.write_all(to_pretty_json(&bundle).as_bytes())
         .and_then(|()| file.sync_all())
-        .map_err(|err| write_failure(&args.file, &err))?;
+        .map_err(|err| build_write_error(&args.file, &err))?;
     print_summary(&args.file, &nodes, &missing, global);
     Ok(())
 }
 
-fn create(path: &Path) -> Result<File, Failure> {
+fn create_bundle_file(path: &Path) -> Result<File, Failure> {
     File::options()
         .write(true)
         .create_new(true)
         .mode(0o600)
         .open(path)
-        .map_err(|err| write_failure(path, &err))
+        .map_err(|err| build_write_error(path, &err))
 }
 
-fn write_failure(path: &Path, err: &std::io::Error) -> Failure {
+fn build_write_error(path: &Path, err: &std::io::Error) -> Failure {
     let hint = "specify a new file in an existing directory with enough free space";
     Failure::new(
         FailureKind::Failed,
@@ -94,16 +97,16 @@ fn print_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Globa
     if global.json {
         let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
         let value = json!({ "schema": output::SCHEMA, "file": path.display().to_string(), "nodes": names, "missing": missing });
-        return output::line(&value.to_string());
+        return output::print_line(&value.to_string());
     }
     let names: Vec<String> = nodes.iter().map(|node| field(node, "node")).collect();
-    output::line(&output::one_line(&format!(
+    output::print_line(&output::to_single_line(&format!(
         "created {} with data from {}; review it before sharing it",
         path.display(),
         names.join(", ")
     )));
     for node in missing {
-        output::line(&output::one_line(&format!(
+        output::print_line(&output::to_single_line(&format!(
             "{} is not included: {}",
             field(node, "node"),
             field(node, "error")
@@ -119,47 +122,53 @@ fn collect_local_files(global: &Global) -> Vec<Value> {
     configuration.extend(module_dirs.iter().map(|dir| dir.join("module.toml")));
     for path in configuration {
         if let Ok(text) = fs::read_to_string(&path) {
-            all.push(file_entry(
+            all.push(build_file_entry(
                 &relative_name(&path, &global.config),
-                redact(&text),
+                redact_secrets(&text),
             ));
         }
     }
     for path in list_with_suffix(&global.state.join("log"), ".log") {
-        all.push(file_entry(
+        all.push(build_file_entry(
             &relative_name(&path, &global.state),
             read_tail(&path),
         ));
     }
     for path in list_with_suffix(&global.run, ".engine.log") {
-        all.push(file_entry(
+        all.push(build_file_entry(
             &relative_name(&path, &global.run),
             read_tail(&path),
         ));
     }
-    for name in engine::list(&global.run).unwrap_or_default() {
-        let status = engine::call::<Value>(
+    for name in engine::list_running_engines(&global.run).unwrap_or_default() {
+        let status = engine::call_engine::<Value>(
             &global.run,
             &name,
             &engine::Request::Status {},
             ENGINE_TIMEOUT,
         );
-        let text = status.map_or_else(|failure| failure.to_string(), |status| pretty(&status));
-        all.push(file_entry(&format!("engine/{name}/status.json"), text));
+        let text = status.map_or_else(
+            |failure| failure.to_string(),
+            |status| to_pretty_json(&status),
+        );
+        all.push(build_file_entry(
+            &format!("engine/{name}/status.json"),
+            text,
+        ));
     }
     all.extend(
         SYSTEM_FILES
             .iter()
-            .map(|path| file_entry(path.trim_start_matches('/'), read_tail(Path::new(path)))),
+            .map(|path| build_file_entry(path.trim_start_matches('/'), read_tail(Path::new(path)))),
     );
     all
 }
 
-fn file_entry(name: &str, text: String) -> Value {
+fn build_file_entry(name: &str, text: String) -> Value {
     json!({ "name": name, "text": text })
 }
 
-fn pretty(value: &Value) -> String {
+fn to_pretty_json(value: &Value) -> String {
     serde_json::to_string_pretty(value).unwrap_or_default()
 }
 

@@ -1,7 +1,7 @@
 //! `understudy failover`, `checks`, `reset`, `drain`, `undrain`, `guard` and `unguard`: settings
 //! that the daemon applies immediately and stores.
 
-use super::lifecycle::{check_all_accepted, print_dry_run};
+use super::lifecycle::{check_all_nodes_accepted, print_dry_run};
 use crate::args::{Global, ModuleNodeArgs, Switch, SwitchArgs};
 use crate::{node, output};
 use cluster::api::{CommandResponse, ModuleCommand, NodeOutcome, Request};
@@ -9,7 +9,7 @@ use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 
-pub fn failover(args: &SwitchArgs, global: &Global) -> EngineResult {
+pub fn set_automatic_failover(args: &SwitchArgs, global: &Global) -> EngineResult {
     let on = args.to == Switch::On;
     let effect = if on {
         "automatic failover is on"
@@ -18,8 +18,8 @@ pub fn failover(args: &SwitchArgs, global: &Global) -> EngineResult {
     };
     SettingCommand {
         request: Request::Failover,
-        command_line: command_text("failover", args.to),
-        order: &args.order,
+        command_line: format_command_line("failover", args.to),
+        args: &args.order,
         on: Some(on),
         effect,
         has_daemon_dry_run: true,
@@ -27,7 +27,7 @@ pub fn failover(args: &SwitchArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn checks(args: &SwitchArgs, global: &Global) -> EngineResult {
+pub fn set_checks_enabled(args: &SwitchArgs, global: &Global) -> EngineResult {
     let on = args.to == Switch::On;
     let effect = if on {
         "checks are on"
@@ -36,8 +36,8 @@ pub fn checks(args: &SwitchArgs, global: &Global) -> EngineResult {
     };
     SettingCommand {
         request: Request::Checks,
-        command_line: command_text("checks", args.to),
-        order: &args.order,
+        command_line: format_command_line("checks", args.to),
+        args: &args.order,
         on: Some(on),
         effect,
         has_daemon_dry_run: false,
@@ -45,11 +45,11 @@ pub fn checks(args: &SwitchArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn reset(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+pub fn reset_failure_count(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     SettingCommand {
         request: Request::Reset,
         command_line: "reset".into(),
-        order: args,
+        args,
         on: None,
         effect: "the failure count is reset",
         has_daemon_dry_run: true,
@@ -58,8 +58,8 @@ pub fn reset(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
 }
 
 /// Drains or undrains a farm server, by default the one on this node.
-pub fn drain(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineResult {
-    let module = node::module(global, &args.module)?;
+pub fn set_drained(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineResult {
+    let module = node::fetch_module_status(global, &args.module)?;
     if module.kind != "farm" {
         let reason = format!(
             "it is a {}, and only farm servers can be drained",
@@ -77,7 +77,7 @@ pub fn drain(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineRes
             hint,
         ));
     }
-    let order = ModuleNodeArgs {
+    let target_args = ModuleNodeArgs {
         node: Some(args.node.clone().unwrap_or(module.node)),
         ..args.clone()
     };
@@ -91,7 +91,7 @@ pub fn drain(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineRes
     SettingCommand {
         request: Request::Drain,
         command_line: command_line.into(),
-        order: &order,
+        args: &target_args,
         on: Some(drained),
         effect,
         has_daemon_dry_run: false,
@@ -100,8 +100,8 @@ pub fn drain(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineRes
 }
 
 /// Guards or unguards the directories, by default on all nodes.
-pub fn guard(args: &ModuleNodeArgs, covered: bool, global: &Global) -> EngineResult {
-    let module = node::module(global, &args.module)?;
+pub fn set_guarded(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
+    let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {
         let reason = format!(
             "it is a {}, and only mirrors have replicated directories",
@@ -114,7 +114,7 @@ pub fn guard(args: &ModuleNodeArgs, covered: bool, global: &Global) -> EngineRes
             "specify a mirror module",
         ));
     }
-    let (command_line, effect) = match covered {
+    let (command_line, effect) = match guarded {
         true => ("guard", "its directories are read-only while it is stopped"),
         false => (
             "unguard",
@@ -124,15 +124,15 @@ pub fn guard(args: &ModuleNodeArgs, covered: bool, global: &Global) -> EngineRes
     SettingCommand {
         request: Request::Guard,
         command_line: command_line.into(),
-        order: args,
-        on: Some(covered),
+        args,
+        on: Some(guarded),
         effect,
         has_daemon_dry_run: false,
     }
     .execute(global)
 }
 
-fn command_text(verb: &str, to: Switch) -> String {
+fn format_command_line(verb: &str, to: Switch) -> String {
     format!("{verb} {}", if to == Switch::On { "on" } else { "off" })
 }
 
@@ -141,7 +141,7 @@ struct SettingCommand<'a> {
     request: fn(ModuleCommand) -> Request,
     /// The command as the operator types it.
     command_line: String,
-    order: &'a ModuleNodeArgs,
+    args: &'a ModuleNodeArgs,
     on: Option<bool>,
     effect: &'a str,
     /// True if the daemon supports a dry run of this command.
@@ -150,26 +150,27 @@ struct SettingCommand<'a> {
 
 impl SettingCommand<'_> {
     fn execute(&self, global: &Global) -> EngineResult {
-        let (name, pace) = (&self.order.module, &self.order.pace);
-        let module = node::module(global, name)?;
+        let (name, pace) = (&self.args.module, &self.args.pace);
+        let module = node::fetch_module_status(global, name)?;
         if pace.dry_run && !self.has_daemon_dry_run {
             self.dry_run_locally(&module, global)?;
             return Ok(());
         }
-        let order = ModuleCommand {
+        let command = ModuleCommand {
             module: name.clone(),
-            node: self.order.node.clone(),
+            node: self.args.node.clone(),
             on: self.on,
             dry_run: pace.dry_run,
             ..ModuleCommand::default()
         };
-        let response: CommandResponse = node::call(global, &(self.request)(order), pace.timeout)?;
+        let response: CommandResponse =
+            node::call_daemon(global, &(self.request)(command), pace.timeout)?;
         if pace.dry_run {
             print_dry_run(name, &self.command_line, &response, global);
             return Ok(());
         }
         self.print_result(&response, global);
-        check_all_accepted(name, &response)
+        check_all_nodes_accepted(name, &response)
     }
 
     /// Performs a dry run locally, for commands that the daemon cannot simulate. Only an invalid
@@ -180,14 +181,14 @@ impl SettingCommand<'_> {
         global: &Global,
     ) -> EngineResult {
         let nodes: Vec<&str> = module.nodes.iter().map(|on| on.node.as_str()).collect();
-        let targets: Vec<&str> = match &self.order.node {
+        let targets: Vec<&str> = match &self.args.node {
             None => nodes.clone(),
             Some(name) => nodes.iter().copied().filter(|node| node == name).collect(),
         };
         if targets.is_empty() {
             let reason = format!(
                 "it is not configured on {}",
-                self.order.node.as_deref().unwrap_or_default()
+                self.args.node.as_deref().unwrap_or_default()
             );
             let hint = format!("specify one of {}", nodes.join(", "));
             return Err(Failure::new(
@@ -218,14 +219,14 @@ impl SettingCommand<'_> {
     }
 
     fn print_result(&self, response: &CommandResponse, global: &Global) {
-        let name = &self.order.module;
+        let name = &self.args.module;
         let nodes: Vec<&str> = response.nodes.iter().map(|one| one.node.as_str()).collect();
         if global.json {
-            output::object(
+            output::print_json(
                 &json!({ "event": "done", "module": name, "verb": self.command_line, "nodes": nodes }),
             );
         } else {
-            output::line(&format!("{name} on {}: {}", nodes.join(", "), self.effect));
+            output::print_line(&format!("{name} on {}: {}", nodes.join(", "), self.effect));
         }
     }
 }

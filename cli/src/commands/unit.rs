@@ -5,7 +5,7 @@
 
 use cli::unit::{
     self, Evidence, LocalKind, PROPERTIES, PathClass, Port, Proposal, Reach, ServiceFacts, Unit,
-    classify, is_plain,
+    classify_directory, is_printable_path,
 };
 use cluster::module::process;
 use cluster::templates::Values;
@@ -42,7 +42,7 @@ const SHARED_USERS: [&str; 6] = ["root", "nobody", "daemon", "www-data", "apache
 
 /// Proposes a module for the service `name`. The administrator's `values` take precedence over
 /// detected ones.
-pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
+pub fn propose_module(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
     let operation = format!("cannot create a module from {name}");
     let fail =
         |reason: String, hint: &str| Failure::new(FailureKind::Usage, &operation, reason, hint);
@@ -53,13 +53,13 @@ pub fn propose(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
              the application runs",
         )
     })?;
-    let facts = inspect(unit);
+    let facts = inspect_unit(unit);
     let directory = values.get("directory").cloned();
-    let mut proposal = unit::propose(&facts, directory.as_deref()).map_err(|refusal| {
+    let mut proposal = unit::propose_module(&facts, directory.as_deref()).map_err(|refusal| {
         let (reason, hint) = refusal.reason_and_hint();
         fail(reason.to_owned(), hint)
     })?;
-    for other in other_users(&facts.unit, &proposal.directories) {
+    for other in find_other_users(&facts.unit, &proposal.directories) {
         proposal.unknown.push(format!(
             "whether {other}, which uses the same directories, may be terminated whenever the \
              module leaves a server"
@@ -101,7 +101,7 @@ fn query_unit(unit: &str) -> Result<Unit, String> {
         return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
     }
     let found = Unit::parse(&String::from_utf8_lossy(&output.stdout));
-    match found.get("LoadState") {
+    match found.get_property("LoadState") {
         "loaded" => Ok(found),
         state => Err(format!(
             "systemd reports the load state of {unit} as {}",
@@ -111,8 +111,8 @@ fn query_unit(unit: &str) -> Result<Unit, String> {
 }
 
 /// Collects all observable facts about a unit.
-fn inspect(unit: Unit) -> ServiceFacts {
-    let processes = cgroup_members(unit.get("ControlGroup"));
+fn inspect_unit(unit: Unit) -> ServiceFacts {
+    let processes = list_cgroup_pids(unit.get_property("ControlGroup"));
     let mut facts = ServiceFacts {
         unit,
         ..ServiceFacts::default()
@@ -124,17 +124,17 @@ fn inspect(unit: Unit) -> ServiceFacts {
         facts.programs.extend(
             fs::read_link(process.join("exe"))
                 .ok()
-                .filter(|program| is_plain(program)),
+                .filter(|program| is_printable_path(program)),
         );
-        let files = writable_files(&process, &mut sockets)
+        let files = list_writable_files(&process, &mut sockets)
             .into_iter()
-            .chain(mapped_files(&process));
+            .chain(list_mapped_files(&process));
         let dirs: Vec<PathBuf> = files
-            .filter_map(|file| Some(facts.unit.host_path(file.parent()?)))
+            .filter_map(|file| Some(facts.unit.translate_to_host_path(file.parent()?)))
             .collect();
         facts.evidence.extend(
             dirs.into_iter()
-                .filter(|dir| is_plain(dir))
+                .filter(|dir| is_printable_path(dir))
                 .map(|dir| (dir, Evidence::Open)),
         );
     }
@@ -142,7 +142,7 @@ fn inspect(unit: Unit) -> ServiceFacts {
         .unit
         .state_directories()
         .into_iter()
-        .chain(facts.unit.paths("ReadWritePaths"))
+        .chain(facts.unit.parse_path_property("ReadWritePaths"))
         .map(canonicalize_or_keep)
         .filter(|path| path.is_dir());
     facts.evidence.extend(
@@ -162,8 +162,8 @@ fn inspect(unit: Unit) -> ServiceFacts {
 
 /// Returns the other processes that use these directories. They are terminated when the module
 /// leaves a server.
-fn other_users(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
-    let unit_pids = cgroup_members(unit.get("ControlGroup"));
+fn find_other_users(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
+    let unit_pids = list_cgroup_pids(unit.get_property("ControlGroup"));
     let all = directories
         .iter()
         .flat_map(|directory| holders::find_holders(directory));
@@ -181,7 +181,7 @@ fn canonicalize_or_keep(path: PathBuf) -> PathBuf {
 }
 
 /// Returns the processes in a control group and its descendants.
-fn cgroup_members(group: &str) -> Vec<u32> {
+fn list_cgroup_pids(group: &str) -> Vec<u32> {
     if group.is_empty() || group == "/" {
         return Vec::new();
     }
@@ -214,7 +214,7 @@ fn has_different_root(process: &Path) -> bool {
     theirs.is_some() && theirs != id(Path::new("/"))
 }
 
-fn read_table(path: &Path) -> String {
+fn read_bounded_text(path: &Path) -> String {
     let mut text = Vec::new();
     // If the process exits during the read, use the part that was read.
     let _ = File::open(path).map(|file| file.take(MAX_TABLE_BYTES).read_to_end(&mut text));
@@ -223,7 +223,7 @@ fn read_table(path: &Path) -> String {
 
 /// Returns the regular files that the process has open for writing, and adds its sockets to
 /// `sockets` under their `/proc` names.
-fn writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
+fn list_writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(process.join("fd"))
         .into_iter()
@@ -239,7 +239,7 @@ fn writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf
             sockets.insert(text.into_owned());
             continue;
         }
-        let info = read_table(&process.join("fdinfo").join(entry.file_name()));
+        let info = read_bounded_text(&process.join("fdinfo").join(entry.file_name()));
         let flags = info
             .lines()
             .find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
@@ -257,8 +257,8 @@ fn writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf
 
 /// Returns the files with writable shared mappings. Databases often close the descriptor after
 /// mapping a file.
-fn mapped_files(process: &Path) -> Vec<PathBuf> {
-    let text = read_table(&process.join("maps"));
+fn list_mapped_files(process: &Path) -> Vec<PathBuf> {
+    let text = read_bounded_text(&process.join("maps"));
     let shared = text.lines().filter(|line| {
         line.split_whitespace()
             .nth(1)
@@ -278,7 +278,7 @@ fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
         .filter_map(|pid| Some(fs::metadata(format!("/proc/{pid}")).ok()?.uid()))
         .collect();
     let (accounts, unit_user) = (
-        read_table(Path::new("/etc/passwd")),
+        read_bounded_text(Path::new("/etc/passwd")),
         facts.unit.user().to_owned(),
     );
     let accounts = accounts
@@ -294,23 +294,23 @@ fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
         facts.users.insert(account[0].to_owned());
         let belongs = |path: &PathBuf| {
             fs::symlink_metadata(path).is_ok_and(|found| found.is_dir() && found.uid() == uid)
-                && is_plain(path)
+                && is_printable_path(path)
         };
         let tops = DATA_ROOTS
             .iter()
-            .flat_map(|root| subdirectories(Path::new(root)));
+            .flat_map(|root| list_subdirectories(Path::new(root)));
         let below = tops.flat_map(|top| {
             if belongs(&top) {
                 vec![top]
             } else {
-                subdirectories(&top)
+                list_subdirectories(&top)
             }
         });
         let home_dirs = [
             account[5],
             facts
                 .unit
-                .get("WorkingDirectory")
+                .get_property("WorkingDirectory")
                 .trim_start_matches(['!', '-']),
         ]
         .map(|path| canonicalize_or_keep(PathBuf::from(path)));
@@ -324,7 +324,7 @@ fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
     }
 }
 
-fn subdirectories(above: &Path) -> Vec<PathBuf> {
+fn list_subdirectories(above: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(above)
         .into_iter()
         .flatten()
@@ -342,7 +342,7 @@ fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
     let working_dirs = processes
         .iter()
         .filter_map(|pid| fs::read_link(format!("/proc/{pid}/cwd")).ok())
-        .map(|path| facts.unit.host_path(&path));
+        .map(|path| facts.unit.translate_to_host_path(&path));
     let known = facts
         .evidence
         .iter()
@@ -351,14 +351,14 @@ fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
         .chain(working_dirs);
     let tops: BTreeSet<PathBuf> = known
         .filter_map(|path| {
-            if let PathClass::Data(top) = classify(&path) {
+            if let PathClass::Data(top) = classify_directory(&path) {
                 Some(top)
             } else {
                 None
             }
         })
         .collect();
-    let since = start_time(&facts.unit).filter(|_| !processes.is_empty());
+    let since = main_process_start_time(&facts.unit).filter(|_| !processes.is_empty());
     for top in tops {
         let mut remaining = MAX_ENTRIES;
         let mut open = vec![top];
@@ -374,7 +374,7 @@ fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
                 let (path, Ok(info)) = (entry.path(), entry.metadata()) else {
                     continue;
                 };
-                if !is_plain(&path) {
+                if !is_printable_path(&path) {
                     continue;
                 }
                 if info.is_dir() {
@@ -398,9 +398,9 @@ fn find_changed_dirs(processes: &[u32], facts: &mut ServiceFacts) {
 }
 
 /// Returns the start time of the unit's main process.
-fn start_time(unit: &Unit) -> Option<SystemTime> {
+fn main_process_start_time(unit: &Unit) -> Option<SystemTime> {
     let start = Duration::from_micros(
-        unit.get("ExecMainStartTimestampMonotonic")
+        unit.get_property("ExecMainStartTimestampMonotonic")
             .parse()
             .ok()
             .filter(|time| *time > 0)?,
@@ -414,7 +414,7 @@ fn start_time(unit: &Unit) -> Option<SystemTime> {
 }
 
 /// Returns the first bytes of `path`, or `None` if it is not a regular file.
-fn read_head(path: &Path) -> Option<Vec<u8>> {
+fn read_file_head(path: &Path) -> Option<Vec<u8>> {
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK;
     let file = OpenOptions::new()
         .read(true)
@@ -429,7 +429,7 @@ fn read_head(path: &Path) -> Option<Vec<u8>> {
 fn is_pid_file(path: &Path, info: &Metadata) -> bool {
     let named = path.extension() == Some(OsStr::new("pid")) && info.is_file() && info.len() < 32;
     named
-        && read_head(path).is_some_and(|head| {
+        && read_file_head(path).is_some_and(|head| {
             !head.is_empty()
                 && head
                     .iter()
@@ -459,21 +459,24 @@ fn is_log_dir(dir: &Path) -> bool {
     let text = |byte: &u8| !byte.is_ascii_control() || byte.is_ascii_whitespace() || *byte == 0x1b;
     !files.is_empty()
         && files.iter().all(|path| {
-            read_head(path).is_some_and(|head| is_compressed(path) || head.iter().all(text))
+            read_file_head(path).is_some_and(|head| is_compressed(path) || head.iter().all(text))
         })
 }
 
 /// Finds the unit file and the configuration files that it names.
 fn find_config_files(facts: &mut ServiceFacts) {
     let unit = &facts.unit;
-    let command = unit.get("ExecStart").split_whitespace().map(PathBuf::from);
+    let command = unit
+        .get_property("ExecStart")
+        .split_whitespace()
+        .map(PathBuf::from);
     let named = ["FragmentPath", "DropInPaths", "EnvironmentFiles"]
         .into_iter()
-        .flat_map(|property| unit.paths(property))
+        .flat_map(|property| unit.parse_path_property(property))
         .chain(command);
     // Files in `/usr` or `/lib` belong to the package and depend only on its version.
     let existing =
-        named.filter(|path| path.starts_with("/etc") && path.is_file() && is_plain(path));
+        named.filter(|path| path.starts_with("/etc") && path.is_file() && is_printable_path(path));
     // A dedicated directory in `/etc` contains more files than the unit names, so include all of
     // it.
     let shared_dirs = ["default", "sysconfig", "systemd", "init.d"];
@@ -503,7 +506,7 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut 
     }
     let mut bound: HashMap<u16, Vec<String>> = HashMap::new();
     for name in ["net/tcp", "net/tcp6"] {
-        for line in read_table(&process.join(name)).lines() {
+        for line in read_bounded_text(&process.join(name)).lines() {
             let fields: Vec<&str> = line.split_whitespace().collect();
             let [_, local, _, "0A", _, _, _, _, _, inode, ..] = fields[..] else {
                 continue;
@@ -523,8 +526,8 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut 
             .iter()
             .any(|address| address.bytes().all(|byte| byte == b'0'));
         let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), number);
-        // A generated check must pass now, and an IPv6 socket may or may not accept IPv4, so try to
-        // connect.
+        // A generated health check must pass now, and an IPv6 socket may or may not accept IPv4, so
+        // try to connect.
         let reach = match TcpStream::connect_timeout(&loopback, CONNECT_TIMEOUT) {
             Ok(_) if all => Reach::All,
             Ok(_) => Reach::Loopback,
@@ -532,7 +535,7 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut 
         };
         facts.ports.insert(Port { number, reach });
     }
-    let range = read_table(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
+    let range = read_bounded_text(Path::new("/proc/sys/net/ipv4/ip_local_port_range"));
     let mut range = range
         .split_whitespace()
         .filter_map(|word| word.parse().ok());
@@ -553,7 +556,7 @@ mod tests {
         let _read = File::open(&read).expect("there");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let (mut sockets, mut facts) = (BTreeSet::new(), ServiceFacts::default());
-        let files = writable_files(Path::new("/proc/self"), &mut sockets);
+        let files = list_writable_files(Path::new("/proc/self"), &mut sockets);
         assert!(
             files.contains(&written) && !files.contains(&read),
             "{files:?}"

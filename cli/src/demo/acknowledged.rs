@@ -1,7 +1,7 @@
 //! The clients' view of the application. It records their output and measures latencies in constant
 //! memory, without any knowledge of the replica.
 
-use super::failed;
+use super::io_error_mapper;
 use fsrepl::report::Failure;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -60,11 +60,13 @@ pub struct Recorder {
 
 impl Recorder {
     pub fn start(from: impl Read + Send + 'static, output: &Path) -> Result<Recorder, Failure> {
-        let file = File::create(output).map_err(failed("cannot record acknowledgements"))?;
+        let file =
+            File::create(output).map_err(io_error_mapper("cannot record acknowledgements"))?;
         let state = Arc::new(Mutex::new(RecorderState::default()));
         let shared = Arc::clone(&state);
-        let reader =
-            std::thread::spawn(move || record(BufReader::new(from), BufWriter::new(file), &shared));
+        let reader = std::thread::spawn(move || {
+            record_client_output(BufReader::new(from), BufWriter::new(file), &shared)
+        });
         Ok(Recorder {
             state,
             reader: Some(reader),
@@ -72,33 +74,33 @@ impl Recorder {
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, RecorderState> {
-        lock(&self.state)
+    fn lock_state(&self) -> MutexGuard<'_, RecorderState> {
+        lock_ignoring_poison(&self.state)
     }
 
     /// Returns the latencies since the last call.
-    pub fn take_window(&mut self) -> Latencies {
-        let window = std::mem::take(&mut self.state().window);
+    pub fn take_latency_window(&mut self) -> Latencies {
+        let window = std::mem::take(&mut self.lock_state().window);
         for (kind, latencies) in &window {
             self.total.entry(kind.clone()).or_default().merge(latencies);
         }
         window
     }
 
-    /// Returns the number of acknowledgements up to the last call of `take_window`.
-    pub fn count(&self) -> u64 {
+    /// Returns the number of acknowledgements up to the last call of `take_latency_window`.
+    pub fn ack_count(&self) -> u64 {
         self.total.values().map(Histogram::total).sum()
     }
 
     /// Resets the gap and the counters. A gap that is in progress still counts in full.
     pub fn reset_counters(&self) {
-        let served = &mut self.state().served;
+        let served = &mut self.lock_state().served;
         (served.gap, served.host_changes, served.ack_count) = (Duration::ZERO, 0, 0);
     }
 
     /// Returns the service statistics, including a gap that is still in progress.
     pub fn service_stats(&self) -> ServiceStats {
-        let mut served = self.state().served.clone();
+        let mut served = self.lock_state().served.clone();
         if let Some(last) = served.last {
             served.gap = served.gap.max(last.elapsed());
         }
@@ -112,17 +114,17 @@ impl Recorder {
                 .join()
                 .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
         });
-        ended.map_err(failed("cannot record acknowledgements"))?;
-        self.take_window();
+        ended.map_err(io_error_mapper("cannot record acknowledgements"))?;
+        self.take_latency_window();
         Ok(self.total)
     }
 }
 
-fn lock(state: &Mutex<RecorderState>) -> MutexGuard<'_, RecorderState> {
+fn lock_ignoring_poison(state: &Mutex<RecorderState>) -> MutexGuard<'_, RecorderState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn record(
+fn record_client_output(
     mut from: impl BufRead,
     mut output: impl Write,
     state: &Mutex<RecorderState>,
@@ -132,11 +134,11 @@ fn record(
         // Ignore a truncated line.
         if line.ends_with('\n') {
             output.write_all(line.as_bytes())?;
-            // The checkers read the file once a connection has closed.
+            // An `X` line marks a closed connection. The data checks read the file at that point.
             if line.starts_with('X') {
                 output.flush()?;
             }
-            process_line(&line, Instant::now(), &mut lock(state));
+            process_line(&line, Instant::now(), &mut lock_ignoring_poison(state));
         }
         line.clear();
     }
@@ -168,7 +170,7 @@ fn process_line(line: &str, now: Instant, state: &mut RecorderState) {
 }
 
 /// Returns the lines of closed connections, which can no longer change.
-pub fn closed_connections(record: &str) -> String {
+pub fn filter_closed_connections(record: &str) -> String {
     let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {
         line.split(' ')
@@ -208,7 +210,7 @@ impl Default for Histogram {
 
 impl Histogram {
     pub fn add(&mut self, nanoseconds: u64) {
-        self.counts[bucket(nanoseconds)] += 1;
+        self.counts[bucket_index(nanoseconds)] += 1;
         self.total += 1;
     }
 
@@ -232,11 +234,11 @@ impl Histogram {
             seen += count;
             seen >= wanted
         })?;
-        Some(lower_bound(found) as f64 / 1000.0)
+        Some(bucket_lower_bound(found) as f64 / 1000.0)
     }
 }
 
-fn bucket(value: u64) -> usize {
+fn bucket_index(value: u64) -> usize {
     if value < u64::from(BUCKETS_PER_OCTAVE) {
         return value as usize;
     }
@@ -244,7 +246,7 @@ fn bucket(value: u64) -> usize {
     (shift * BUCKETS_PER_OCTAVE) as usize + (value >> shift) as usize
 }
 
-fn lower_bound(bucket: usize) -> u64 {
+fn bucket_lower_bound(bucket: usize) -> u64 {
     let bucket = bucket as u64;
     let steps = u64::from(BUCKETS_PER_OCTAVE);
     if bucket < 2 * steps {
@@ -270,7 +272,7 @@ mod tests {
              A 1 0 7\n\
              X 1";
         assert_eq!(
-            closed_connections(record),
+            filter_closed_connections(record),
             "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"
         );
     }
@@ -312,10 +314,10 @@ mod tests {
         for value in
             (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1])
         {
-            let low = lower_bound(bucket(value));
+            let low = bucket_lower_bound(bucket_index(value));
             assert!(low <= value && value - low <= value / 32, "{value} {low}");
         }
-        assert!(bucket(u64::MAX) < BUCKETS);
+        assert!(bucket_index(u64::MAX) < BUCKETS);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 use super::acknowledged::{self, Latencies, Recorder, ServiceStats};
 use super::check::{self, Findings};
 use super::environment::DemoEnv;
-use super::node::{DemoPaths, last_log_line};
+use super::node::{DemoPaths, read_last_log_line};
 use super::sql::{self, Database};
-use super::{failed, hosts, run_for_json};
+use super::{hosts, io_error_mapper, run_for_json};
 use crate::args::DemoApp;
 use cluster::templates::{self, RenderedFile, Values};
 use fsrepl::node::options::EngineResult;
@@ -40,12 +40,12 @@ impl App {
     pub fn title(self) -> &'static str {
         match self {
             App::Ledger => "a ledger application",
-            App::Sql(product) => product.title(),
+            App::Sql(database) => database.title(),
         }
     }
 
     /// Returns the name of the acknowledged units of work, in the plural.
-    pub fn unit(self) -> &'static str {
+    pub fn work_unit_name(self) -> &'static str {
         if self == App::Ledger {
             "operations"
         } else {
@@ -57,36 +57,36 @@ impl App {
     pub fn check_installed(self) -> EngineResult {
         match self {
             App::Ledger => Ok(()),
-            App::Sql(product) => product.check_installed(),
+            App::Sql(database) => database.check_installed(),
         }
     }
 
     /// Creates the data that must exist before the module's first start.
-    pub fn prepare(self, stage: &DemoEnv) -> EngineResult {
+    pub fn create_initial_data(self, env: &DemoEnv) -> EngineResult {
         match self {
             App::Ledger => Ok(()),
-            App::Sql(product) => sql::create_database(stage, product),
+            App::Sql(database) => sql::create_database(env, database),
         }
     }
 
     /// Returns the files of the module's directory.
-    pub fn module_files(self, places: &DemoPaths) -> Result<Vec<RenderedFile>, Failure> {
+    pub fn render_module_files(self, paths: &DemoPaths) -> Result<Vec<RenderedFile>, Failure> {
         match self {
             App::Ledger => Ok(vec![RenderedFile {
                 path: "module.toml".into(),
-                bytes: ledger_module(places).into_bytes(),
+                bytes: render_ledger_module(paths).into_bytes(),
                 executable: false,
             }]),
-            App::Sql(product) => render(product, places),
+            App::Sql(database) => render_database_module(database, paths),
         }
     }
 
     /// Returns the command that runs the clients on the client host.
-    fn client(self, stage: &DemoEnv) -> Command {
+    fn build_client_command(self, env: &DemoEnv) -> Command {
         let workers = WORKERS.to_string();
         match self {
             App::Ledger => {
-                let mut command = stage.part_command(&stage.outside, "client");
+                let mut command = env.build_helper_command(&env.outside, "client");
                 command.args([
                     &format!("{}:{LEDGER_PORT}", hosts::VIRTUAL_IP),
                     "--workers",
@@ -94,11 +94,11 @@ impl App {
                 ]);
                 command
             }
-            App::Sql(product) => {
-                let mut command = stage.part_command(&stage.outside, "sql-client");
+            App::Sql(database) => {
+                let mut command = env.build_helper_command(&env.outside, "sql-client");
                 command.args([
-                    product.name(),
-                    &format!("{}:{}", hosts::VIRTUAL_IP, product.port()),
+                    database.name(),
+                    &format!("{}:{}", hosts::VIRTUAL_IP, database.port()),
                     "--workers",
                     &workers,
                 ]);
@@ -108,38 +108,44 @@ impl App {
     }
 
     /// Compares the data on node `index` with everything acknowledged on closed connections.
-    pub fn check_data(self, stage: &DemoEnv, index: usize) -> Result<Findings, Failure> {
-        let cannot = failed("cannot read the record of acknowledgements");
-        let record = fs::read_to_string(stage.path("record")).map_err(cannot)?;
-        let closed_record = stage.path("record.over");
-        fs::write(&closed_record, acknowledged::closed_connections(&record)).map_err(cannot)?;
+    pub fn check_data(self, env: &DemoEnv, index: usize) -> Result<Findings, Failure> {
+        let cannot = io_error_mapper("cannot read the record of acknowledgements");
+        let record = fs::read_to_string(env.path("record")).map_err(cannot)?;
+        let closed_record = env.path("record.over");
+        fs::write(
+            &closed_record,
+            acknowledged::filter_closed_connections(&record),
+        )
+        .map_err(cannot)?;
         match self {
             App::Ledger => {
-                let mut command = stage.part_command(&stage.nodes[index].host, "check");
+                let mut command = env.build_helper_command(&env.nodes[index].host, "check");
                 command
-                    .arg(stage.paths.data.join("ledger"))
+                    .arg(env.paths.data.join("ledger"))
                     .arg("--acknowledged")
                     .arg(&closed_record);
                 run_for_json(&mut command, "cannot read the replica")
             }
-            App::Sql(product) => {
-                let table_rows = sql::read_rows(stage, product)?;
+            App::Sql(database) => {
+                let table_rows = sql::read_rows(env, database)?;
                 let mut findings = Findings::default();
-                check::check_rows(
-                    &acknowledged::closed_connections(&record),
+                check::check_table_rows(
+                    &acknowledged::filter_closed_connections(&record),
                     &table_rows,
                     &mut findings,
                 )
-                .map_err(failed("cannot parse the record of acknowledgements"))?;
+                .map_err(io_error_mapper(
+                    "cannot parse the record of acknowledgements",
+                ))?;
                 Ok(findings)
             }
         }
     }
 }
 
-fn ledger_module(places: &DemoPaths) -> String {
+fn render_ledger_module(paths: &DemoPaths) -> String {
     let listen = format!("{}:{LEDGER_PORT}", hosts::VIRTUAL_IP);
-    let ledger = places.data.join("ledger");
+    let ledger = paths.data.join("ledger");
     format!(
         "schema = 1\n\
          kind = \"mirror\"\n\
@@ -154,15 +160,18 @@ fn ledger_module(places: &DemoPaths) -> String {
          [application]\n\
          run = [{:?}, \"demo-part\", \"serve\", {:?}, \"--listen\", \"{listen}\"]\n\
          stop_timeout = \"5s\"\n",
-        places.data,
+        paths.data,
         hosts::VIRTUAL_IP,
-        places.exe,
+        paths.exe,
         ledger
     )
 }
 
 /// Renders the product's template from `modules/`, as `understudy module create` does.
-fn render(product: Database, places: &DemoPaths) -> Result<Vec<RenderedFile>, Failure> {
+fn render_database_module(
+    database: Database,
+    paths: &DemoPaths,
+) -> Result<Vec<RenderedFile>, Failure> {
     let cannot = |cause: String| {
         Failure::new(
             FailureKind::Failed,
@@ -171,11 +180,12 @@ fn render(product: Database, places: &DemoPaths) -> Result<Vec<RenderedFile>, Fa
             "this is a bug; please report it",
         )
     };
-    let template = templates::find(product.name()).map_err(|cause| cannot(cause.to_string()))?;
-    let mut values: Values = product.template_values(places);
+    let template =
+        templates::find_template(database.name()).map_err(|cause| cannot(cause.to_string()))?;
+    let mut values: Values = database.template_values(paths);
     values.insert("address".into(), format!("{}/24", hosts::VIRTUAL_IP));
     let mut files =
-        templates::render(template, &values).map_err(|cause| cannot(cause.to_string()))?;
+        templates::render_template(template, &values).map_err(|cause| cannot(cause.to_string()))?;
     for file in files.iter_mut().filter(|file| file.path == "module.toml") {
         // The machine's log directory is shared by all hosts of the demo, so log elsewhere.
         file.bytes
@@ -198,10 +208,10 @@ pub struct Workload {
 }
 
 impl Workload {
-    pub fn start(stage: &DemoEnv, app: App) -> Result<Workload, Failure> {
-        let cannot = failed("cannot start the application's clients");
-        let log = File::create(stage.path("clients.log")).map_err(cannot)?;
-        let mut command = app.client(stage);
+    pub fn start(env: &DemoEnv, app: App) -> Result<Workload, Failure> {
+        let cannot = io_error_mapper("cannot start the application's clients");
+        let log = File::create(env.path("clients.log")).map_err(cannot)?;
+        let mut command = app.build_client_command(env);
         let mut process = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -216,7 +226,7 @@ impl Workload {
         Ok(Workload {
             process,
             input,
-            recorder: Recorder::start(out, &stage.path("record"))?,
+            recorder: Recorder::start(out, &env.path("record"))?,
         })
     }
 
@@ -224,21 +234,21 @@ impl Workload {
     pub fn wait_until(
         &mut self,
         operation: &str,
-        stage: &DemoEnv,
+        env: &DemoEnv,
         condition: impl Fn(&ServiceStats) -> bool,
     ) -> Result<ServiceStats, Failure> {
         let deadline = Instant::now() + STEP_TIMEOUT;
         loop {
-            stage.interrupt.check()?;
+            env.interrupt.fail_if_interrupted()?;
             let served = self.recorder.service_stats();
             if condition(&served) {
                 return Ok(served);
             }
             let ended = self.process.try_wait().is_ok_and(|ended| ended.is_some());
             if ended || Instant::now() > deadline {
-                let state = |index: usize| stage.nodes[index].status().local.reason;
+                let state = |index: usize| env.nodes[index].query_module_status().local.reason;
                 let cause = if ended {
-                    last_log_line(&stage.path("clients.log"))
+                    read_last_log_line(&env.path("clients.log"))
                 } else {
                     format!("node1: {}; node2: {}", state(0), state(1))
                 };

@@ -7,7 +7,7 @@
 //!
 //! This module also compares every file of a tree with the digest of its original content.
 
-use super::on_all_cores;
+use super::map_on_all_cores;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fs::{self, File};
@@ -28,7 +28,7 @@ pub struct Findings {
     /// The number of `found` operations that are present byte for byte.
     pub present: u64,
     pub lost: u64,
-    /// The outcome of each operation that was never acknowledged.
+    /// The outcome of each operation that was started but never acknowledged to the client.
     pub in_flight: Vec<String>,
     pub files: u64,
     pub files_equal: u64,
@@ -75,9 +75,9 @@ struct Worker {
 
 /// Compares the ledger files in `dir` with the record of acknowledgements.
 pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::Result<()> {
-    for (id, worker) in &parse_record(BufReader::new(File::open(acknowledged)?))? {
+    for (id, worker) in &parse_acknowledgement_record(BufReader::new(File::open(acknowledged)?))? {
         for ((file, position), operations) in &worker.by_position {
-            check_position(
+            check_operations_at_position(
                 &dir.join(file),
                 *position,
                 operations,
@@ -86,7 +86,8 @@ pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) ->
             );
         }
         if let Some(pending) = &worker.pending {
-            let outcome = in_flight_outcome(&dir.join(file_of(*id, pending)), pending);
+            let outcome =
+                describe_in_flight_outcome(&dir.join(target_file_name(*id, pending)), pending);
             findings.in_flight.push(format!(
                 "worker {id}, operation {} ({}): {outcome}",
                 pending.n, pending.kind
@@ -97,12 +98,12 @@ pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) ->
 }
 
 /// Compares the rows of a database table, as `(worker, n)`, with the clients' record.
-pub fn check_rows(
+pub fn check_table_rows(
     record: &str,
     table_rows: &BTreeSet<(u32, u64)>,
     findings: &mut Findings,
 ) -> io::Result<()> {
-    for (id, worker) in &parse_record(record.as_bytes())? {
+    for (id, worker) in &parse_acknowledgement_record(record.as_bytes())? {
         for done in worker.by_position.values().flatten() {
             findings.acknowledged += 1;
             if table_rows.contains(&(*id, done.n)) {
@@ -135,7 +136,7 @@ pub fn check_rows(
 
 /// Parses the record into each worker's operations. An invalid line is an error in the record
 /// itself.
-fn parse_record(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
+fn parse_acknowledgement_record(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
     let mut workers: BTreeMap<u32, Worker> = BTreeMap::new();
     for line in lines.lines() {
         let line = line?;
@@ -164,7 +165,7 @@ fn parse_record(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
                     .ok_or_else(invalid)?;
                 worker
                     .by_position
-                    .entry((file_of(id, &done), done.position))
+                    .entry((target_file_name(id, &done), done.position))
                     .or_default()
                     .push(done);
             }
@@ -204,9 +205,9 @@ fn parse_operation(
     })
 }
 
-/// Returns the file of an operation. Each publication is a separate file, with its position in the
-/// name.
-fn file_of(worker: u32, operation: &Operation) -> String {
+/// Returns the name of the file that an operation writes. Each `publish` operation writes a
+/// separate document, whose number is part of the name.
+fn target_file_name(worker: u32, operation: &Operation) -> String {
     match operation.kind.as_str() {
         "publish" => format!("doc-{worker}-{}", operation.position),
         "append" => format!("log-{worker}"),
@@ -216,7 +217,7 @@ fn file_of(worker: u32, operation: &Operation) -> String {
 
 /// Checks one position. `operations` are all acknowledged operations there, and the last one must
 /// be present.
-fn check_position(
+fn check_operations_at_position(
     path: &Path,
     position: u64,
     operations: &[Operation],
@@ -227,22 +228,22 @@ fn check_position(
         return;
     };
     findings.acknowledged += operations.len() as u64;
-    if is_present(path, last) {
+    if is_record_present(path, last) {
         findings.found += operations.len() as u64;
         findings.present += 1;
         return;
     }
-    let overwriter = pending.filter(|p| p.position == position && same_file(p, last));
-    if overwriter.is_some_and(|p| p.kind != "publish" || is_present(path, p)) {
-        // The in-flight operation overwrote it. An in-place write may be torn, but a rename must be
-        // complete.
+    let overwriter = pending.filter(|p| p.position == position && writes_same_file(p, last));
+    if overwriter.is_some_and(|p| p.kind != "publish" || is_record_present(path, p)) {
+        // The in-flight operation overwrote the last acknowledged record. An in-place write may be
+        // torn, but a rename must be complete.
         findings.found += operations.len() as u64;
         return;
     }
     // If an older operation is present instead, it and its predecessors count as found.
     let older = operations
         .iter()
-        .rposition(|operation| is_present(path, operation))
+        .rposition(|operation| is_record_present(path, operation))
         .map_or(0, |at| at + 1);
     findings.found += older as u64;
     findings.lost += (operations.len() - older) as u64;
@@ -256,13 +257,13 @@ fn check_position(
     });
 }
 
-fn same_file(a: &Operation, b: &Operation) -> bool {
+fn writes_same_file(a: &Operation, b: &Operation) -> bool {
     let in_place = |operation: &Operation| matches!(operation.kind.as_str(), "slot" | "durable");
     a.kind == b.kind || (in_place(a) && in_place(b))
 }
 
 /// Returns true if exactly this operation's record is present.
-fn is_present(path: &Path, operation: &Operation) -> bool {
+fn is_record_present(path: &Path, operation: &Operation) -> bool {
     let Some(bytes) = read_record(path, operation) else {
         return false;
     };
@@ -298,9 +299,9 @@ fn read_record(path: &Path, operation: &Operation) -> Option<Vec<u8>> {
     Some(bytes)
 }
 
-fn in_flight_outcome(path: &Path, pending: &Operation) -> &'static str {
+fn describe_in_flight_outcome(path: &Path, pending: &Operation) -> &'static str {
     match pending.kind.as_str() {
-        _ if is_present(path, pending) => "is present and complete",
+        _ if is_record_present(path, pending) => "is present and complete",
         "append" if fs::metadata(path).is_ok_and(|file| file.len() > pending.position) => {
             "is partly present"
         }
@@ -317,7 +318,7 @@ pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io
         .filter_map(|line| line.split_once(' '))
         .collect();
     findings.files = wanted.len() as u64;
-    let compared = on_all_cores(wanted.len(), |at| {
+    let compared = map_on_all_cores(wanted.len(), |at| {
         let (digest, path) = wanted[at];
         let equal = fs::read(root.join(path))
             .is_ok_and(|content| blake3::hash(&content).to_hex().as_str() == digest);
@@ -387,7 +388,7 @@ mod tests {
             self.tmp.path().join(name)
         }
 
-        fn check(&self) -> Findings {
+        fn run_ledger_check(&self) -> Findings {
             let mut findings = Findings::default();
             check::check_ledger(&self.path("ledger"), &self.path("record"), &mut findings)
                 .expect("readable");
@@ -407,7 +408,7 @@ mod tests {
             fs::write(self.path("record"), lines.join("\n") + "\n").expect("written");
         }
 
-        fn overwrite(&self, file: &str, position: u64, bytes: &[u8]) {
+        fn overwrite_file_bytes(&self, file: &str, position: u64, bytes: &[u8]) {
             let file = OpenOptions::new()
                 .write(true)
                 .open(self.path("ledger").join(file))
@@ -418,7 +419,7 @@ mod tests {
 
     #[test]
     fn intact_ledger_reports_no_loss() {
-        let findings = LedgerRun::new(2000).check();
+        let findings = LedgerRun::new(2000).run_ledger_check();
         assert_eq!(
             (findings.acknowledged, findings.found, findings.lost),
             (4000, 4000, 0)
@@ -428,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn control_a_lost_append_is_found() {
+    fn checker_detects_lost_append() {
         let fixture = LedgerRun::new(500);
         let log = fixture.path("ledger/log-1");
         let length = fs::metadata(&log).expect("there").len();
@@ -438,7 +439,7 @@ mod tests {
             .expect("there")
             .set_len(length - 1)
             .expect("cut");
-        let findings = fixture.check();
+        let findings = fixture.run_ledger_check();
         assert_eq!(
             (findings.lost, findings.found + 1),
             (1, findings.acknowledged)
@@ -450,36 +451,36 @@ mod tests {
     }
 
     #[test]
-    fn control_an_altered_append_in_the_middle_is_found() {
+    fn checker_detects_altered_append_in_middle_of_log() {
         let fixture = LedgerRun::new(500);
-        fixture.overwrite("log-0", 40, b"x");
-        assert_eq!(fixture.check().lost, 1);
+        fixture.overwrite_file_bytes("log-0", 40, b"x");
+        assert_eq!(fixture.run_ledger_check().lost, 1);
     }
 
     #[test]
-    fn control_a_slot_with_an_older_record_is_found() {
+    fn checker_detects_wrong_record_in_slot() {
         let fixture = LedgerRun::new(20);
         let slots = fs::read(fixture.path("ledger/slots-0")).expect("there");
         // Put another operation's valid record in this slot, so the acknowledged one is missing.
-        fixture.overwrite("slots-0", 0, &slots[61 * 4096..][..4096]);
-        let findings = fixture.check();
+        fixture.overwrite_file_bytes("slots-0", 0, &slots[61 * 4096..][..4096]);
+        let findings = fixture.run_ledger_check();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
     #[test]
-    fn control_a_lost_publication_is_found() {
+    fn checker_detects_missing_published_document() {
         let fixture = LedgerRun::new(20);
         fs::remove_file(fixture.path("ledger/doc-1-0")).expect("there");
-        assert_eq!(fixture.check().lost, 1);
+        assert_eq!(fixture.run_ledger_check().lost, 1);
     }
 
     #[test]
-    fn control_an_acknowledgement_that_never_happened_is_found() {
+    fn checker_detects_acknowledged_write_that_never_happened() {
         let fixture = LedgerRun::new(20);
         let mut record = fs::read_to_string(fixture.path("record")).expect("a record");
         record += "S 0 20 append 99999 200 00000000000000000000000000000000\nA 0 20 1000\n";
         fs::write(fixture.path("record"), record).expect("written");
-        let findings = fixture.check();
+        let findings = fixture.run_ledger_check();
         assert_eq!((findings.acknowledged, findings.lost), (41, 1));
     }
 
@@ -488,7 +489,7 @@ mod tests {
         // Operation 6 of each worker is the first append.
         let fixture = LedgerRun::new(7);
         fixture.forget_last_acknowledgement();
-        let findings = fixture.check();
+        let findings = fixture.run_ledger_check();
         assert!(
             findings.is_ok() && findings.acknowledged == 13,
             "{findings:?}"
@@ -502,7 +503,7 @@ mod tests {
             .open(fixture.path("ledger/log-0"))
             .expect("there");
         log.set_len(10).expect("cut");
-        let findings = fixture.check();
+        let findings = fixture.run_ledger_check();
         assert!(
             findings.is_ok() && findings.in_flight[0].ends_with("is partly present"),
             "{findings:?}"
@@ -510,13 +511,13 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_publication_is_a_loss_even_in_flight() {
+    fn torn_document_counts_as_loss_even_if_unacknowledged() {
         // Operation 169 publishes document 0 for the second time.
         let fixture = LedgerRun::new(170);
         fixture.forget_last_acknowledgement();
-        assert!(fixture.check().is_ok());
-        fixture.overwrite("doc-0-0", 100, b"torn");
-        let findings = fixture.check();
+        assert!(fixture.run_ledger_check().is_ok());
+        fixture.overwrite_file_bytes("doc-0-0", 100, b"torn");
+        let findings = fixture.run_ledger_check();
         assert_eq!(findings.lost, 1, "{findings:?}");
     }
 
@@ -538,7 +539,7 @@ mod tests {
     fn tree_comparison_finds_changed_and_extra_files() {
         let tmp = tempfile::tempdir().expect("a directory");
         let (root, manifest) = (tmp.path().join("tree"), tmp.path().join("manifest"));
-        tree::build(&root, 1234, &manifest).expect("built");
+        tree::generate_tree(&root, 1234, &manifest).expect("built");
         let compare = || {
             let mut findings = Findings::default();
             check::compare_tree(&root, &manifest, &mut findings).expect("readable");
@@ -559,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn control_a_lost_transaction_is_found() {
+    fn checker_detects_lost_transaction() {
         let digest = "0".repeat(32);
         let record = format!(
             "H 0 node1\n\
@@ -572,7 +573,7 @@ mod tests {
         );
         let compare = |table_rows: &[(u32, u64)]| {
             let mut findings = Findings::default();
-            check::check_rows(
+            check::check_table_rows(
                 &record,
                 &table_rows.iter().copied().collect(),
                 &mut findings,

@@ -2,7 +2,7 @@
 //! end.
 
 use super::node::{DemoPaths, MODULE, Node};
-use super::{Interrupt, failed, hosts};
+use super::{Interrupt, hosts, io_error_mapper};
 use crate::args::DemoArgs;
 use crate::engine;
 use cluster::templates::RenderedFile;
@@ -30,16 +30,16 @@ pub struct DemoEnv {
 
 impl DemoEnv {
     pub fn create(args: &DemoArgs) -> Result<DemoEnv, Failure> {
-        let interrupt = Interrupt::listen()?;
-        let exe =
-            std::env::current_exe().map_err(failed("cannot find the understudy executable"))?;
+        let interrupt = Interrupt::install_signal_handlers()?;
+        let exe = std::env::current_exe()
+            .map_err(io_error_mapper("cannot find the understudy executable"))?;
         // `/tmp` is a tmpfs on many systems, and the data should be on a disk.
         let base =
             std::env::var_os("TMPDIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from);
         let work_dir = tempfile::Builder::new()
             .prefix("understudy-demo-")
             .tempdir_in(&base)
-            .map_err(failed("cannot create a work directory"))?;
+            .map_err(io_error_mapper("cannot create a work directory"))?;
         let disk = work_dir.path().join("disk");
         let data = disk.join("data");
         let paths = DemoPaths {
@@ -53,12 +53,12 @@ impl DemoEnv {
         // The database user must be able to reach its directory.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         fs::set_permissions(work_dir.path(), permissions)
-            .map_err(failed("cannot create a work directory"))?;
+            .map_err(io_error_mapper("cannot create a work directory"))?;
         for directory in [&paths.config, &paths.disk, &work_dir.path().join("keys")] {
             fs::create_dir_all(directory)
-                .map_err(failed("cannot create the demo's directories"))?;
+                .map_err(io_error_mapper("cannot create the demo's directories"))?;
         }
-        let outside = hosts::start("outside", &paths.exe, args.keep)?;
+        let outside = hosts::start_host("outside", &paths.exe, args.keep)?;
         hosts::create_bridges(&outside)?;
         let first = Node::create(work_dir.path().join("node1"), 0, &paths, &outside)?;
         let second = Node::create(work_dir.path().join("node2"), 1, &paths, &outside)?;
@@ -70,15 +70,15 @@ impl DemoEnv {
             interrupt,
             work_dir,
         };
-        env.configure(&args.profile)?;
+        env.write_cluster_config(&args.profile)?;
         env.start_witness()?;
         Ok(env)
     }
 
-    fn configure(&self, profile: &str) -> EngineResult {
-        engine::keygen(&self.paths.config.join("cluster.key"))?;
-        engine::keygen(&self.paths.config.join("witness.key"))?;
-        let to_failure = failed("cannot write the demo's configuration");
+    fn write_cluster_config(&self, profile: &str) -> EngineResult {
+        engine::generate_key_file(&self.paths.config.join("cluster.key"))?;
+        engine::generate_key_file(&self.paths.config.join("witness.key"))?;
+        let to_failure = io_error_mapper("cannot write the demo's configuration");
         fs::copy(
             self.paths.config.join("witness.key"),
             self.path("keys").join("demo.key"),
@@ -86,7 +86,7 @@ impl DemoEnv {
         .map_err(to_failure)?;
         fs::write(
             self.paths.config.join("cluster.toml"),
-            cluster_toml(profile),
+            render_cluster_toml(profile),
         )
         .map_err(to_failure)
     }
@@ -94,7 +94,7 @@ impl DemoEnv {
     /// Writes the module's configuration directory.
     pub fn write_module(&self, files: &[RenderedFile]) -> EngineResult {
         let directory = self.paths.config.join("modules").join(MODULE);
-        let to_failure = failed("cannot write the demo's module");
+        let to_failure = io_error_mapper("cannot write the demo's module");
         fs::create_dir_all(&directory).map_err(to_failure)?;
         for file in files {
             let path = directory.join(&file.path);
@@ -107,16 +107,17 @@ impl DemoEnv {
     }
 
     /// Returns the module's exclude patterns.
-    pub fn exclude_patterns(&self) -> Result<Vec<String>, Failure> {
+    pub fn read_exclude_patterns(&self) -> Result<Vec<String>, Failure> {
         let file = self
             .paths
             .config
             .join("modules")
             .join(MODULE)
             .join("module.toml");
-        let text = fs::read_to_string(file).map_err(failed("cannot read the demo's module"))?;
+        let text =
+            fs::read_to_string(file).map_err(io_error_mapper("cannot read the demo's module"))?;
         let module: toml::Table = text.parse().map_err(|cause| {
-            failed("cannot read the demo's module")(std::io::Error::other(cause))
+            io_error_mapper("cannot read the demo's module")(std::io::Error::other(cause))
         })?;
         let patterns = module
             .get("replicate")
@@ -131,9 +132,9 @@ impl DemoEnv {
     }
 
     fn start_witness(&mut self) -> EngineResult {
-        let to_failure = failed("cannot start the witness");
+        let to_failure = io_error_mapper("cannot start the witness");
         let log = fs::File::create(self.path("witness.log")).map_err(to_failure)?;
-        let mut command = hosts::command_in(&self.outside, &self.paths.exe);
+        let mut command = hosts::command_in_host(&self.outside, &self.paths.exe);
         command
             .arg("--state")
             .arg(self.path("witness"))
@@ -154,14 +155,14 @@ impl DemoEnv {
     }
 
     /// Returns a command that runs a `demo-part` subcommand in `host`.
-    pub fn part_command(&self, host: &Host, part: &str) -> Command {
-        let mut command = hosts::command_in(host, &self.paths.exe);
+    pub fn build_helper_command(&self, host: &Host, part: &str) -> Command {
+        let mut command = hosts::command_in_host(host, &self.paths.exe);
         command.args(["demo-part", part]);
         command
     }
 
     /// Leaves everything running, and returns instructions for inspecting and removing it.
-    pub fn keep(mut self) -> Vec<String> {
+    pub fn keep_running(mut self) -> Vec<String> {
         let work_dir = self.work_dir.path().display().to_string();
         let exe = self.paths.exe.display().to_string();
         let mut lines = vec![
@@ -213,9 +214,12 @@ impl Drop for DemoEnv {
     }
 }
 
-fn cluster_toml(profile: &str) -> String {
+fn render_cluster_toml(profile: &str) -> String {
     let node = |number: usize| {
-        let (first, second) = (hosts::address(0, number), hosts::address(1, number));
+        let (first, second) = (
+            hosts::node_address(0, number),
+            hosts::node_address(1, number),
+        );
         format!(
             "[[node]]\nname = \"node{}\"\naddresses = [\"{first}\", \"{second}\"]\n\n",
             number + 1
@@ -240,7 +244,7 @@ fn cluster_toml(profile: &str) -> String {
 }
 
 /// Returns the error for a violated guarantee.
-pub fn guarantee_violated(summary: &str, cause: impl Into<String>) -> Failure {
+pub fn guarantee_violation_error(summary: &str, cause: impl Into<String>) -> Failure {
     Failure::new(
         FailureKind::Failed,
         summary,

@@ -7,7 +7,7 @@
 //! Each disk is an image file that is mounted only inside its host. The hosts therefore share no
 //! file system, and cleanup removes two images instead of 200,000 files.
 
-use super::failed;
+use super::io_error_mapper;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use std::ffi::OsStr;
@@ -22,7 +22,7 @@ use testbed::host::Host;
 /// Checks that this machine can run the demo. Call it before anything is created.
 pub fn check_prerequisites() -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
-        return Err(missing_prerequisite(
+        return Err(missing_prerequisite_error(
             "it creates network and mount namespaces",
             "run it as root",
         ));
@@ -38,14 +38,14 @@ pub fn check_prerequisites() -> Result<(), Failure> {
             .output()
             .is_err()
         {
-            return Err(missing_prerequisite(
+            return Err(missing_prerequisite_error(
                 &format!("`{program}` was not found"),
                 &format!("install it: apt install {package}"),
             ));
         }
     }
     if !Path::new("/dev/fuse").exists() {
-        return Err(missing_prerequisite(
+        return Err(missing_prerequisite_error(
             "/dev/fuse does not exist",
             "load the kernel module: modprobe fuse",
         ));
@@ -54,12 +54,12 @@ pub fn check_prerequisites() -> Result<(), Failure> {
 }
 
 /// Returns the error for a missing prerequisite.
-pub fn missing_prerequisite(reason: &str, hint: &str) -> Failure {
+pub fn missing_prerequisite_error(reason: &str, hint: &str) -> Failure {
     Failure::new(FailureKind::Failed, "the demo cannot run", reason, hint)
 }
 
 /// Starts a host. With `keep`, it can outlive this process.
-pub fn start(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
+pub fn start_host(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
     let args = ["demo-part", "host", name]
         .into_iter()
         .chain(keep.then_some("--keep"));
@@ -71,29 +71,29 @@ pub fn start(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
             .process_group(0)
     })
     .map_err(|err| match err.kind() {
-        ErrorKind::PermissionDenied => missing_prerequisite(
+        ErrorKind::PermissionDenied => missing_prerequisite_error(
             "creating namespaces is not permitted",
             "run it as root, outside a restricted container",
         ),
-        _ => failed("cannot create a host")(err),
+        _ => io_error_mapper("cannot create a host")(err),
     })
 }
 
 /// Runs the init process of a host until the demo closes its stdin, or forever with `keep`.
 pub fn run_init_process(name: &str, keep: bool) -> EngineResult {
     // Give the host a private `/run` that is empty after each boot.
-    let run = testbed::run(
+    let run = testbed::run_checked(
         Command::new("mount").args(["-t", "tmpfs", "run", "/run"]),
         "",
     );
     run.and_then(|_| testbed::host::run_init(name, keep))
-        .map_err(failed("cannot set up a host"))
+        .map_err(io_error_mapper("cannot set up a host"))
 }
 
 /// Returns a command that runs in `host`, in its own process group. Ctrl-C then reaches only the
 /// demo, which shuts everything down cleanly.
-pub fn command_in(host: &Host, program: impl AsRef<OsStr>) -> Command {
-    let mut command = host.command(program);
+pub fn command_in_host(host: &Host, program: impl AsRef<OsStr>) -> Command {
+    let mut command = host.build_command(program);
     command.stdin(Stdio::null()).process_group(0);
     command
 }
@@ -103,7 +103,7 @@ pub const NETWORKS: usize = 3;
 const SERVICE_NETWORK: usize = 2;
 
 /// Returns the address of a node on a network.
-pub fn address(network: usize, node: usize) -> String {
+pub fn node_address(network: usize, node: usize) -> String {
     format!("10.99.{network}.{}", node + 1)
 }
 
@@ -112,7 +112,7 @@ pub const OUTSIDE_IP: &str = "10.99.2.9";
 /// The module's virtual IP.
 pub const VIRTUAL_IP: &str = "10.99.2.100";
 
-fn port_name(network: usize, node: usize) -> String {
+fn bridge_port_name(network: usize, node: usize) -> String {
     format!("n{}p{network}", node + 1)
 }
 
@@ -123,14 +123,14 @@ pub fn create_bridges(outside: &Host) -> Result<(), Failure> {
         lines += &format!("link add br{network} type bridge\nlink set br{network} up\n");
     }
     lines += &format!("address add {OUTSIDE_IP}/24 dev br{SERVICE_NETWORK}\n");
-    run_ip_batch(command_in(outside, "ip"), &lines)
+    run_ip_batch(command_in_host(outside, "ip"), &lines)
 }
 
 /// Connects a node to all networks, as `eth0` to `eth2`.
 pub fn connect_node(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
     let (mut cables, mut ports, mut host_commands) = (String::new(), String::new(), String::new());
     for network in 0..NETWORKS {
-        let port = port_name(network, node);
+        let port = bridge_port_name(network, node);
         cables += &format!(
             "link add {port} netns {} type veth peer name eth{network} netns {}\n",
             outside.pid(),
@@ -139,12 +139,12 @@ pub fn connect_node(outside: &Host, host: &Host, node: usize) -> Result<(), Fail
         ports += &format!("link set {port} master br{network} up\n");
         host_commands += &format!(
             "address add {}/24 dev eth{network}\nlink set eth{network} up\n",
-            address(network, node)
+            node_address(network, node)
         );
     }
     run_ip_batch(Command::new("ip"), &cables)?;
-    run_ip_batch(command_in(outside, "ip"), &ports)?;
-    run_ip_batch(command_in(host, "ip"), &host_commands)
+    run_ip_batch(command_in_host(outside, "ip"), &ports)?;
+    run_ip_batch(command_in_host(host, "ip"), &host_commands)
 }
 
 /// A selection of a node's links: all of them, or only those between the nodes.
@@ -163,22 +163,26 @@ pub fn set_links(outside: &Host, node: usize, cables: Links, up: bool) -> Result
         SERVICE_NETWORK
     };
     let lines: String = (0..count)
-        .map(|network| format!("link set {} {state}\n", port_name(network, node)))
+        .map(|network| format!("link set {} {state}\n", bridge_port_name(network, node)))
         .collect();
-    run_ip_batch(command_in(outside, "ip"), &lines)
+    run_ip_batch(command_in_host(outside, "ip"), &lines)
 }
 
 /// Deletes the links of a dead node, because the kernel may keep its veth devices for a while.
 pub fn delete_links(outside: &Host, node: usize) {
     for network in 0..NETWORKS {
         // A link that no longer exists is not an error.
-        succeeds(command_in(outside, "ip").args(["link", "delete", &port_name(network, node)]));
+        command_succeeds(command_in_host(outside, "ip").args([
+            "link",
+            "delete",
+            &bridge_port_name(network, node),
+        ]));
     }
 }
 
 fn run_ip_batch(mut command: Command, lines: &str) -> Result<(), Failure> {
-    let output =
-        testbed::output(command.args(["-batch", "-"]), lines).map_err(failed("cannot run `ip`"))?;
+    let output = testbed::run_and_capture_output(command.args(["-batch", "-"]), lines)
+        .map_err(io_error_mapper("cannot run `ip`"))?;
     if output.status.success() {
         return Ok(());
     }
@@ -213,8 +217,8 @@ pub fn attach_disk_or_bind(
         return true;
     }
     let _ = fs::create_dir_all(fallback_dir);
-    succeeds(
-        command_in(host, "mount")
+    command_succeeds(
+        command_in_host(host, "mount")
             .arg("--bind")
             .arg(fallback_dir)
             .arg(mount_point),
@@ -225,8 +229,8 @@ pub fn attach_disk_or_bind(
 /// Mounts the existing disk of a host that has rebooted. Returns true on success.
 pub fn reattach_disk(host: &Host, image: &Path, fallback_dir: &Path, mount_point: &Path) -> bool {
     if !image.exists() {
-        return succeeds(
-            command_in(host, "mount")
+        return command_succeeds(
+            command_in_host(host, "mount")
                 .arg("--bind")
                 .arg(fallback_dir)
                 .arg(mount_point),
@@ -235,7 +239,7 @@ pub fn reattach_disk(host: &Host, image: &Path, fallback_dir: &Path, mount_point
     // The kernel releases a dead host's mounts asynchronously, and a disk must not be mounted
     // twice.
     let is_released =
-        || command_output(Command::new("losetup").arg("--associated").arg(image)).is_none();
+        || capture_command_output(Command::new("losetup").arg("--associated").arg(image)).is_none();
     (0..RELEASE_POLLS).any(|_| {
         is_released() || {
             std::thread::sleep(RELEASE_POLL_INTERVAL);
@@ -259,25 +263,25 @@ fn attach_new_disk(host: &Host, image: &Path, mount_point: &Path, files: u32) ->
 
 fn mount_image(host: &Host, image: &Path, mount_point: &Path) -> bool {
     // Use direct I/O. Otherwise each fsync in the host would flush all dirty pages of the image.
-    let Some(device) = command_output(
-        command_in(host, "losetup")
+    let Some(device) = capture_command_output(
+        command_in_host(host, "losetup")
             .args(["--direct-io=on", "--find", "--show"])
             .arg(image),
     ) else {
         return false;
     };
-    let mounted = succeeds(
-        command_in(host, "mount")
+    let mounted = command_succeeds(
+        command_in_host(host, "mount")
             .args(["-t", "ext4", &device])
             .arg(mount_point),
     );
     // The detach takes effect when the host's mounts are gone.
-    succeeds(command_in(host, "losetup").args(["--detach", &device]));
+    command_succeeds(command_in_host(host, "losetup").args(["--detach", &device]));
     mounted
 }
 
-fn command_output(command: &mut Command) -> Option<String> {
-    Some(testbed::run(command, "").ok()?.trim().to_owned()).filter(|text| !text.is_empty())
+fn capture_command_output(command: &mut Command) -> Option<String> {
+    Some(testbed::run_checked(command, "").ok()?.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
 fn format_image(image: &Path, files: u32) -> bool {
@@ -292,13 +296,13 @@ fn format_image(image: &Path, files: u32) -> bool {
         "-E",
         "lazy_itable_init=1,lazy_journal_init=1,nodiscard",
     ];
-    succeeds(
+    command_succeeds(
         Command::new("mkfs.ext4")
             .args(options.map(OsStr::new))
             .arg(image),
     )
 }
 
-fn succeeds(command: &mut Command) -> bool {
-    testbed::run(command, "").is_ok()
+fn command_succeeds(command: &mut Command) -> bool {
+    testbed::run_checked(command, "").is_ok()
 }

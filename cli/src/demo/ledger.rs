@@ -25,7 +25,7 @@
 //! connection, a new worker writes to new files, so that earlier acknowledged data can be checked
 //! while the workload continues. The client exits when its stdin is closed.
 
-use super::{failed, run_parallel};
+use super::{io_error_mapper, run_parallel};
 use fsrepl::node::options::EngineResult;
 use std::fmt::Write as _;
 use std::fs::{self, File, OpenOptions};
@@ -55,7 +55,7 @@ pub enum StopCondition {
 }
 
 impl StopCondition {
-    fn is_reached(self, _done: u64) -> bool {
+    fn is_met(self, _done: u64) -> bool {
         match self {
             StopCondition::Time(end) => Instant::now() >= end,
             #[cfg(test)]
@@ -112,14 +112,19 @@ impl Worker {
     fn run(&mut self, until: StopCondition, out: &Mutex<impl Write>) -> io::Result<()> {
         let mut pending_lines = String::new();
         let mut n = 0;
-        while !until.is_reached(n) {
+        while !until.is_met(n) {
             let operation = plan_operation(self.id, n, &mut self.log_end);
-            let _ = writeln!(pending_lines, "{}", start_line(self.id, n, &operation));
+            let _ = writeln!(
+                pending_lines,
+                "{}",
+                format_start_line(self.id, n, &operation)
+            );
             flush_lines(out, &mut pending_lines)?;
             let start = Instant::now();
             self.store
-                .perform(operation.kind, operation.position, &operation.record)?;
-            // This line is sent with the next announcement, to save a write.
+                .perform_operation(operation.kind, operation.position, &operation.record)?;
+            // The acknowledgement line is buffered and written with the next operation's start
+            // line, to save a write.
             let _ = writeln!(
                 pending_lines,
                 "A {} {n} {}",
@@ -156,7 +161,7 @@ pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
 }
 
 /// Returns the `S` line that is printed before an operation.
-pub fn start_line(id: u32, n: u64, operation: &Operation) -> String {
+pub fn format_start_line(id: u32, n: u64, operation: &Operation) -> String {
     let record = &operation.record;
     let digest = &record[record.len() - DIGEST..];
     let mut line = format!(
@@ -191,10 +196,15 @@ impl WorkerFiles {
     }
 
     /// Performs an operation. The operating system has acknowledged it when this returns.
-    pub fn perform(&mut self, kind: &str, position: u64, record: &[u8]) -> io::Result<()> {
+    pub fn perform_operation(
+        &mut self,
+        kind: &str,
+        position: u64,
+        record: &[u8],
+    ) -> io::Result<()> {
         match kind {
             "append" => self.log.write_all(record),
-            "publish" => self.publish(position, record),
+            "publish" => self.publish_document(position, record),
             kind => {
                 self.slots.write_all_at(record, position)?;
                 if kind == "durable" {
@@ -206,7 +216,7 @@ impl WorkerFiles {
         }
     }
 
-    fn publish(&self, document: u64, record: &[u8]) -> io::Result<()> {
+    fn publish_document(&self, document: u64, record: &[u8]) -> io::Result<()> {
         let new = self.dir.join(format!("new-{}", self.id));
         let mut file = File::create(&new)?;
         let (head, tail) = record.split_at(record.len() / 2);
@@ -257,7 +267,7 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the ledger server until the process is killed.
 pub fn run_server(dir: &Path, listen: SocketAddr) -> EngineResult {
-    let to_failure = failed("the ledger application cannot serve");
+    let to_failure = io_error_mapper("the ledger application cannot serve");
     fs::create_dir_all(dir).map_err(to_failure)?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").map_err(to_failure)?;
     let greeting: Arc<str> = format!(
@@ -276,7 +286,7 @@ pub fn run_server(dir: &Path, listen: SocketAddr) -> EngineResult {
         let (dir, greeting) = (dir.to_owned(), greeting.clone());
         std::thread::spawn(move || {
             // An error only closes this client's connection.
-            let _ = serve(client, dir, &greeting);
+            let _ = serve_client(client, dir, &greeting);
         });
     }
 }
@@ -291,7 +301,7 @@ fn bind_with_retry(listen: SocketAddr) -> io::Result<TcpListener> {
     }
 }
 
-fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
+fn serve_client(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
     client.set_nodelay(true)?;
     let mut responses = client.try_clone()?;
     responses.write_all(greeting.as_bytes())?;
@@ -302,7 +312,7 @@ fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
             parse_request(&line).ok_or(io::ErrorKind::InvalidData)?;
         record.resize(length, 0);
         requests.read_exact(&mut record)?;
-        match perform(&mut store, &dir, worker, &kind, position, &record) {
+        match perform_operation(&mut store, &dir, worker, &kind, position, &record) {
             Ok(time) => responses.write_all(format!("{}\n", time.as_nanos()).as_bytes())?,
             Err(err) => {
                 responses.write_all(format!("E {err}\n").as_bytes())?;
@@ -314,7 +324,7 @@ fn serve(client: TcpStream, dir: PathBuf, greeting: &str) -> io::Result<()> {
     Ok(())
 }
 
-fn perform(
+fn perform_operation(
     store: &mut Option<WorkerFiles>,
     dir: &Path,
     worker: u32,
@@ -327,7 +337,7 @@ fn perform(
         Some(store) => store,
         None => store.insert(WorkerFiles::open(dir, worker)?),
     };
-    store.perform(kind, position, record)?;
+    store.perform_operation(kind, position, record)?;
     Ok(start.elapsed())
 }
 
@@ -382,7 +392,7 @@ pub fn run_client(to: SocketAddr, workers: u32) -> EngineResult {
     };
     run_parallel(workers, work)
         .map(drop)
-        .map_err(failed("the ledger client failed"))
+        .map_err(io_error_mapper("the ledger client failed"))
 }
 
 /// A connection to the current server.
@@ -450,7 +460,7 @@ fn run_session(
     let (mut n, mut log_end, mut successor) = (0, 0, None);
     while !stop.load(Relaxed) {
         let operation = plan_operation(id, n, &mut log_end);
-        print_lines(&format!("{}\n", start_line(id, n, &operation)))?;
+        print_lines(&format!("{}\n", format_start_line(id, n, &operation)))?;
         let mut request = format!(
             "{id} {} {} {}\n",
             operation.kind,

@@ -45,37 +45,36 @@ pub fn run(args: &DemoArgs, json: bool) -> EngineResult {
     let app = App::from_arg(args.app);
     app.check_installed()?;
     let mut show = DemoOutput::new(json, app);
-    let mut stage = DemoEnv::create(args)?;
-    let outcome = run_scenario(&mut stage, app, args, &mut show);
+    let mut env = DemoEnv::create(args)?;
+    let outcome = run_scenario(&mut env, app, args, &mut show);
     show.clear_progress();
     if args.keep {
-        stage
-            .keep()
+        env.keep_running()
             .into_iter()
             .for_each(|line| show.print_line(line));
     } else {
-        drop(stage);
+        drop(env);
     }
     if outcome.is_ok() {
-        show.finish();
+        show.print_json_summary();
     }
     outcome
 }
 
 fn run_scenario(
-    stage: &mut DemoEnv,
+    env: &mut DemoEnv,
     app: App,
     args: &DemoArgs,
     show: &mut DemoOutput,
 ) -> EngineResult {
     let begun = Instant::now();
-    steps::describe_hosts(stage, show);
+    steps::describe_hosts(env, show);
     if app == App::Ledger {
-        steps::write_tree(stage, args.files, show)?;
+        steps::write_tree(env, args.files, show)?;
     }
-    app.prepare(stage)?;
-    stage.write_module(&app.module_files(&stage.paths)?)?;
-    steps::start_cluster(stage, args.files, show)?;
+    app.create_initial_data(env)?;
+    env.write_module(&app.render_module_files(&env.paths)?)?;
+    steps::start_cluster(env, args.files, show)?;
     show.print_step(
         "application",
         format!(
@@ -86,24 +85,24 @@ fn run_scenario(
         ),
     );
     if app == App::Ledger {
-        steps::measure_baseline(stage, show)?;
+        steps::measure_unreplicated_latency(env, show)?;
     } else {
         show.print_line("");
         show.print_latency_heading();
     }
-    let mut work = Workload::start(stage, app)?;
-    steps::measure_replicated(stage, &mut work, args.seconds, show)?;
-    steps::fail_primary(stage, &mut work, app, show)?;
+    let mut work = Workload::start(env, app)?;
+    steps::measure_replicated_latency(env, &mut work, args.seconds, show)?;
+    steps::kill_primary_and_check_data(env, &mut work, app, show)?;
     steps::rejoin_node(
-        stage,
+        env,
         &mut work,
         0,
         (app == App::Ledger).then_some(args.files),
         show,
     )?;
-    steps::switch_over(stage, &mut work, 0, show)?;
-    steps::partition_nodes(stage, &mut work, show)?;
-    steps::verify_results(stage, work, app, show)?;
+    steps::switch_over(env, &mut work, 0, show)?;
+    steps::partition_nodes(env, &mut work, show)?;
+    steps::verify_results(env, work, app, show)?;
     show.add_result("seconds", begun.elapsed().as_secs_f64());
     show.print_conclusion(app, begun.elapsed());
     Ok(())
@@ -114,7 +113,7 @@ fn run_for_json<T: serde::de::DeserializeOwned>(
     command: &mut Command,
     operation: &'static str,
 ) -> Result<T, Failure> {
-    let output = command.output().map_err(failed(operation))?;
+    let output = command.output().map_err(io_error_mapper(operation))?;
     serde_json::from_slice(&output.stdout).map_err(|_| {
         let reason = String::from_utf8_lossy(&output.stderr).trim().to_owned();
         Failure::new(
@@ -126,7 +125,7 @@ fn run_for_json<T: serde::de::DeserializeOwned>(
     })
 }
 
-fn check_findings(findings: &Findings) -> EngineResult {
+fn ensure_no_data_loss(findings: &Findings) -> EngineResult {
     if findings.is_ok() && findings.acknowledged > 0 {
         return Ok(());
     }
@@ -135,16 +134,16 @@ fn check_findings(findings: &Findings) -> EngineResult {
         None if findings.acknowledged == 0 => "no operation was acknowledged".into(),
         None => format!("{} lost", findings.lost),
     };
-    Err(environment::guarantee_violated(
+    Err(environment::guarantee_violation_error(
         "the data does not match the acknowledged writes",
         reason,
     ))
 }
 
 /// Runs one of the demo's helper processes inside a host.
-pub fn run_part(part: &DemoPart) -> EngineResult {
+pub fn run_helper_process(part: &DemoPart) -> EngineResult {
     let print = |value: serde_json::Value| {
-        output::line(&value.to_string());
+        output::print_line(&value.to_string());
         Ok(())
     };
     match part {
@@ -156,8 +155,8 @@ pub fn run_part(part: &DemoPart) -> EngineResult {
             to,
             workers,
         } => match sql::Database::from_name(product) {
-            Some(product) => sql::run(product, *to, *workers),
-            None => Err(failed("cannot start the SQL client")(
+            Some(product) => sql::run_clients(product, *to, *workers),
+            None => Err(io_error_mapper("cannot start the SQL client")(
                 io::ErrorKind::InvalidInput.into(),
             )),
         },
@@ -168,29 +167,32 @@ pub fn run_part(part: &DemoPart) -> EngineResult {
         } => {
             let until = ledger::StopCondition::Time(Instant::now() + Duration::from_secs(*seconds));
             ledger::run(dir, *workers, until, io::stdout())
-                .map_err(failed("the ledger application failed"))
+                .map_err(io_error_mapper("the ledger application failed"))
         }
         DemoPart::Tree {
             dir,
             files,
             manifest,
-        } => print(serde_json::json!(tree::build(dir, *files, manifest)?)),
+        } => print(serde_json::json!(tree::generate_tree(
+            dir, *files, manifest
+        )?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
             check::check_ledger(dir, acknowledged, &mut findings)
-                .map_err(failed("cannot check the ledger"))?;
+                .map_err(io_error_mapper("cannot check the ledger"))?;
             print(serde_json::json!(findings))
         }
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
             check::compare_tree(dir, manifest, &mut findings)
-                .map_err(failed("cannot check the tree"))?;
+                .map_err(io_error_mapper("cannot check the tree"))?;
             print(serde_json::json!(findings))
         }
         DemoPart::List { dir } => {
             let mut out = io::BufWriter::new(io::stdout().lock());
-            let written = tree::list(dir, &mut out).and_then(|_| io::Write::flush(&mut out));
-            written.map_err(failed("cannot list a tree"))
+            let written =
+                tree::write_tree_listing(dir, &mut out).and_then(|_| io::Write::flush(&mut out));
+            written.map_err(io_error_mapper("cannot list a tree"))
         }
     }
 }
@@ -199,16 +201,16 @@ pub fn run_part(part: &DemoPart) -> EngineResult {
 struct Interrupt(Arc<AtomicBool>);
 
 impl Interrupt {
-    fn listen() -> Result<Interrupt, Failure> {
+    fn install_signal_handlers() -> Result<Interrupt, Failure> {
         let flag = Arc::new(AtomicBool::new(false));
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             signal_hook::flag::register(signal, Arc::clone(&flag))
-                .map_err(failed("cannot install signal handlers"))?;
+                .map_err(io_error_mapper("cannot install signal handlers"))?;
         }
         Ok(Interrupt(flag))
     }
 
-    fn check(&self) -> EngineResult {
+    fn fail_if_interrupted(&self) -> EngineResult {
         if self.0.load(Ordering::Relaxed) {
             let reason = "it received a signal";
             return Err(Failure::new(
@@ -230,10 +232,10 @@ impl Interrupt {
             .checked_duration_since(Instant::now())
             .filter(|remaining| !remaining.is_zero())
         {
-            self.check()?;
+            self.fail_if_interrupted()?;
             std::thread::sleep(remaining.min(Duration::from_millis(50)));
         }
-        self.check()
+        self.fail_if_interrupted()
     }
 }
 
@@ -259,7 +261,7 @@ fn run_parallel<T: Send>(
 }
 
 /// Returns the results of `work` for `0..count` in order, computed on all cores.
-fn on_all_cores<T: Send>(
+fn map_on_all_cores<T: Send>(
     count: usize,
     work: impl Fn(usize) -> io::Result<T> + Sync,
 ) -> io::Result<Vec<T>> {
@@ -278,7 +280,7 @@ fn on_all_cores<T: Send>(
 }
 
 /// Returns a function that converts an I/O error of the host machine to a failure.
-fn failed(operation: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
+fn io_error_mapper(operation: &'static str) -> impl Fn(io::Error) -> Failure + Copy {
     move |error| {
         Failure::new(
             FailureKind::Failed,

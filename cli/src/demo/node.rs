@@ -1,7 +1,7 @@
 //! A node of the demo cluster: its host, disk and daemon, and the requests to that daemon.
 
-use super::hosts::{self, command_in};
-use super::{Interrupt, failed};
+use super::hosts::{self, command_in_host};
+use super::{Interrupt, io_error_mapper};
 use crate::engine;
 use cluster::api::status::{ClusterStatus, ModuleStatus};
 use cluster::api::{
@@ -60,8 +60,8 @@ impl Node {
         outside: &Host,
     ) -> Result<Node, Failure> {
         fs::create_dir_all(base.join("run"))
-            .map_err(failed("cannot create the demo's directories"))?;
-        let host = hosts::start(NAMES[number], &paths.exe, paths.keep)?;
+            .map_err(io_error_mapper("cannot create the demo's directories"))?;
+        let host = hosts::start_host(NAMES[number], &paths.exe, paths.keep)?;
         let has_own_disk = hosts::attach_disk_or_bind(
             &host,
             &base.join("image"),
@@ -78,11 +78,11 @@ impl Node {
             daemon: None,
         };
         hosts::connect_node(outside, &node.host, number)?;
-        let created = command_in(&node.host, "mkdir")
+        let created = command_in_host(&node.host, "mkdir")
             .arg("-p")
             .args([&paths.data, &paths.disk.join("state")])
             .status();
-        created.map_err(failed("cannot create the demo's directories"))?;
+        created.map_err(io_error_mapper("cannot create the demo's directories"))?;
         Ok(node)
     }
 
@@ -96,7 +96,7 @@ impl Node {
 
     /// Boots a dead node again, with its previous disk and an empty `/run`.
     pub fn boot(&mut self, outside: &Host) -> Result<(), Failure> {
-        self.host = hosts::start(self.name(), &self.paths.exe, self.paths.keep)?;
+        self.host = hosts::start_host(self.name(), &self.paths.exe, self.paths.keep)?;
         if !hosts::reattach_disk(
             &self.host,
             &self.base.join("image"),
@@ -113,7 +113,7 @@ impl Node {
         }
         fs::remove_dir_all(self.run_dir())
             .and_then(|()| fs::create_dir_all(self.run_dir()))
-            .map_err(failed("cannot empty a run directory"))?;
+            .map_err(io_error_mapper("cannot empty a run directory"))?;
         hosts::delete_links(outside, self.number);
         hosts::connect_node(outside, &self.host, self.number)?;
         self.start_daemon()
@@ -125,8 +125,8 @@ impl Node {
             .create(true)
             .append(true)
             .open(self.log_path())
-            .map_err(failed("cannot write a log"))?;
-        let mut command = command_in(&self.host, &self.paths.exe);
+            .map_err(io_error_mapper("cannot write a log"))?;
+        let mut command = command_in_host(&self.host, &self.paths.exe);
         command
             .arg("--config")
             .arg(&self.paths.config)
@@ -137,12 +137,15 @@ impl Node {
             .arg(self.run_dir())
             .args(["daemon", "--node", self.name()]);
         let child = command
-            .stdout(log.try_clone().map_err(failed("cannot write a log"))?)
+            .stdout(
+                log.try_clone()
+                    .map_err(io_error_mapper("cannot write a log"))?,
+            )
             .stderr(log)
             .spawn();
-        self.daemon = Some(child.map_err(failed("cannot start a daemon"))?);
+        self.daemon = Some(child.map_err(io_error_mapper("cannot start a daemon"))?);
         let deadline = Instant::now() + REQUEST_TIMEOUT;
-        while let Err(cause) = self.call::<Pong>(&Request::Ping {}) {
+        while let Err(cause) = self.call_daemon::<Pong>(&Request::Ping {}) {
             let exited = self
                 .daemon
                 .as_mut()
@@ -150,7 +153,7 @@ impl Node {
             if exited || Instant::now() > deadline {
                 let hint = format!("see {}", self.log_path().display());
                 let cause = if exited {
-                    last_log_line(&self.log_path())
+                    read_last_log_line(&self.log_path())
                 } else {
                     cause.to_string()
                 };
@@ -179,8 +182,8 @@ impl Node {
     }
 
     /// Sends a request to the node's daemon.
-    pub fn call<A: DeserializeOwned>(&self, request: &Request) -> Result<A, Failure> {
-        control::call(
+    pub fn call_daemon<A: DeserializeOwned>(&self, request: &Request) -> Result<A, Failure> {
+        control::call_engine(
             &socket_directory(&self.run_dir()),
             SOCKET,
             request,
@@ -199,13 +202,13 @@ impl Node {
             directory: None,
             request,
         };
-        self.call(&Request::Engine(to))
+        self.call_daemon(&Request::Engine(to))
             .map(|response: EngineResponse<A>| response.answer)
     }
 
     /// Returns the module's status as reported by this node, or the default on an error.
-    pub fn status(&self) -> ModuleStatus {
-        let status = self.call::<ClusterStatus>(&Request::Status {
+    pub fn query_module_status(&self) -> ModuleStatus {
+        let status = self.call_daemon::<ClusterStatus>(&Request::Status {
             module: Some(MODULE.to_owned()),
         });
         status
@@ -216,7 +219,7 @@ impl Node {
 
     /// Polls the module's status until `condition` holds. `on_poll` receives every other status,
     /// and `description` names the condition in the timeout error.
-    pub fn wait_for(
+    pub fn wait_for_status(
         &self,
         description: &str,
         timeout: Duration,
@@ -226,8 +229,8 @@ impl Node {
     ) -> Result<ModuleStatus, Failure> {
         let deadline = Instant::now() + timeout;
         loop {
-            interrupt.check()?;
-            let status = self.status();
+            interrupt.fail_if_interrupted()?;
+            let status = self.query_module_status();
             if condition(&status) {
                 return Ok(status);
             }
@@ -250,25 +253,27 @@ impl Node {
     }
 
     /// Returns the latest entries of the module's log, oldest first.
-    pub fn events(&self) -> Vec<Entry> {
+    pub fn read_module_log(&self) -> Vec<Entry> {
         let log = LogRequest {
             module: MODULE.to_owned(),
             count: Some(100),
             ..LogRequest::default()
         };
-        self.call::<LogResponse>(&Request::ReadLog(log))
+        self.call_daemon::<LogResponse>(&Request::ReadLog(log))
             .unwrap_or_default()
             .events
     }
 
     /// Returns the number of objects examined and bytes sent in the last resync, from the engine's
     /// log.
-    pub fn last_resync(&self) -> Option<(u64, u64)> {
-        resynced(&fs::read_to_string(self.run_dir().join(format!("{MODULE}.engine.log"))).ok()?)
+    pub fn read_last_resync_totals(&self) -> Option<(u64, u64)> {
+        parse_last_resync(
+            &fs::read_to_string(self.run_dir().join(format!("{MODULE}.engine.log"))).ok()?,
+        )
     }
 }
 
-fn resynced(log: &str) -> Option<(u64, u64)> {
+fn parse_last_resync(log: &str) -> Option<(u64, u64)> {
     let line = log.lines().rfind(|line| line.contains("resync done"))?;
     let field = |name: &str| {
         line.split_once(&format!("{name}="))?
@@ -282,7 +287,7 @@ fn resynced(log: &str) -> Option<(u64, u64)> {
 }
 
 /// Returns the last line of a log, which usually explains why the process exited.
-pub fn last_log_line(log: &Path) -> String {
+pub fn read_last_log_line(log: &Path) -> String {
     let log = fs::read_to_string(log).unwrap_or_default();
     let last = log
         .lines()
@@ -293,7 +298,7 @@ pub fn last_log_line(log: &Path) -> String {
 }
 
 /// Returns a command for the demo's module, with default options.
-pub fn module_command() -> ModuleCommand {
+pub fn default_module_command() -> ModuleCommand {
     ModuleCommand {
         module: MODULE.to_owned(),
         ..ModuleCommand::default()
@@ -317,9 +322,9 @@ mod tests {
             format!("2026 INFO fsrepl: resync done objects={objects} bytes_sent=4096 seconds=0.1\n")
         };
         assert_eq!(
-            resynced(&(line(1) + &line(22) + "more\n")),
+            parse_last_resync(&(line(1) + &line(22) + "more\n")),
             Some((22, 4096))
         );
-        assert_eq!(resynced("nothing"), None);
+        assert_eq!(parse_last_resync("nothing"), None);
     }
 }

@@ -38,7 +38,7 @@ impl DemoOutput {
         DemoOutput {
             json,
             terminal: out.is_terminal(),
-            bold: crate::stream::colours(&out),
+            bold: crate::stream::should_use_colours(&out),
             kinds,
             summary,
         }
@@ -52,7 +52,7 @@ impl DemoOutput {
     /// Prints a line, unless the output is JSON.
     pub fn print_line(&self, line: impl AsRef<str>) {
         if !self.json {
-            output::line(line.as_ref());
+            output::print_line(line.as_ref());
         }
     }
 
@@ -75,7 +75,7 @@ impl DemoOutput {
     /// terminal.
     pub fn print_progress(&self, label: &str, text: &str) {
         if !self.json && self.terminal {
-            output::text(&format!("\r\x1b[K{label:<14}{text}\r"));
+            output::print_text(&format!("\r\x1b[K{label:<14}{text}\r"));
             let _ = std::io::stdout().flush();
         }
     }
@@ -83,7 +83,7 @@ impl DemoOutput {
     /// Clears the progress line.
     pub fn clear_progress(&self) {
         if !self.json && self.terminal {
-            output::text("\r\x1b[K");
+            output::print_text("\r\x1b[K");
         }
     }
 
@@ -114,12 +114,12 @@ impl DemoOutput {
         let rate = count as f64 / time.as_secs_f64().max(0.001);
         let kinds: String = KINDS[self.kinds.clone()]
             .iter()
-            .map(|(kind, _)| format!("{:>COLUMN$}", latency_cell(window, kind)))
+            .map(|(kind, _)| format!("{:>COLUMN$}", format_latency_cell(window, kind)))
             .collect();
         self.print_line(format!(
             "{label:<14}{:>9}{:>13}{kinds}",
-            thousands(rate as u64),
-            thousands(acknowledged)
+            format_thousands(rate as u64),
+            format_thousands(acknowledged)
         ));
     }
 
@@ -129,14 +129,17 @@ impl DemoOutput {
             unit,
             format!(
                 "acknowledged {}   found {}   lost {}",
-                thousands(findings.acknowledged),
-                thousands(findings.found),
-                thousands(findings.lost)
+                format_thousands(findings.acknowledged),
+                format_thousands(findings.found),
+                format_thousands(findings.lost)
             ),
         );
         let overwritten = findings.found - findings.present;
         if overwritten > 0 {
-            let (present, overwritten) = (thousands(findings.present), thousands(overwritten));
+            let (present, overwritten) = (
+                format_thousands(findings.present),
+                format_thousands(overwritten),
+            );
             self.print_step(
                 "",
                 format!(
@@ -155,7 +158,7 @@ impl DemoOutput {
             );
         }
         for problem in &findings.problems {
-            self.print_step("PROBLEM", output::one_line(problem));
+            self.print_step("PROBLEM", output::to_single_line(problem));
         }
     }
 
@@ -164,7 +167,7 @@ impl DemoOutput {
     pub fn print_conclusion(&self, app: App, elapsed: Duration) {
         self.print_line(format!(
             "\nAcknowledged {} lost: 0. The demo took {:.0} s.",
-            app.unit(),
+            app.work_unit_name(),
             elapsed.as_secs_f64()
         ));
         self.print_line(LIMITATIONS);
@@ -175,9 +178,9 @@ impl DemoOutput {
     }
 
     /// Prints the JSON summary, if requested.
-    pub fn finish(self) {
+    pub fn print_json_summary(self) {
         if self.json {
-            output::line(&Value::Object(self.summary).to_string());
+            output::print_line(&Value::Object(self.summary).to_string());
         }
     }
 }
@@ -208,12 +211,12 @@ const NEXT_STEPS: &str = "Then power off node1. For other applications, see `und
      prevents split brain, as in this demo, run `understudy invite --witness`.";
 
 /// Formats a duration in whole milliseconds.
-pub fn milliseconds(time: Duration) -> String {
-    format!("{} ms", thousands(time.as_millis() as u64))
+pub fn format_milliseconds(time: Duration) -> String {
+    format!("{} ms", format_thousands(time.as_millis() as u64))
 }
 
 /// Returns the count, p50 and p99 (in seconds) of each kind of operation, as JSON.
-pub fn latencies_json(latencies: &Latencies) -> Value {
+pub fn latencies_to_json(latencies: &Latencies) -> Value {
     let kinds = latencies.iter().map(|(kind, histogram)| {
         let seconds = |part| histogram.quantile(part).map(|micros| micros / 1e6);
         (kind.clone(), json!({"count": histogram.total(), "p50_seconds": seconds(0.5), "p99_seconds": seconds(0.99)}))
@@ -221,26 +224,30 @@ pub fn latencies_json(latencies: &Latencies) -> Value {
     Value::Object(kinds.collect())
 }
 
-fn latency_cell(latencies: &Latencies, kind: &str) -> String {
+fn format_latency_cell(latencies: &Latencies, kind: &str) -> String {
     let Some(histogram) = latencies.get(kind) else {
         return "-".into();
     };
     match (histogram.quantile(0.5), histogram.quantile(0.99)) {
-        (Some(p50), Some(p99)) => format!("{} / {}", micros(p50), micros(p99)),
+        (Some(p50), Some(p99)) => format!(
+            "{} / {}",
+            format_microseconds(p50),
+            format_microseconds(p99)
+        ),
         _ => "-".into(),
     }
 }
 
-fn micros(value: f64) -> String {
+fn format_microseconds(value: f64) -> String {
     if value < 10.0 {
         format!("{value:.1}")
     } else {
-        thousands(value.round() as u64)
+        format_thousands(value.round() as u64)
     }
 }
 
 /// Formats a number with thousands separators, such as 1,234,567.
-pub fn thousands(number: u64) -> String {
+pub fn format_thousands(number: u64) -> String {
     let digits = number.to_string();
     let mut out = String::new();
     for (i, digit) in digits.chars().enumerate() {
@@ -276,11 +283,11 @@ mod tests {
 
     #[test]
     fn formats_numbers() {
-        assert_eq!(thousands(0), "0");
-        assert_eq!(thousands(999), "999");
-        assert_eq!(thousands(1000), "1,000");
-        assert_eq!(thousands(1_234_567), "1,234,567");
-        assert_eq!(micros(2.54), "2.5");
-        assert_eq!(micros(1234.4), "1,234");
+        assert_eq!(format_thousands(0), "0");
+        assert_eq!(format_thousands(999), "999");
+        assert_eq!(format_thousands(1000), "1,000");
+        assert_eq!(format_thousands(1_234_567), "1,234,567");
+        assert_eq!(format_microseconds(2.54), "2.5");
+        assert_eq!(format_microseconds(1234.4), "1,234");
     }
 }

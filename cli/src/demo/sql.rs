@@ -5,10 +5,10 @@
 //! time. It prints the same lines as the client in `ledger.rs`, with the kind `transaction`.
 
 use super::environment::DemoEnv;
-use super::hosts::command_in;
+use super::hosts::command_in_host;
 use super::ledger::{print_lines, stop_on_stdin_close};
 use super::node::DemoPaths;
-use super::{failed, hosts, run_parallel};
+use super::{hosts, io_error_mapper, run_parallel};
 use cluster::templates::Values;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
@@ -20,7 +20,7 @@ use std::process::Command;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
-use testbed::sql::{AS_POSTGRES, MARIADB, MARIADB_INSTALL, PSQL, Shell, postgresql_program};
+use testbed::sql::{AS_POSTGRES, MARIADB, MARIADB_INSTALL, PSQL, Shell, find_postgresql_program};
 
 /// The database server to use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +71,7 @@ impl Database {
     pub fn check_installed(self) -> EngineResult {
         let (is_installed, hint) = match self {
             Database::Postgresql => (
-                postgresql_program("initdb").is_ok() && is_program_installed("psql"),
+                find_postgresql_program("initdb").is_ok() && is_program_installed("psql"),
                 "apt install postgresql",
             ),
             Database::Mariadb => (
@@ -84,7 +84,7 @@ impl Database {
         if is_installed {
             Ok(())
         } else {
-            Err(hosts::missing_prerequisite(
+            Err(hosts::missing_prerequisite_error(
                 &format!("{} is not installed", self.title()),
                 hint,
             ))
@@ -112,7 +112,7 @@ impl Database {
     }
 
     /// Returns a command-line client that reads statements from stdin.
-    fn client_command(self) -> Command {
+    fn build_client_command(self) -> Command {
         let mut command = Command::new(if self == Database::Postgresql {
             "psql"
         } else {
@@ -139,7 +139,7 @@ impl Database {
     }
 
     /// Returns the SQL for one transaction. Its output is the single line `done N`.
-    pub fn transaction_sql(self, worker: u32, n: u64) -> String {
+    pub fn build_transaction_sql(self, worker: u32, n: u64) -> String {
         let insert = format!("INSERT INTO ledger VALUES ({worker}, {n}, 'w{worker}-{n}')");
         match self {
             Database::Postgresql => format!("{insert} RETURNING 'done ' || n;\n"),
@@ -170,7 +170,8 @@ fn run_checked(
     input: &str,
     operation: &'static str,
 ) -> Result<String, Failure> {
-    let output = testbed::output(command, input).map_err(failed(operation))?;
+    let output =
+        testbed::run_and_capture_output(command, input).map_err(io_error_mapper(operation))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
@@ -189,26 +190,26 @@ fn run_checked(
 }
 
 /// Creates a database in the first node's directory, before it is replicated.
-pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
-    let (host, data) = (&stage.nodes[0].host, &stage.paths.data);
-    for node in &stage.nodes {
+pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
+    let (host, data) = (&env.nodes[0].host, &env.paths.data);
+    for node in &env.nodes {
         run_checked(
-            command_in(&node.host, "chown")
+            command_in_host(&node.host, "chown")
                 .arg(database.user())
                 .arg(data),
             "",
             "cannot prepare a data directory",
         )?;
         run_checked(
-            command_in(&node.host, "chmod").arg("0700").arg(data),
+            command_in_host(&node.host, "chmod").arg("0700").arg(data),
             "",
             "cannot prepare a data directory",
         )?;
     }
     match database {
         Database::Postgresql => {
-            let program = |name| postgresql_program(name).unwrap_or_default();
-            let mut command = command_in(host, "setpriv");
+            let program = |name| find_postgresql_program(name).unwrap_or_default();
+            let mut command = command_in_host(host, "setpriv");
             command
                 .args(AS_POSTGRES)
                 .arg(program("initdb"))
@@ -223,12 +224,12 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
                 ("pg_hba.conf", "host all all 10.99.2.0/24 trust\n"),
             ] {
                 run_checked(
-                    command_in(host, "tee").arg("-a").arg(data.join(file)),
+                    command_in_host(host, "tee").arg("-a").arg(data.join(file)),
                     addition,
                     "cannot write a configuration",
                 )?;
             }
-            let mut command = command_in(host, "setpriv");
+            let mut command = command_in_host(host, "setpriv");
             command
                 .args(AS_POSTGRES)
                 .arg(program("postgres"))
@@ -244,7 +245,7 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
         Database::Mariadb => {
             let datadir_option = format!("--datadir={}", data.display());
             run_checked(
-                command_in(host, "mariadb-install-db")
+                command_in_host(host, "mariadb-install-db")
                     .args(MARIADB_INSTALL)
                     .arg(&datadir_option),
                 "",
@@ -261,7 +262,7 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
                  GRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
             );
             run_checked(
-                command_in(host, "mariadbd").args([
+                command_in_host(host, "mariadbd").args([
                     "--no-defaults",
                     "--user=mysql",
                     "--bootstrap",
@@ -276,9 +277,9 @@ pub fn create_database(stage: &DemoEnv, database: Database) -> EngineResult {
 }
 
 /// Reads the keys of all rows through the virtual address.
-pub fn read_rows(stage: &DemoEnv, database: Database) -> Result<BTreeSet<(u32, u64)>, Failure> {
-    let client = database.client_command();
-    let mut command = command_in(&stage.outside, client.get_program());
+pub fn read_rows(env: &DemoEnv, database: Database) -> Result<BTreeSet<(u32, u64)>, Failure> {
+    let client = database.build_client_command();
+    let mut command = command_in_host(&env.outside, client.get_program());
     let text = run_checked(
         command.args(client.get_args()),
         "SELECT worker, n FROM ledger;\n",
@@ -304,7 +305,7 @@ const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs the database clients until stdin is closed.
-pub fn run(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
+pub fn run_clients(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
     let (stop, next) = (stop_on_stdin_close(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         while !stop.load(Relaxed) {
@@ -317,12 +318,12 @@ pub fn run(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
     };
     run_parallel(workers, work)
         .map(drop)
-        .map_err(failed("the database client failed"))
+        .map_err(io_error_mapper("the database client failed"))
 }
 
 /// Uses one connection until it ends. It takes the next worker ID only if the server responds.
 fn run_session(database: Database, next: &AtomicU32, stop: &AtomicBool) -> io::Result<()> {
-    let mut shell = Shell::open(&mut database.client_command())?;
+    let mut shell = Shell::open(&mut database.build_client_command())?;
     let greeting = shell
         .query(database.hostname_query(), FIRST_RESPONSE_TIMEOUT)
         .unwrap_or_default();
@@ -334,7 +335,7 @@ fn run_session(database: Database, next: &AtomicU32, stop: &AtomicBool) -> io::R
     for n in (0..).take_while(|_| !stop.load(Relaxed)) {
         print_lines(&format!("S {id} {n} transaction 0 0 {:032}\n", 0))?;
         let start = Instant::now();
-        if shell.query(&database.transaction_sql(id, n), RESPONSE_TIMEOUT)
+        if shell.query(&database.build_transaction_sql(id, n), RESPONSE_TIMEOUT)
             != Some(format!("done {n}"))
         {
             break;

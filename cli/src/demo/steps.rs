@@ -2,12 +2,12 @@
 
 use crate::demo::acknowledged::{Histogram, Latencies, Recorder};
 use crate::demo::app::{App, STEP_TIMEOUT, WORKERS, Workload};
-use crate::demo::environment::{DemoEnv, guarantee_violated};
+use crate::demo::environment::{DemoEnv, guarantee_violation_error};
 use crate::demo::hosts::{self, Links};
-use crate::demo::node::{is_in_sync, module_command};
-use crate::demo::show::{DemoOutput, latencies_json, milliseconds, thousands};
+use crate::demo::node::{default_module_command, is_in_sync};
+use crate::demo::show::{DemoOutput, format_milliseconds, format_thousands, latencies_to_json};
 use crate::demo::tree::TreeSize;
-use crate::demo::{check_findings, failed, run_for_json, tree};
+use crate::demo::{ensure_no_data_loss, io_error_mapper, run_for_json, tree};
 use crate::engine::api::SyncResponse;
 use crate::{engine, output, render};
 use cluster::api::status::ModuleStatus;
@@ -32,8 +32,8 @@ pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
     out.print_title("1  Two hosts, a witness and clients");
     for node in &env.nodes {
         let (first, second) = (
-            hosts::address(0, node.number),
-            hosts::address(1, node.number),
+            hosts::node_address(0, node.number),
+            hosts::node_address(1, node.number),
         );
         out.print_step(
             node.name(),
@@ -60,9 +60,9 @@ pub fn write_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResu
     let start = Instant::now();
     out.print_progress(
         "tree",
-        &format!("writing {} files", thousands(files.into())),
+        &format!("writing {} files", format_thousands(files.into())),
     );
-    let mut command = env.part_command(&env.nodes[0].host, "tree");
+    let mut command = env.build_helper_command(&env.nodes[0].host, "tree");
     command
         .arg(env.paths.data.join("tree"))
         .args(["--files", &files.to_string()])
@@ -75,13 +75,13 @@ pub fn write_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResu
         "tree",
         format!(
             "{} files, {}, in {seconds:.1} s on node1",
-            thousands(built.files),
+            format_thousands(built.files),
             render::format_bytes(built.bytes)
         ),
     );
     out.add_result("files", built.files);
     out.add_result("bytes", built.bytes);
-    env.interrupt.check()
+    env.interrupt.fail_if_interrupted()
 }
 
 /// Starts the daemons and the module, promotes node1 and waits for the initial sync.
@@ -94,22 +94,22 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
     let all_reachable = |status: &ModuleStatus| {
         !status.nodes.is_empty() && status.nodes.iter().all(|on| on.reachable)
     };
-    first.wait_for(
+    first.wait_for_status(
         "connected to node2",
         STEP_TIMEOUT,
         &env.interrupt,
         all_reachable,
         |_| {},
     )?;
-    first.call::<CommandResponse>(&Request::Start(module_command()))?;
+    first.call_daemon::<CommandResponse>(&Request::Start(default_module_command()))?;
     promote_first_node(env)?;
     let serving = |status: &ModuleStatus| {
         matches!(status.local.state.as_str(), "ALONE" | "PRIM")
             && status.local.readiness == Readiness::Ready
     };
-    first.wait_for("primary", STEP_TIMEOUT, &env.interrupt, serving, |_| {})?;
+    first.wait_for_status("primary", STEP_TIMEOUT, &env.interrupt, serving, |_| {})?;
     let served = started.elapsed().as_secs_f64();
-    first.wait_for(
+    first.wait_for_status(
         "in sync",
         INITIAL_SYNC_TIMEOUT,
         &env.interrupt,
@@ -120,8 +120,8 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
                     "copy",
                     &format!(
                         "{} of {} files",
-                        thousands(resync.files_done),
-                        thousands(files.into())
+                        format_thousands(resync.files_done),
+                        format_thousands(files.into())
                     ),
                 );
             }
@@ -149,13 +149,13 @@ pub fn start_cluster(env: &mut DemoEnv, files: u32, out: &mut DemoOutput) -> Eng
 fn promote_first_node(env: &DemoEnv) -> EngineResult {
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        env.interrupt.check()?;
+        env.interrupt.fail_if_interrupted()?;
         let command = ModuleCommand {
             node: Some("node1".to_owned()),
             accept: Some(Accept::First),
-            ..module_command()
+            ..default_module_command()
         };
-        let promoted = env.nodes[0].call::<CommandResponse>(&Request::Promote(command));
+        let promoted = env.nodes[0].call_daemon::<CommandResponse>(&Request::Promote(command));
         match promoted {
             Err(err) if err.kind == FailureKind::Refused && Instant::now() < deadline => {
                 std::thread::sleep(std::time::Duration::from_millis(50))
@@ -169,17 +169,17 @@ fn promote_first_node(env: &DemoEnv) -> EngineResult {
 const BASELINE_SECONDS: u64 = 2;
 
 /// Measures the ledger application on an unreplicated directory of the same disk.
-pub fn measure_baseline(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
+pub fn measure_unreplicated_latency(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
     out.print_line("");
     out.print_latency_heading();
-    let mut command: Command = env.part_command(&env.nodes[0].host, "ledger");
+    let mut command: Command = env.build_helper_command(&env.nodes[0].host, "ledger");
     command.arg(env.paths.disk.join("plain")).args([
         "--seconds",
         &BASELINE_SECONDS.to_string(),
         "--workers",
         &WORKERS.to_string(),
     ]);
-    let to_failure = failed("cannot run the ledger application");
+    let to_failure = io_error_mapper("cannot run the ledger application");
     let mut child = command
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -198,12 +198,12 @@ pub fn measure_baseline(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
         Duration::from_secs(BASELINE_SECONDS),
         count,
     );
-    out.add_result("plain", latencies_json(&latencies));
-    env.interrupt.check()
+    out.add_result("plain", latencies_to_json(&latencies));
+    env.interrupt.fail_if_interrupted()
 }
 
 /// Shows the application's throughput and latency for `seconds` seconds.
-pub fn measure_replicated(
+pub fn measure_replicated_latency(
     env: &DemoEnv,
     work: &mut Workload,
     seconds: u64,
@@ -214,24 +214,24 @@ pub fn measure_replicated(
         env,
         |served| !served.host.is_empty(),
     )?;
-    work.recorder.take_window();
+    work.recorder.take_latency_window();
     let (since, mut total) = (Instant::now(), Latencies::new());
     for second in 1..=seconds {
         let window_start = Instant::now();
         env.interrupt
             .sleep_until(since + Duration::from_secs(second))?;
-        let window = work.recorder.take_window();
+        let window = work.recorder.take_latency_window();
         out.print_latency_row(
             &format!("both  {second:>3} s"),
             &window,
             window_start.elapsed(),
-            work.recorder.count(),
+            work.recorder.ack_count(),
         );
         for (kind, latencies) in &window {
             total.entry(kind.clone()).or_default().merge(latencies);
         }
     }
-    out.add_result("replicated", latencies_json(&total));
+    out.add_result("replicated", latencies_to_json(&total));
     Ok(())
 }
 
@@ -247,8 +247,9 @@ pub fn switch_over(
     work.recorder.reset_counters();
     let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
-        env.interrupt.check()?;
-        match env.nodes[0].call::<CommandResponse>(&Request::Swap(module_command())) {
+        env.interrupt.fail_if_interrupted()?;
+        match env.nodes[0].call_daemon::<CommandResponse>(&Request::Swap(default_module_command()))
+        {
             // The command is refused until both nodes know that they are ready.
             Err(err) if err.kind == FailureKind::Refused && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(50))
@@ -263,11 +264,11 @@ pub fn switch_over(
         "outage",
         format!(
             "{} from the old primary's last response to the new primary's first",
-            milliseconds(served.gap)
+            format_milliseconds(served.gap)
         ),
     );
     out.add_result("swap_seconds", served.gap.as_secs_f64());
-    env.nodes[to].wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    env.nodes[to].wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
     out.print_step(
         "roles",
         format!("{name} PRIM, {} SECOND, in sync", env.nodes[1 - to].name()),
@@ -276,7 +277,7 @@ pub fn switch_over(
 }
 
 /// Kills the primary, and checks that the new primary has all acknowledged operations.
-pub fn fail_primary(
+pub fn kill_primary_and_check_data(
     env: &mut DemoEnv,
     work: &mut Workload,
     app: App,
@@ -293,16 +294,16 @@ pub fn fail_primary(
         "outage",
         format!(
             "{} from node1's last response to node2's first",
-            milliseconds(served.gap)
+            format_milliseconds(served.gap)
         ),
     );
     out.add_result("outage_seconds", served.gap.as_secs_f64());
     // Give every client time to abandon its connection to node1, whether or not it has found node2.
     env.interrupt.sleep(std::time::Duration::from_millis(300))?;
     let findings = app.check_data(env, 1)?;
-    out.print_findings(app.unit(), &findings);
+    out.print_findings(app.work_unit_name(), &findings);
     out.add_result("after_loss", serde_json::json!(findings));
-    check_findings(&findings)
+    ensure_no_data_loss(&findings)
 }
 
 /// The time for which the surviving node runs degraded before its peer returns.
@@ -331,16 +332,16 @@ pub fn rejoin_node(
     nodes[returning].boot(outside)?;
     let booted = started.elapsed();
     let survivor = &env.nodes[1 - returning];
-    survivor.wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    survivor.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
     let elapsed = started.elapsed().saturating_sub(booted);
-    let (examined, sent) = survivor.last_resync().unwrap_or_default();
+    let (examined, sent) = survivor.read_last_resync_totals().unwrap_or_default();
     let everything = estimate.everything;
     let served = work.recorder.service_stats();
     out.print_step(
         "resync",
         format!(
             "{}, sent {} of {} changed, in {:.1} s",
-            describe_scan(everything, files),
+            describe_resync_scan(everything, files),
             render::format_bytes(sent),
             render::format_bytes(estimate.bytes_at_most.max(sent)),
             elapsed.as_secs_f64()
@@ -350,15 +351,15 @@ pub fn rejoin_node(
         "",
         format!(
             "{} objects had changed; no others were examined",
-            thousands(examined)
+            format_thousands(examined)
         ),
     );
     out.print_step(
         "application",
         format!(
             "never stopped: {} acknowledged meanwhile, longest pause {}",
-            thousands(served.ack_count),
-            milliseconds(served.gap)
+            format_thousands(served.ack_count),
+            format_milliseconds(served.gap)
         ),
     );
     out.add_result(
@@ -366,14 +367,14 @@ pub fn rejoin_node(
         json!({ "everything_scanned": everything, "objects": examined, "bytes_sent": sent, "bytes_changed": estimate.bytes_at_most,
                 "seconds": elapsed.as_secs_f64(), "longest_pause_seconds": served.gap.as_secs_f64() }),
     );
-    env.interrupt.check()
+    env.interrupt.fail_if_interrupted()
 }
 
 /// Describes how many unchanged files the resync scanned.
-fn describe_scan(everything: bool, files: Option<u32>) -> String {
+fn describe_resync_scan(everything: bool, files: Option<u32>) -> String {
     match (everything, files) {
         (true, _) => "scanned everything".into(),
-        (false, Some(files)) => format!("scanned 0 of {} files", thousands(files.into())),
+        (false, Some(files)) => format!("scanned 0 of {} files", format_thousands(files.into())),
         (false, None) => "scanned nothing".into(),
     }
 }
@@ -395,7 +396,7 @@ const PARTITION_DURATION: Duration = Duration::from_secs(1);
 pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput) -> EngineResult {
     out.print_title("5  Both links between the nodes are cut and the primary is paused");
     let [first, second] = &env.nodes;
-    let after_seq = last_seq(&first.events());
+    let after_seq = last_event_seq(&first.read_module_log());
     work.recorder.reset_counters();
     hosts::set_links(&env.outside, 0, Links::BetweenNodes, false)?;
     first.host.pause();
@@ -406,13 +407,13 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         "outage",
         format!(
             "{}, then node2 serves with the witness's grant",
-            milliseconds(served.gap)
+            format_milliseconds(served.gap)
         ),
     );
     first.host.resume();
     let idle =
         |status: &ModuleStatus| !matches!(status.local.state.as_str(), "PRIM" | "ALONE" | "");
-    first.wait_for(
+    first.wait_for_status(
         "aware that it was superseded",
         STEP_TIMEOUT,
         &env.interrupt,
@@ -420,14 +421,14 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         |_| {},
     )?;
     env.interrupt.sleep(PARTITION_DURATION)?;
-    let reason = refusal_reason(&first.events(), after_seq);
+    let reason = find_refusal_reason(&first.read_module_log(), after_seq);
     out.print_step(
         "node1 resumes",
-        format!("and reports: {}", output::one_line(&reason)),
+        format!("and reports: {}", output::to_single_line(&reason)),
     );
     let turns = work.recorder.service_stats().host_changes;
     if turns != 1 {
-        return Err(guarantee_violated(
+        return Err(guarantee_violation_error(
             "both nodes acknowledged writes alternately",
             format!("the acknowledging node changed {turns} times"),
         ));
@@ -437,7 +438,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         "node1 has acknowledged nothing since node2 took over",
     );
     hosts::set_links(&env.outside, 0, Links::BetweenNodes, true)?;
-    second.wait_for("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
+    second.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
     out.print_step(
         "recovered",
         "links restored; resynced automatically: node2 PRIM, node1 SECOND",
@@ -449,13 +450,13 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
     Ok(())
 }
 
-fn last_seq(events: &[Entry]) -> u64 {
+fn last_event_seq(events: &[Entry]) -> u64 {
     events.iter().map(|event| event.seq).max().unwrap_or(0)
 }
 
 /// Returns the reason of the first refusal after event `after_seq`, or else that of the first state
 /// change.
-fn refusal_reason(events: &[Entry], after_seq: u64) -> String {
+fn find_refusal_reason(events: &[Entry], after_seq: u64) -> String {
     let new = || {
         events
             .iter()
@@ -479,22 +480,22 @@ pub fn verify_results(
 ) -> EngineResult {
     out.print_title("6  Verification by code that is independent of the product");
     let latencies = work.stop()?;
-    out.add_result("all", latencies_json(&latencies));
+    out.add_result("all", latencies_to_json(&latencies));
     let findings = app.check_data(env, 1)?;
-    out.print_findings(app.unit(), &findings);
+    out.print_findings(app.work_unit_name(), &findings);
     out.add_result("result", json!(findings));
-    check_findings(&findings)?;
+    ensure_no_data_loss(&findings)?;
     let text = list_both_trees(env, app)?;
-    let excluded = env.exclude_patterns()?;
-    let [first, second] = text.map(|text| tree::without_excluded(&text, &excluded));
-    let differing = tree::differing_paths(&first, &second, MAX_SHOWN_DIFFERENCES);
+    let excluded = env.read_exclude_patterns()?;
+    let [first, second] = text.map(|text| tree::remove_excluded_paths(&text, &excluded));
+    let differing = tree::find_differing_paths(&first, &second, MAX_SHOWN_DIFFERENCES);
     let count = first.lines().count();
     out.add_result(
         "compared",
         json!({ "paths": count, "equal": differing.is_empty(), "differing": differing }),
     );
     if !differing.is_empty() {
-        return Err(guarantee_violated(
+        return Err(guarantee_violation_error(
             "the nodes' trees differ",
             differing.join(", "),
         ));
@@ -503,7 +504,7 @@ pub fn verify_results(
         "trees",
         format!(
             "{} paths of node1 and node2: equal",
-            thousands(count as u64)
+            format_thousands(count as u64)
         ),
     );
     out.print_step(
@@ -523,9 +524,9 @@ fn list_both_trees(env: &DemoEnv, app: App) -> Result<[String; 2], Failure> {
         env.nodes[1].call_engine::<SyncResponse>(engine::api::Request::Sync {})?;
     } else {
         // A database writes even without clients, so stop it.
-        env.nodes[1].call::<CommandResponse>(&Request::Stop(module_command()))?;
+        env.nodes[1].call_daemon::<CommandResponse>(&Request::Stop(default_module_command()))?;
         for node in &env.nodes {
-            node.wait_for(
+            node.wait_for_status(
                 "stopped",
                 STEP_TIMEOUT,
                 &env.interrupt,
@@ -534,15 +535,15 @@ fn list_both_trees(env: &DemoEnv, app: App) -> Result<[String; 2], Failure> {
             )?;
         }
     }
-    let [first, second] = [spawn_listing(env, 0)?, spawn_listing(env, 1)?]
-        .map(|(child, path)| read_listing(child, path));
+    let [first, second] = [spawn_tree_listing(env, 0)?, spawn_tree_listing(env, 1)?]
+        .map(|(child, path)| read_tree_listing(child, path));
     Ok([first?, second?])
 }
 
-fn spawn_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failure> {
-    let to_failure = failed("cannot list a tree");
+fn spawn_tree_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failure> {
+    let to_failure = io_error_mapper("cannot list a tree");
     let path = env.path(&format!("listing{}", index + 1));
-    let mut command = env.part_command(&env.nodes[index].host, "list");
+    let mut command = env.build_helper_command(&env.nodes[index].host, "list");
     command
         .arg(&env.paths.data)
         .stdout(File::create(&path).map_err(to_failure)?)
@@ -550,8 +551,8 @@ fn spawn_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failur
     Ok((command.spawn().map_err(to_failure)?, path))
 }
 
-fn read_listing(mut child: Child, path: PathBuf) -> Result<String, Failure> {
-    let to_failure = failed("cannot list a tree");
+fn read_tree_listing(mut child: Child, path: PathBuf) -> Result<String, Failure> {
+    let to_failure = io_error_mapper("cannot list a tree");
     if !child.wait().map_err(to_failure)?.success() {
         return Err(to_failure(std::io::Error::other(
             "a file could not be read",
@@ -562,7 +563,7 @@ fn read_listing(mut child: Child, path: PathBuf) -> Result<String, Failure> {
 
 /// Checks that the generated tree still matches its manifest.
 fn check_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
-    let mut command = env.part_command(&env.nodes[1].host, "check-tree");
+    let mut command = env.build_helper_command(&env.nodes[1].host, "check-tree");
     command
         .arg(env.paths.data.join("tree"))
         .arg("--manifest")
@@ -573,14 +574,14 @@ fn check_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
         "files",
         format!(
             "{} of {} match the data written in step 1",
-            thousands(findings.files_equal),
-            thousands(findings.files)
+            format_thousands(findings.files_equal),
+            format_thousands(findings.files)
         ),
     );
     if findings.is_tree_equal() {
         Ok(())
     } else {
-        Err(guarantee_violated(
+        Err(guarantee_violation_error(
             "the tree differs from the data that was written",
             findings.problems.join(", "),
         ))
@@ -611,8 +612,11 @@ mod tests {
             event(3, "fenced"),
             event(4, "peer_serves"),
         ];
-        assert_eq!(refusal_reason(&events, 1), "fenced 3");
-        assert_eq!(refusal_reason(&events, 3), "peer_serves 4");
-        assert_eq!(refusal_reason(&events, last_seq(&events)), "nothing");
+        assert_eq!(find_refusal_reason(&events, 1), "fenced 3");
+        assert_eq!(find_refusal_reason(&events, 3), "peer_serves 4");
+        assert_eq!(
+            find_refusal_reason(&events, last_event_seq(&events)),
+            "nothing"
+        );
     }
 }

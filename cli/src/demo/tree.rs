@@ -4,7 +4,7 @@
 //! time in nanoseconds, links, BLAKE3 digest of the content, symlink target, device number and
 //! extended attributes. Two trees are equal if their listings are.
 
-use super::{failed, on_all_cores};
+use super::{io_error_mapper, map_on_all_cores};
 use fsrepl::report::Failure;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
@@ -24,15 +24,15 @@ pub struct TreeSize {
 }
 
 /// Writes `files` files under `root`, and a line `DIGEST PATH` for each to `manifest`.
-pub fn build(root: &Path, files: u32, manifest: &Path) -> Result<TreeSize, Failure> {
-    let directories = on_all_cores(files.div_ceil(FILES_PER_DIR) as usize, |dir_index| {
+pub fn generate_tree(root: &Path, files: u32, manifest: &Path) -> Result<TreeSize, Failure> {
+    let directories = map_on_all_cores(files.div_ceil(FILES_PER_DIR) as usize, |dir_index| {
         build_directory(root, files, dir_index as u32)
     });
     let (lines, bytes): (String, Vec<u64>) = directories
-        .map_err(failed("cannot build the tree"))?
+        .map_err(io_error_mapper("cannot build the tree"))?
         .into_iter()
         .unzip();
-    fs::write(manifest, lines).map_err(failed("cannot write the tree's digests"))?;
+    fs::write(manifest, lines).map_err(io_error_mapper("cannot write the tree's digests"))?;
     Ok(TreeSize {
         files: files.into(),
         bytes: bytes.iter().sum(),
@@ -90,11 +90,11 @@ const META_DIR: &str = ".understudy";
 const MAX_XATTR_LEN: usize = 64 * 1024;
 
 /// Writes the sorted listing of the tree under `root`. Returns the number of lines.
-pub fn list(root: &Path, out: &mut impl Write) -> io::Result<usize> {
+pub fn write_tree_listing(root: &Path, out: &mut impl Write) -> io::Result<usize> {
     let mut paths = vec![root.to_owned()];
     collect_paths(root, root, &mut paths)?;
     paths.sort_unstable();
-    let lines = on_all_cores(paths.len(), |index| describe_path(root, &paths[index]))?;
+    let lines = map_on_all_cores(paths.len(), |index| describe_path(root, &paths[index]))?;
     // A hard link refers to the first name of its file.
     let mut first: HashMap<u64, usize> = HashMap::new();
     for (index, (inode, links, text)) in lines.into_iter().enumerate() {
@@ -139,7 +139,7 @@ fn describe_path(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     } else if kind.is_symlink() {
         format!(
             "link {}",
-            escaped(fs::read_link(path)?.as_os_str().as_bytes())
+            escape_for_listing(fs::read_link(path)?.as_os_str().as_bytes())
         )
     } else if kind.is_file() {
         format!("file {} {}", meta.size(), hash_content(path)?)
@@ -148,7 +148,7 @@ fn describe_path(root: &Path, path: &Path) -> io::Result<(u64, u64, String)> {
     } else {
         "other".into()
     };
-    let name = escaped(
+    let name = escape_for_listing(
         path.strip_prefix(root)
             .unwrap_or(path)
             .as_os_str()
@@ -199,18 +199,22 @@ fn describe_xattrs(path: &Path) -> io::Result<String> {
     for name in sorted {
         let mut value = vec![0; MAX_XATTR_LEN];
         let length = rustix::fs::lgetxattr(path, name, &mut value)?;
-        text += &format!(" {}={}", escaped(name), blake3::hash(&value[..length]));
+        text += &format!(
+            " {}={}",
+            escape_for_listing(name),
+            blake3::hash(&value[..length])
+        );
     }
     Ok(text)
 }
 
-fn escaped(bytes: &[u8]) -> String {
+fn escape_for_listing(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string().replace(' ', "\\x20")
 }
 
 /// Removes the lines of excluded paths from a listing. The supported pattern forms are `/name`,
 /// `/*suffix` and `/directory/**`.
-pub fn without_excluded(text: &str, excluded: &[String]) -> String {
+pub fn remove_excluded_paths(text: &str, excluded: &[String]) -> String {
     let is_excluded = |path: &str| {
         excluded
             .iter()
@@ -235,7 +239,7 @@ fn matches_pattern(pattern: &str, path: &str) -> bool {
 }
 
 /// Returns the first `limit` paths whose lines differ.
-pub fn differing_paths(a: &str, b: &str, limit: usize) -> Vec<String> {
+pub fn find_differing_paths(a: &str, b: &str, limit: usize) -> Vec<String> {
     let lines = |text: &str| {
         text.lines()
             .map(str::to_owned)
@@ -257,13 +261,13 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{PermissionsExt, symlink};
 
-    fn listing_of(root: &Path) -> String {
+    fn list_tree_to_string(root: &Path) -> String {
         let mut out = Vec::new();
-        list(root, &mut out).expect("readable");
+        write_tree_listing(root, &mut out).expect("readable");
         String::from_utf8(out).expect("text")
     }
 
-    fn sample_tree() -> tempfile::TempDir {
+    fn create_sample_tree() -> tempfile::TempDir {
         let tmp = tempfile::tempdir().expect("a directory");
         fs::create_dir(tmp.path().join("d")).expect("created");
         fs::write(tmp.path().join("d/a b"), "one").expect("written");
@@ -278,19 +282,19 @@ mod tests {
             "/a.pid file\n/d/a.pid file\n/tmp dir\n/tmp/x file\n/ibtmp1 file\n/ibtmp10 file\n";
         let excluded = ["/*.pid", "/tmp/**", "/ibtmp1"].map(str::to_owned);
         assert_eq!(
-            without_excluded(text, &excluded),
+            remove_excluded_paths(text, &excluded),
             "/d/a.pid file\n/tmp dir\n/ibtmp10 file\n"
         );
-        assert_eq!(without_excluded(text, &[]), text);
+        assert_eq!(remove_excluded_paths(text, &[]), text);
     }
 
     #[test]
     fn listing_detects_every_kind_of_change() {
-        let tmp = sample_tree();
+        let tmp = create_sample_tree();
         let path = |name: &str| tmp.path().join(name);
-        let before = listing_of(tmp.path());
+        let before = list_tree_to_string(tmp.path());
         assert_eq!(
-            differing_paths(&before, &listing_of(tmp.path()), 5),
+            find_differing_paths(&before, &list_tree_to_string(tmp.path()), 5),
             Vec::<String>::new()
         );
         assert!(
@@ -313,8 +317,8 @@ mod tests {
         let mut last = before;
         for change in changes {
             change();
-            let now = listing_of(tmp.path());
-            assert!(!differing_paths(&last, &now, 5).is_empty(), "{now}");
+            let now = list_tree_to_string(tmp.path());
+            assert!(!find_differing_paths(&last, &now, 5).is_empty(), "{now}");
             last = now;
         }
     }

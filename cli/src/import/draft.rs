@@ -34,7 +34,8 @@ pub(super) struct Draft {
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Replicate {
-    /// Required if two directories have the same last path component.
+    /// The directory's name in the module. Required if two directories have the same last path
+    /// component.
     pub(super) name: Option<String>,
     pub(super) directory: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -189,7 +190,7 @@ pub(super) fn format_duration(time: Duration) -> String {
 }
 
 /// Formats an address in CIDR notation.
-pub(super) fn with_prefix(address: IpAddr, prefix: u8) -> String {
+pub(super) fn format_cidr(address: IpAddr, prefix: u8) -> String {
     format!("{address}/{prefix}")
 }
 

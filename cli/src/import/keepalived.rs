@@ -4,8 +4,8 @@
 //! keepalived moves addresses but no data. With `--directory`, the result is a mirror, which fails
 //! over as the VRRP instance did. Without it, the result is a single-node service.
 
-use super::draft::{Application, Check, Draft, Replicate, VirtualIp, format_duration, with_prefix};
-use super::{Import, ImportContext, Notes, Source, import_error, rendered_file};
+use super::draft::{Application, Check, Draft, Replicate, VirtualIp, format_cidr, format_duration};
+use super::{Import, ImportContext, Notes, Source, import_error, make_rendered_file};
 use ::cluster::config::ModuleKind;
 use ::cluster::templates::RenderedFile;
 use fsrepl::report::Failure;
@@ -62,32 +62,32 @@ pub fn import_module(
     name: &str,
     source: Source,
     instance_name: Option<&str>,
-    site: &ImportContext,
+    context: &ImportContext,
 ) -> Result<Import, Failure> {
     let mut notes = Notes {
         lines: source.lines,
         ..Notes::new(name)
     };
-    let all = parse(&source.text).map_err(|(line, reason)| {
-        let (file, line) = notes.locate(line);
+    let all = parse_statements(&source.text).map_err(|(line, reason)| {
+        let (file, line) = notes.original_location(line);
         import_error(format!("{file}:{line}: {reason}"), "correct the file")
     })?;
     all.iter()
-        .for_each(|statement| note_top_level(&mut notes, statement));
+        .for_each(|statement| add_notes_for_top_level_statement(&mut notes, statement));
     let (unit, parts) = select_instance(name, &all, instance_name)?;
-    let kind = if site.directories.is_empty() {
+    let kind = if context.directories.is_empty() {
         ModuleKind::Service
     } else {
         ModuleKind::Mirror
     };
-    let mut draft = Draft::new(kind, site.select_nodes(kind)?);
+    let mut draft = Draft::new(kind, context.select_nodes(kind)?);
     if kind == ModuleKind::Service {
         let text = "keepalived moved the address between servers, but this module stays on one. \
              Import it again with `--directory DIR` to create a mirror that fails over with the \
              contents of DIR. An empty directory is enough";
-        notes.todo(parts[0].line, unit, text);
+        notes.add_action_required(parts[0].line, unit, text);
     }
-    for directory in &site.directories {
+    for directory in &context.directories {
         draft.add_directory(Replicate {
             directory: directory.clone(),
             ..Replicate::default()
@@ -96,14 +96,14 @@ pub fn import_module(
     let scripts = all
         .iter()
         .filter(|statement| statement.keyword() == "vrrp_script")
-        .map(|script| (script.value(), script))
+        .map(|script| (script.first_argument(), script))
         .collect();
     let mut reader = InstanceReader {
         notes,
         draft,
         scripts,
         files: Vec::new(),
-        site,
+        context,
         commands: BTreeMap::new(),
     };
     parts.iter().for_each(|part| reader.read_instance(part));
@@ -119,7 +119,7 @@ pub fn import_module(
 }
 
 /// Adds notes for a top-level statement that is not part of an instance.
-fn note_top_level(notes: &mut Notes, statement: &Statement) {
+fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
     let (line, keyword) = (statement.line, statement.keyword());
     match keyword {
         "vrrp_script" | "vrrp_instance" | "vrrp_sync_group" => {}
@@ -129,7 +129,7 @@ fn note_top_level(notes: &mut Notes, statement: &Statement) {
                 .iter()
                 .find(|inner| inner.keyword() == "notification_email")
             {
-                notes.todo(
+                notes.add_action_required(
                     inner.line,
                     "notification_email",
                     "configure the recipients in [notify] of cluster.toml",
@@ -142,7 +142,7 @@ fn note_top_level(notes: &mut Notes, statement: &Statement) {
                 .filter(|word| !word.contains("email") && !word.starts_with("smtp"));
             let others: Vec<&str> = others.collect();
             if !others.is_empty() {
-                notes.info(
+                notes.add_info(
                     line,
                     keyword,
                     format!(
@@ -155,28 +155,28 @@ fn note_top_level(notes: &mut Notes, statement: &Statement) {
         "virtual_server" | "virtual_server_group" => {
             let text = "it balances clients across servers. A module of kind `farm` does that \
                  without a separate load balancer; see docs/farm.md";
-            notes.todo(line, keyword, text);
+            notes.add_action_required(line, keyword, text);
         }
         _ if keyword.starts_with("include") => {
-            notes.todo(
+            notes.add_action_required(
                 line,
                 keyword,
                 format!(
                     "{} was not found: copy it next to the file, or paste its content into the \
                      file, and import again",
-                    statement.value()
+                    statement.first_argument()
                 ),
             );
         }
         _ if keyword.starts_with(['$', '@']) => {
-            notes.todo(
+            notes.add_action_required(
                 line,
                 keyword,
                 "definitions and conditions are not supported: expand them manually and import \
                  again",
             );
         }
-        _ => notes.todo(line, keyword, NOT_IMPORTED),
+        _ => notes.add_action_required(line, keyword, NOT_IMPORTED),
     }
 }
 
@@ -202,22 +202,22 @@ fn select_instance<'a>(
             .flat_map(|inner| &inner.block)
             .flat_map(|line| &line.words);
         let members = names.filter_map(|name| {
-            with_keyword("vrrp_instance").find(|instance| instance.value() == name)
+            with_keyword("vrrp_instance").find(|instance| instance.first_argument() == name)
         });
         let parts: Vec<&Statement> = members.chain([group]).collect();
-        units.push((group.value(), parts));
+        units.push((group.first_argument(), parts));
     }
     for instance in with_keyword("vrrp_instance") {
         if !units
             .iter()
             .any(|(_, parts)| parts.iter().any(|part| std::ptr::eq(*part, instance)))
         {
-            units.push((instance.value(), vec![instance]));
+            units.push((instance.first_argument(), vec![instance]));
         }
     }
     let names: Vec<&str> = units.iter().map(|(name, _)| *name).collect();
     let has = |unit: &(&str, Vec<&Statement>), name| {
-        unit.0 == name || unit.1.iter().any(|part| part.value() == name)
+        unit.0 == name || unit.1.iter().any(|part| part.first_argument() == name)
     };
     let index = match (instance_name, units.len()) {
         (_, 0) => {
@@ -255,7 +255,7 @@ struct InstanceReader<'a> {
     draft: Draft,
     scripts: BTreeMap<&'a str, &'a Statement>,
     files: Vec<RenderedFile>,
-    site: &'a ImportContext,
+    context: &'a ImportContext,
     /// The notify commands by keyword.
     commands: BTreeMap<&'a str, &'a Statement>,
 }
@@ -267,7 +267,7 @@ impl<'a> InstanceReader<'a> {
             .block
             .iter()
             .find(|inner| inner.keyword() == "interface")
-            .map(Statement::value);
+            .map(Statement::first_argument);
         for inner in &part.block {
             let (line, keyword) = (inner.line, inner.keyword());
             match keyword {
@@ -294,7 +294,7 @@ impl<'a> InstanceReader<'a> {
                 }),
                 "notify_master" | "notify_backup" | "notify_fault" | "notify_stop" => {
                     if self.commands.insert(keyword, inner).is_some() {
-                        self.notes.todo(
+                        self.notes.add_action_required(
                             line,
                             keyword,
                             "it appears several times: only the last one was imported",
@@ -302,14 +302,14 @@ impl<'a> InstanceReader<'a> {
                     }
                 }
                 "notify" | "smtp_alert" | "notify_priority_changes" => {
-                    self.notes.todo(
+                    self.notes.add_action_required(
                         line,
                         keyword,
                         "configure notifications about state changes in [notify] of cluster.toml",
                     );
                 }
                 "virtual_routes" | "virtual_rules" => {
-                    self.notes.todo(
+                    self.notes.add_action_required(
                         line,
                         keyword,
                         "they do not move with the address: add them in `start` and remove them \
@@ -319,7 +319,7 @@ impl<'a> InstanceReader<'a> {
                 "group" if part.keyword() == "vrrp_sync_group" => {}
                 "nopreempt" | "preempt_delay" => {}
                 _ if BUILT_IN.contains(&keyword) => {}
-                _ => self.notes.todo(line, keyword, NOT_IMPORTED),
+                _ => self.notes.add_action_required(line, keyword, NOT_IMPORTED),
             }
         }
     }
@@ -331,7 +331,7 @@ impl<'a> InstanceReader<'a> {
             .split_once('/')
             .map_or((one.keyword(), None), |(text, mask)| (text, Some(mask)));
         let Ok(ip) = text.parse::<IpAddr>() else {
-            return self.notes.todo(
+            return self.notes.add_action_required(
                 one.line,
                 one.keyword(),
                 "it is not an IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"",
@@ -340,7 +340,7 @@ impl<'a> InstanceReader<'a> {
         let host_prefix = if ip.is_ipv4() { 32 } else { 128 };
         let given = mask
             .and_then(|mask| mask.parse().ok())
-            .or_else(|| (self.site.prefix_of)(ip));
+            .or_else(|| (self.context.prefix_of)(ip));
         let device = one
             .words
             .iter()
@@ -349,7 +349,7 @@ impl<'a> InstanceReader<'a> {
             .map(String::as_str);
         self.draft.virtual_ip.push(VirtualIp {
             // Without a prefix, keepalived adds a host address.
-            address: with_prefix(ip, given.unwrap_or(host_prefix)),
+            address: format_cidr(ip, given.unwrap_or(host_prefix)),
             interface: device.or(interface).map(str::to_owned),
             on_loss: (self.draft.kind == ModuleKind::Mirror).then_some("failover"),
             reset_connections: None,
@@ -364,7 +364,7 @@ impl<'a> InstanceReader<'a> {
             return;
         }
         let Some(script) = self.scripts.get(name).copied() else {
-            return self.notes.todo(
+            return self.notes.add_action_required(
                 tracked.line,
                 name,
                 "there is no vrrp_script of that name, so no check was created",
@@ -372,16 +372,16 @@ impl<'a> InstanceReader<'a> {
         };
         let get = |keyword: &str| script.block.iter().find(|inner| inner.keyword() == keyword);
         let Some(command) = get("script") else {
-            return self.notes.todo(
+            return self.notes.add_action_required(
                 script.line,
                 name,
                 "it has no `script`, so no check was created",
             );
         };
         let has_weight = tracked.words.iter().any(|word| word == "weight")
-            || get("weight").is_some_and(|weight| weight.value() != "0");
+            || get("weight").is_some_and(|weight| weight.first_argument() != "0");
         if has_weight {
-            self.notes.info(
+            self.notes.add_info(
                 tracked.line,
                 name,
                 "its weight is ignored: a failure of this check always causes a failover",
@@ -400,21 +400,23 @@ impl<'a> InstanceReader<'a> {
             ]
             .contains(&inner.keyword())
             {
-                self.notes.todo(inner.line, inner.keyword(), NOT_IMPORTED);
+                self.notes
+                    .add_action_required(inner.line, inner.keyword(), NOT_IMPORTED);
             }
         }
-        let seconds = |keyword| get(keyword).and_then(|inner| parse_seconds(inner.value()));
+        let seconds =
+            |keyword| get(keyword).and_then(|inner| parse_seconds(inner.first_argument()));
         let times = |keyword| {
             get(keyword)
-                .and_then(|inner| inner.value().parse().ok())
+                .and_then(|inner| inner.first_argument().parse().ok())
                 .filter(|times| (1..=1000).contains(times))
         };
         let interval = seconds("interval").unwrap_or(Duration::from_secs(1));
         let timeout = seconds("timeout").unwrap_or(interval).min(interval);
-        let plain = name
+        let is_valid_file_name = name
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-        let path = if plain {
+        let path = if is_valid_file_name {
             format!("check-{name}")
         } else {
             format!("check-line-{}", script.line)
@@ -422,7 +424,7 @@ impl<'a> InstanceReader<'a> {
         self.add_script(
             &path,
             command,
-            command.value(),
+            command.first_argument(),
             &format!("vrrp_script {name}"),
         );
         self.draft.add_check(Check {
@@ -442,14 +444,14 @@ impl<'a> InstanceReader<'a> {
     fn add_script(&mut self, path: &str, statement: &Statement, command: &str, origin: &str) {
         let program = command.split_whitespace().next().unwrap_or_default();
         if command.contains('$') {
-            self.notes.todo(
+            self.notes.add_action_required(
                 statement.line,
                 origin,
                 format!("`{path}` contains a `$`: replace it with its value from keepalived.conf"),
             );
         }
-        if program.starts_with('/') && !(self.site.file_exists)(program) {
-            self.notes.todo(
+        if program.starts_with('/') && !(self.context.file_exists)(program) {
+            self.notes.add_action_required(
                 statement.line,
                 origin,
                 format!("{program} does not exist on this machine: install it, or change `{path}`"),
@@ -459,9 +461,9 @@ impl<'a> InstanceReader<'a> {
                 "{program} is needed on both nodes and may be removed with keepalived: move it \
                  into the module's directory, and change `{path}`"
             );
-            self.notes.todo(statement.line, origin, text);
+            self.notes.add_action_required(statement.line, origin, text);
         }
-        self.files.push(rendered_file(
+        self.files.push(make_rendered_file(
             path,
             format!("#!/bin/sh\n# {origin} of keepalived.conf\n{command}\n"),
             true,
@@ -483,12 +485,12 @@ impl<'a> InstanceReader<'a> {
         if values("nopreempt").next().is_some() || self.draft.kind != ModuleKind::Mirror {
             return;
         }
-        let (local, remote) = if self.site.local_node.as_ref() == Some(other) {
+        let (local, remote) = if self.context.local_node.as_ref() == Some(other) {
             (other, one)
         } else {
             (one, other)
         };
-        let preferred = if state.value() == "MASTER" {
+        let preferred = if state.first_argument() == "MASTER" {
             local.clone()
         } else {
             remote.clone()
@@ -496,9 +498,9 @@ impl<'a> InstanceReader<'a> {
         let text = format!(
             "preferred_node is {preferred}, because this is the file of {local} and its state is \
              {}: check that this is correct",
-            state.value()
+            state.first_argument()
         );
-        self.notes.info(state.line, "state", text);
+        self.notes.add_info(state.line, "state", text);
         (self.draft.preferred_node, self.draft.failback) = (Some(preferred), Some(true));
     }
 
@@ -514,11 +516,10 @@ impl<'a> InstanceReader<'a> {
         if master.is_none() && stop.is_none() {
             return;
         }
-        for other in others
-            .into_iter()
-            .filter(|other| stop.is_some_and(|stop| stop.value() != other.value()))
-        {
-            self.notes.todo(
+        for other in others.into_iter().filter(|other| {
+            stop.is_some_and(|stop| stop.first_argument() != other.first_argument())
+        }) {
+            self.notes.add_action_required(
                 other.line,
                 other.keyword(),
                 "a module has only one stop script: move this script's actions into `stop`",
@@ -528,16 +529,21 @@ impl<'a> InstanceReader<'a> {
             match statement {
                 Some(statement) => {
                     if statement.words.len() > 2 {
-                        self.notes.info(
+                        self.notes.add_info(
                             statement.line,
                             statement.keyword(),
                             "it ran as another user, but module scripts run as root",
                         );
                     }
-                    self.add_script(path, statement, statement.value(), statement.keyword());
+                    self.add_script(
+                        path,
+                        statement,
+                        statement.first_argument(),
+                        statement.keyword(),
+                    );
                 }
                 None => {
-                    self.notes.todo(
+                    self.notes.add_action_required(
                         0,
                         path,
                         format!(
@@ -545,7 +551,7 @@ impl<'a> InstanceReader<'a> {
                              script to `{path}`"
                         ),
                     );
-                    self.files.push(rendered_file(
+                    self.files.push(make_rendered_file(
                         path,
                         "#!/bin/sh\n# keepalived had no script for this.\n",
                         true,
@@ -588,7 +594,7 @@ impl Statement {
     }
 
     /// Returns the first argument, or an empty string.
-    fn value(&self) -> &str {
+    fn first_argument(&self) -> &str {
         self.words.get(1).map_or("", String::as_str)
     }
 }
@@ -604,7 +610,7 @@ enum Token {
 ///
 /// # Errors
 /// Returns the line number and a description of the first syntax error.
-fn parse(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
+fn parse_statements(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
     // A stack with the statements of each open block. Each block belongs to the last statement of
     // the block below it.
     let mut open: Vec<Vec<Statement>> = vec![Vec::new()];

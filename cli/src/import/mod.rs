@@ -76,17 +76,22 @@ impl Notes {
     }
 
     /// Adds a note that requires action.
-    fn todo(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
-        self.add(true, line, about.into(), text.into());
+    fn add_action_required(
+        &mut self,
+        line: u32,
+        about: impl Into<String>,
+        text: impl Into<String>,
+    ) {
+        self.add_note(true, line, about.into(), text.into());
     }
 
     /// Adds an informational note.
-    fn info(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
-        self.add(false, line, about.into(), text.into());
+    fn add_info(&mut self, line: u32, about: impl Into<String>, text: impl Into<String>) {
+        self.add_note(false, line, about.into(), text.into());
     }
 
-    fn add(&mut self, todo: bool, line: u32, about: String, text: String) {
-        let (file, line) = self.locate(line);
+    fn add_note(&mut self, todo: bool, line: u32, about: String, text: String) {
+        let (file, line) = self.original_location(line);
         self.notes.push(Note {
             todo,
             file,
@@ -97,7 +102,7 @@ impl Notes {
     }
 
     /// Maps a line of the expanded text to its original file and line.
-    fn locate(&self, line: u32) -> (String, u32) {
+    fn original_location(&self, line: u32) -> (String, u32) {
         let location = line
             .checked_sub(1)
             .and_then(|location| self.lines.get(location as usize));
@@ -167,8 +172,12 @@ impl Import {
         mut notes: Vec<Note>,
     ) -> Import {
         notes.sort_by_key(|note| !note.todo);
-        files.insert(0, rendered_file("module.toml", draft.to_toml(), false));
-        files.push(rendered_file("README.md", render_readme(&notes), false));
+        files.insert(0, make_rendered_file("module.toml", draft.to_toml(), false));
+        files.push(make_rendered_file(
+            "README.md",
+            render_readme(&notes),
+            false,
+        ));
         Import {
             kind: draft.kind,
             name,
@@ -183,12 +192,12 @@ fn render_readme(notes: &[Note]) -> String {
     let mut text =
         "# Notes from `understudy import`\nRemove each item when it is resolved.\n".to_owned();
     for note in notes {
-        text += &format!("- {}\n", crate::one_line(&note.to_string()));
+        text += &format!("- {}\n", crate::to_single_line(&note.to_string()));
     }
     text
 }
 
-fn rendered_file(path: &str, text: impl Into<String>, executable: bool) -> RenderedFile {
+fn make_rendered_file(path: &str, text: impl Into<String>, executable: bool) -> RenderedFile {
     RenderedFile {
         path: path.into(),
         bytes: text.into().into_bytes(),

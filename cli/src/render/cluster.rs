@@ -1,13 +1,13 @@
 //! Renders the cluster status as text: the `status` overview, event lines, changes between two
 //! polls, and the monitoring plugin line.
 
-use super::{format_age, format_bytes, resync_progress};
+use super::{format_age, format_bytes, format_resync_progress};
 use crate::engine::api::ConflictCopyInfo;
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
-use crate::output::{data_state_name, one_line, state_name};
+use crate::output::{data_state_name, state_name, to_single_line};
 use cluster::failover::Readiness;
 use cluster::health::snapshot::CRASH_CONSISTENT;
-use cluster::health::{self, HealthSummary, Level, evaluate};
+use cluster::health::{self, HealthSummary, Level, evaluate_module_health};
 use cluster::module::events::{Entry, EventKind};
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use std::time::SystemTime;
@@ -16,12 +16,12 @@ use std::time::SystemTime;
 const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"];
 
 /// Renders all modules, followed by the findings. `colours` enables terminal colours.
-pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
+pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
     let quorum = match status.quorum.kind.as_str() {
         "" | "none" => "no quorum".to_owned(),
         _ => format!("quorum: {}", status.quorum.description),
     };
-    let mut text = one_line(&format!(
+    let mut text = to_single_line(&format!(
         "cluster {}, seen from {}; {} nodes, {quorum}",
         status.cluster,
         status.node,
@@ -34,17 +34,17 @@ pub fn cluster(status: &ClusterStatus, now: SystemTime, colours: bool) -> String
     }
     for module in &status.modules {
         text += "\n";
-        text += &module_block(module, &health_summary(status, module, now), now, colours);
+        text += &render_module_block(module, &health_summary(status, module, now), now, colours);
     }
     let findings = status
         .findings
         .clone()
-        .unwrap_or_else(|| health::findings(status));
+        .unwrap_or_else(|| health::collect_findings(status));
     if !findings.is_empty() {
         text += "\nneeds attention:\n";
         findings
             .iter()
-            .for_each(|finding| text += &(one_line(&format!("  {}", finding.text)) + "\n"));
+            .for_each(|finding| text += &(to_single_line(&format!("  {}", finding.text)) + "\n"));
     }
     text
 }
@@ -59,11 +59,11 @@ pub fn health_summary(
     module
         .verdict
         .clone()
-        .unwrap_or_else(|| evaluate(module, &status.quorum, now))
+        .unwrap_or_else(|| evaluate_module_health(module, &status.quorum, now))
 }
 
 /// Renders a health summary as up to three lines: the situation, any data loss, and the next step.
-pub fn summary_lines(health: &HealthSummary) -> Vec<String> {
+pub fn render_health_lines(health: &HealthSummary) -> Vec<String> {
     let next_step = if health.next_step.is_empty() {
         String::new()
     } else {
@@ -73,17 +73,17 @@ pub fn summary_lines(health: &HealthSummary) -> Vec<String> {
     lines
         .into_iter()
         .filter(|line| !line.is_empty())
-        .map(|line| one_line(&format!("  {line}")))
+        .map(|line| to_single_line(&format!("  {line}")))
         .collect()
 }
 
-fn module_block(
+fn render_module_block(
     module: &ModuleStatus,
     health: &HealthSummary,
     now: SystemTime,
     colours: bool,
 ) -> String {
-    let head = one_line(&format!(
+    let head = to_single_line(&format!(
         "{}  {}  {} [{}]",
         module.name,
         module.kind,
@@ -100,15 +100,23 @@ fn module_block(
     } else {
         head
     }];
-    lines.extend(summary_lines(health));
+    lines.extend(render_health_lines(health));
     lines.push(String::new());
-    lines.extend(table(module, now, colours));
-    lines.extend(detail_lines(module).iter().map(|line| one_line(line)));
+    lines.extend(render_node_table(module, now, colours));
+    lines.extend(
+        render_detail_lines(module)
+            .iter()
+            .map(|line| to_single_line(line)),
+    );
     lines.join("\n") + "\n"
 }
 
-fn table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
-    let rows: Vec<[String; 6]> = module.nodes.iter().map(|on| row(on, now)).collect();
+fn render_node_table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
+    let rows: Vec<[String; 6]> = module
+        .nodes
+        .iter()
+        .map(|on| build_node_row(on, now))
+        .collect();
     let width = |column: usize| {
         let cells = rows.iter().map(|row| row[column].chars().count());
         cells.chain([HEADERS[column].len()]).max().unwrap_or(0)
@@ -132,12 +140,12 @@ fn table(module: &ModuleStatus, now: SystemTime, colours: bool) -> Vec<String> {
     let mut lines = vec![line(HEADERS, None)];
     for (row, on) in rows.iter().zip(&module.nodes) {
         let cells: [&str; 6] = std::array::from_fn(|column| row[column].as_str());
-        lines.push(line(cells, colours.then(|| colour(on))));
+        lines.push(line(cells, colours.then(|| state_colour_code(on))));
     }
     lines
 }
 
-fn row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
+fn build_node_row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
     let ready = match on.readiness {
         Readiness::Ready => "yes",
         Readiness::Transient => "soon",
@@ -151,7 +159,7 @@ fn row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
     let since = on
         .since
         .as_deref()
-        .map_or_else(|| "-".to_owned(), |since| age(since, now));
+        .map_or_else(|| "-".to_owned(), |since| format_age_since(since, now));
     let data = on
         .data
         .clone()
@@ -166,12 +174,12 @@ fn row(on: &ModuleOnNode, now: SystemTime) -> [String; 6] {
         since,
         reason,
     ]
-    .map(|cell| one_line(&cell))
+    .map(|cell| to_single_line(&cell))
 }
 
 /// Returns the ANSI colour of a node's state: green, yellow, red, or none if an operator stopped
 /// it.
-fn colour(on: &ModuleOnNode) -> &'static str {
+fn state_colour_code(on: &ModuleOnNode) -> &'static str {
     match on.readiness {
         _ if !on.reachable => "31",
         Readiness::Ready if on.state == "ALONE" => "33",
@@ -182,7 +190,7 @@ fn colour(on: &ModuleOnNode) -> &'static str {
     }
 }
 
-fn age(since: &str, now: SystemTime) -> String {
+fn format_age_since(since: &str, now: SystemTime) -> String {
     let age = humantime::parse_rfc3339(since)
         .ok()
         .map(|since| now.duration_since(since).unwrap_or_default());
@@ -190,7 +198,7 @@ fn age(since: &str, now: SystemTime) -> String {
 }
 
 /// Renders the detail lines below the node table.
-fn detail_lines(module: &ModuleStatus) -> Vec<String> {
+fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
     let mut lines = Vec::new();
     for directory in &module.directory_states {
         lines.push(format!(
@@ -205,7 +213,7 @@ fn detail_lines(module: &ModuleStatus) -> Vec<String> {
         module
             .resync
             .as_ref()
-            .map(|resync| format!("  resync    {}", resync_progress(resync))),
+            .map(|resync| format!("  resync    {}", format_resync_progress(resync))),
     );
     if let Some(lag) = module
         .lag
@@ -217,7 +225,7 @@ fn detail_lines(module: &ModuleStatus) -> Vec<String> {
             lag.seconds
         ));
     }
-    lines.extend(transports(module));
+    lines.extend(format_transports(module));
     for address in &module.virtual_ips {
         let interface = address
             .interface
@@ -251,7 +259,7 @@ fn detail_lines(module: &ModuleStatus) -> Vec<String> {
 }
 
 /// Formats the replication transport of the reachable nodes; per node, unless both use the same.
-fn transports(module: &ModuleStatus) -> Option<String> {
+fn format_transports(module: &ModuleStatus) -> Option<String> {
     let in_use: Vec<_> = module
         .nodes
         .iter()
@@ -304,7 +312,7 @@ fn format_conflict_copy(copy: &ConflictCopyInfo) -> String {
 
 /// Renders the pre-resync snapshot of a running or interrupted resync.
 fn format_snapshot(state: &SnapshotStatus) -> String {
-    format!("  snapshot  {}", super::snapshot_summary(state))
+    format!("  snapshot  {}", super::format_snapshot_summary(state))
 }
 
 /// Renders each farm server's share of the clients.
@@ -330,22 +338,22 @@ fn format_farm(module: &ModuleStatus) -> Option<String> {
 }
 
 /// Renders an event as a progress line of a running command.
-pub fn step(entry: &Entry) -> String {
+pub fn format_progress_event(entry: &Entry) -> String {
     let state = if entry.state.is_empty() {
         String::new()
     } else {
         format!("{}  ", entry.state)
     };
-    one_line(&format!(
+    to_single_line(&format!(
         "  {}  {state}{} [{}]",
         entry.node, entry.reason, entry.reason_code
     ))
 }
 
 /// Renders an event as a line of `understudy log`.
-pub fn log_line(entry: &Entry) -> String {
+pub fn format_log_line(entry: &Entry) -> String {
     if entry.kind == EventKind::Output {
-        return one_line(&format!(
+        return to_single_line(&format!(
             "{}  {}  | {}",
             entry.time, entry.node, entry.reason
         ));
@@ -360,7 +368,7 @@ pub fn log_line(entry: &Entry) -> String {
     } else {
         format!(" -> {}", entry.consequence)
     };
-    one_line(&format!(
+    to_single_line(&format!(
         "{}  {}  {state:<6}  {} [{}]{consequence}",
         entry.time, entry.node, entry.reason, entry.reason_code
     ))
@@ -379,7 +387,7 @@ fn kind_label(kind: EventKind) -> &'static str {
 }
 
 /// Returns a one-line summary such as `db: PRIM on node1, SECOND on node2`.
-pub fn summary(module: &ModuleStatus) -> String {
+pub fn format_module_summary(module: &ModuleStatus) -> String {
     let nodes: Vec<String> = module
         .nodes
         .iter()
@@ -392,17 +400,17 @@ pub fn summary(module: &ModuleStatus) -> String {
             format!("{state} on {}", on.node)
         })
         .collect();
-    one_line(&format!("{}: {}", module.name, nodes.join(", ")))
+    to_single_line(&format!("{}: {}", module.name, nodes.join(", ")))
 }
 
 /// Returns one line per change since `before`, or the whole state if `before` is `None`.
-pub fn changes(before: Option<&ClusterStatus>, now: &ClusterStatus) -> Vec<String> {
+pub fn describe_status_changes(before: Option<&ClusterStatus>, now: &ClusterStatus) -> Vec<String> {
     let mut lines = Vec::new();
     for module in &now.modules {
         let old = before.and_then(|before| before.module(&module.name));
         for on in &module.nodes {
             if old
-                .and_then(|old| old.on_node(&on.node))
+                .and_then(|old| old.state_on_node(&on.node))
                 .is_none_or(|old| change_key(old) != change_key(on))
             {
                 let state = if on.reachable {
@@ -436,7 +444,7 @@ pub fn changes(before: Option<&ClusterStatus>, now: &ClusterStatus) -> Vec<Strin
     {
         lines.push(format!("{}  was removed", module.name));
     }
-    lines.iter().map(|line| one_line(line)).collect()
+    lines.iter().map(|line| to_single_line(line)).collect()
 }
 
 fn change_key(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
@@ -452,11 +460,15 @@ fn change_key(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
 /// Returns the monitoring plugin's exit code (0 OK, 1 warning, 2 critical) and output line.
 ///
 /// If `only` names a module, findings about the nodes are omitted.
-pub fn plugin_line(status: &ClusterStatus, only: Option<&str>, now: SystemTime) -> (u8, String) {
+pub fn render_monitoring_output(
+    status: &ClusterStatus,
+    only: Option<&str>,
+    now: SystemTime,
+) -> (u8, String) {
     let findings = status
         .findings
         .clone()
-        .unwrap_or_else(|| health::findings(status));
+        .unwrap_or_else(|| health::collect_findings(status));
     let findings = findings.into_iter().filter(|finding| {
         finding.level != Level::Ok && (only.is_none() || !finding.module.is_empty())
     });
@@ -472,13 +484,13 @@ pub fn plugin_line(status: &ClusterStatus, only: Option<&str>, now: SystemTime) 
     let found = bad
         .chain(findings.map(|finding| (finding.level, finding.text)))
         .collect();
-    plugin_text(
+    format_monitoring_result(
         found,
         || {
             status
                 .modules
                 .iter()
-                .map(summary)
+                .map(format_module_summary)
                 .collect::<Vec<_>>()
                 .join("; ")
         },
@@ -488,7 +500,7 @@ pub fn plugin_line(status: &ClusterStatus, only: Option<&str>, now: SystemTime) 
 
 /// Formats the plugin's exit code and line from `found`. `ok_text` supplies the text if nothing was
 /// found.
-pub fn plugin_text(
+pub fn format_monitoring_result(
     mut found: Vec<(Level, String)>,
     ok_text: impl Fn() -> String,
     modules: usize,
@@ -508,7 +520,7 @@ pub fn plugin_text(
         text
     };
     // In plugin output, `|` starts the performance data.
-    let text = crate::output::one_line(&text).replace('|', "/");
+    let text = crate::output::to_single_line(&text).replace('|', "/");
     let code = match level {
         Level::Ok => 0,
         Level::Warning => 1,

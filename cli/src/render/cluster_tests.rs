@@ -8,7 +8,7 @@ fn now() -> SystemTime {
     humantime::parse_rfc3339("2026-11-23T21:00:00Z").expect("a time")
 }
 
-fn healthy() -> Value {
+fn healthy_status_json() -> Value {
     json!({
         "schema": 1, "cluster": "shop", "node": "alpha", "version": "0.1.0", "config_digest": "d",
         "quorum": { "kind": "Witness", "words": "the witness" },
@@ -32,14 +32,14 @@ fn healthy() -> Value {
     })
 }
 
-fn read(value: &Value) -> ClusterStatus {
+fn parse_status(value: &Value) -> ClusterStatus {
     serde_json::from_value(value.clone()).expect("a status")
 }
 
 #[test]
 fn healthy_cluster_is_rendered() {
     assert_eq!(
-        cluster(&read(&healthy()), now(), false),
+        render_cluster_status(&parse_status(&healthy_status_json()), now(), false),
         "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\
          \n\
          db  mirror  OK [in_sync]\n  db is running on alpha. beta is in sync and takes over if \
@@ -49,7 +49,7 @@ fn healthy_cluster_is_rendered() {
          alpha [in_sync]\n  address   10.0.0.100/24 (eth0) on alpha\n  checks    sql passes\n"
     );
     assert_eq!(
-        cluster::plugin_line(&read(&healthy()), None, now()),
+        cluster::render_monitoring_output(&parse_status(&healthy_status_json()), None, now()),
         (
             0,
             "UNDERSTUDY OK - db: PRIM on alpha, SECOND on beta | modules=1 critical=0 warning=0"
@@ -61,11 +61,11 @@ fn healthy_cluster_is_rendered() {
 #[test]
 fn transport_is_listed_per_node_only_if_the_nodes_differ() {
     let transport_line = |status: &Value| {
-        let text = cluster(&read(status), now(), false);
+        let text = render_cluster_status(&parse_status(status), now(), false);
         let line = text.lines().find(|line| line.starts_with("  transport"));
         line.map(str::to_owned)
     };
-    let mut status = healthy();
+    let mut status = healthy_status_json();
     assert_eq!(transport_line(&status), None);
     for node in 0..2 {
         status["modules"][0]["nodes"][node]["transport"] = json!({ "name": "io_uring" });
@@ -85,8 +85,8 @@ fn transport_is_listed_per_node_only_if_the_nodes_differ() {
 }
 
 /// Returns a status with an unreachable peer and several other problems.
-fn unhealthy() -> Value {
-    let mut status = healthy();
+fn unhealthy_status_json() -> Value {
+    let mut status = healthy_status_json();
     status["nodes"][1]["reachable"] = json!(false);
     let module = &mut status["modules"][0];
     module["nodes"][0]["state"] = json!("ALONE");
@@ -105,7 +105,7 @@ fn unhealthy() -> Value {
 
 #[test]
 fn problems_are_listed_with_next_steps() {
-    let text = cluster(&read(&unhealthy()), now(), false);
+    let text = render_cluster_status(&parse_status(&unhealthy_status_json()), now(), false);
     for line in [
         "db  mirror  WARNING [peer_silent]",
         "  db is running on alpha. beta is unreachable.",
@@ -132,16 +132,19 @@ fn problems_are_listed_with_next_steps() {
             "{line}\nin\n{text}"
         );
     }
-    assert_eq!(cluster::plugin_line(&read(&unhealthy()), None, now()).0, 1);
+    assert_eq!(
+        cluster::render_monitoring_output(&parse_status(&unhealthy_status_json()), None, now()).0,
+        1
+    );
 }
 
 #[test]
 fn outage_is_critical_and_listed_first() {
-    let mut status = unhealthy();
+    let mut status = unhealthy_status_json();
     status["modules"][0]["nodes"][0]["state"] = json!("WAIT");
     status["modules"][0]["nodes"][0]["readiness"] = json!("not_ready");
     status["modules"][0]["nodes"][0]["reason"] = json!("outdated | waits");
-    let (code, line) = cluster::plugin_line(&read(&status), None, now());
+    let (code, line) = cluster::render_monitoring_output(&parse_status(&status), None, now());
     assert_eq!(code, 2);
     assert!(
         line.starts_with(
@@ -155,27 +158,27 @@ fn outage_is_critical_and_listed_first() {
 
 #[test]
 fn stop_by_operator_is_a_warning() {
-    let mut status = healthy();
+    let mut status = healthy_status_json();
     for index in 0..2 {
         let on = &mut status["modules"][0]["nodes"][index];
         on["state"] = json!("STOP");
         on["readiness"] = json!("not_ready");
         on["reason_code"] = json!("stopped");
     }
-    let (code, line) = cluster::plugin_line(&read(&status), Some("db"), now());
+    let (code, line) = cluster::render_monitoring_output(&parse_status(&status), Some("db"), now());
     assert_eq!(code, 1, "{line}");
     assert!(line.contains("is stopped on all nodes"), "{line}");
 }
 
 #[test]
 fn networks_versions_and_files_are_compared() {
-    let mut status = healthy();
+    let mut status = healthy_status_json();
     status["nodes"][1]["networks"][1] =
         json!({ "network": 1, "state": "down", "silence_seconds": 12.4 });
     status["nodes"][1]["version"] = json!("0.2.0");
     status["nodes"][1]["config_digest"] = json!("e");
     status["modules"][0]["failover"] = json!(false);
-    let texts: Vec<String> = health::findings(&read(&status))
+    let texts: Vec<String> = health::collect_findings(&parse_status(&status))
         .into_iter()
         .map(|finding| finding.text)
         .collect();
@@ -189,7 +192,7 @@ fn networks_versions_and_files_are_compared() {
         ]
     );
     assert_eq!(
-        cluster::plugin_line(&read(&status), Some("db"), now())
+        cluster::render_monitoring_output(&parse_status(&status), Some("db"), now())
             .1
             .matches("network")
             .count(),
@@ -200,11 +203,11 @@ fn networks_versions_and_files_are_compared() {
 
 #[test]
 fn progress_farms_and_colours_are_rendered() {
-    let mut status = healthy();
+    let mut status = healthy_status_json();
     status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
     status["modules"][0]["kind"] = json!("farm");
     status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
-    let text = cluster(&read(&status), now(), true);
+    let text = render_cluster_status(&parse_status(&status), now(), true);
     assert!(
         text.contains("  resync    content: 1 of 2 files, 50 B of 100 B (50 %)\n"),
         "{text}"
@@ -222,9 +225,9 @@ fn progress_farms_and_colours_are_rendered() {
 
 #[test]
 fn empty_or_malformed_status_is_tolerated() {
-    assert!(cluster(&read(&json!({})), now(), false).contains("no modules"));
+    assert!(render_cluster_status(&parse_status(&json!({})), now(), false).contains("no modules"));
     let malformed = json!({ "modules": [{ "name": "a\nb", "kept": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
-    let text = cluster(&read(&malformed), now(), false);
+    let text = render_cluster_status(&parse_status(&malformed), now(), false);
     assert!(
         text.contains("a b  ") && text.contains("yesterday"),
         "{text}"
@@ -233,11 +236,14 @@ fn empty_or_malformed_status_is_tolerated() {
 
 #[test]
 fn watch_prints_only_changes() {
-    let (before, after) = (read(&healthy()), read(&unhealthy()));
-    assert_eq!(cluster::changes(None, &before).len(), 3);
-    assert!(cluster::changes(Some(&before), &before).is_empty());
+    let (before, after) = (
+        parse_status(&healthy_status_json()),
+        parse_status(&unhealthy_status_json()),
+    );
+    assert_eq!(cluster::describe_status_changes(None, &before).len(), 3);
+    assert!(cluster::describe_status_changes(Some(&before), &before).is_empty());
     assert_eq!(
-        cluster::changes(Some(&before), &after),
+        cluster::describe_status_changes(Some(&before), &after),
         [
             "db  alpha  ALONE  in sync with beta [in_sync]",
             "db  beta  (SECOND)  unreachable; was SECOND: in sync with alpha [unreachable]",
@@ -245,7 +251,7 @@ fn watch_prints_only_changes() {
         ]
     );
     assert_eq!(
-        cluster::changes(Some(&before), &ClusterStatus::default()),
+        cluster::describe_status_changes(Some(&before), &ClusterStatus::default()),
         ["db  was removed"]
     );
 }
@@ -258,11 +264,11 @@ fn events_are_rendered_as_single_lines() {
     }))
     .expect("an event");
     assert_eq!(
-        cluster::step(&entry),
+        cluster::format_progress_event(&entry),
         "  alpha  ALONE  continuing without beta: lost [degraded]"
     );
     assert_eq!(
-        cluster::log_line(&entry),
+        cluster::format_log_line(&entry),
         "2026-11-23T21:00:00.5Z  alpha  ALONE   continuing without beta: lost [degraded] -> \
          running degraded"
     );

@@ -1,7 +1,7 @@
 //! The facts gathered about a systemd unit and its processes.
 //!
 //! Paths and names are untrusted input, because the service's user chose them. None contains a
-//! control character ([`is_plain`]).
+//! control character ([`is_printable_path`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -54,17 +54,17 @@ impl Unit {
     }
 
     /// Returns the value of a property, or an empty string if it is missing.
-    pub fn get(&self, property: &str) -> &str {
+    pub fn get_property(&self, property: &str) -> &str {
         self.0.get(property).map_or("", String::as_str)
     }
 
     /// Returns the unit's canonical name, including its type suffix.
     pub fn name(&self) -> &str {
-        self.get("Id")
+        self.get_property("Id")
     }
 
     pub fn user(&self) -> &str {
-        match self.get("User") {
+        match self.get_property("User") {
             "" => "root",
             user => user,
         }
@@ -73,20 +73,20 @@ impl Unit {
     /// Returns true if the unit has running processes that can be inspected.
     pub fn is_running(&self) -> bool {
         matches!(
-            self.get("ActiveState"),
+            self.get_property("ActiveState"),
             "active" | "reloading" | "refreshing"
         )
     }
 
     /// Parses a duration property. Returns `None` if it is infinite or missing.
-    pub fn time(&self, property: &str) -> Option<Duration> {
-        humantime::parse_duration(self.get(property)).ok()
+    pub fn parse_duration_property(&self, property: &str) -> Option<Duration> {
+        humantime::parse_duration(self.get_property(property)).ok()
     }
 
     /// Returns the absolute paths in a list property, without systemd's prefix characters.
-    pub fn paths(&self, property: &str) -> Vec<PathBuf> {
+    pub fn parse_path_property(&self, property: &str) -> Vec<PathBuf> {
         let words = self
-            .get(property)
+            .get_property(property)
             .split_whitespace()
             .map(|word| word.trim_start_matches(['-', '+', '!', ':', '@']));
         words
@@ -96,7 +96,7 @@ impl Unit {
     }
 
     /// Returns the units in list properties, except those that every service has.
-    pub fn units(&self, properties: &[&str]) -> BTreeSet<String> {
+    pub fn list_related_units(&self, properties: &[&str]) -> BTreeSet<String> {
         let ordinary = |unit: &&str| {
             let kind = unit.rsplit_once('.').map_or("", |(_, kind)| kind);
             !matches!(kind, "service" | "socket" | "timer" | "path")
@@ -105,7 +105,7 @@ impl Unit {
         };
         let all = properties
             .iter()
-            .flat_map(|property| self.get(property).split_whitespace());
+            .flat_map(|property| self.get_property(property).split_whitespace());
         all.filter(|unit| !ordinary(unit))
             .map(str::to_owned)
             .collect()
@@ -113,25 +113,28 @@ impl Unit {
 
     /// Translates a path in the service's mount namespace to the host path, according to
     /// `BindPaths`.
-    pub fn host_path(&self, path: &Path) -> PathBuf {
-        let mut bound = self.get("BindPaths").split_whitespace().filter_map(|word| {
-            let mut parts = word.trim_start_matches('-').split(':');
-            let (from, to) = (parts.next()?, parts.next()?);
-            path.strip_prefix(to)
-                .ok()
-                .map(|rest| Path::new(from).join(rest))
-        });
+    pub fn translate_to_host_path(&self, path: &Path) -> PathBuf {
+        let mut bound = self
+            .get_property("BindPaths")
+            .split_whitespace()
+            .filter_map(|word| {
+                let mut parts = word.trim_start_matches('-').split(':');
+                let (from, to) = (parts.next()?, parts.next()?);
+                path.strip_prefix(to)
+                    .ok()
+                    .map(|rest| Path::new(from).join(rest))
+            });
         bound.next().unwrap_or_else(|| path.to_owned())
     }
 
     /// Returns the directories that systemd manages for the service in /var/lib (`StateDirectory`).
     pub fn state_directories(&self) -> Vec<PathBuf> {
-        let base = if self.get("DynamicUser") == "yes" {
+        let base = if self.get_property("DynamicUser") == "yes" {
             "/var/lib/private"
         } else {
             "/var/lib"
         };
-        self.get("StateDirectory")
+        self.get_property("StateDirectory")
             .split_whitespace()
             .map(|name| Path::new(base).join(name))
             .collect()
@@ -145,9 +148,9 @@ pub enum Evidence {
     Open,
     /// A file has changed since the service was started.
     Changed,
-    /// The unit declares that it may write there.
+    /// The unit declares that the service may write in the directory.
     Declared,
-    /// It belongs to the service's own user.
+    /// The directory belongs to the service's own user.
     Owned,
 }
 
@@ -171,11 +174,11 @@ pub struct Port {
 /// The addresses on which a port is reachable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// It listens on all addresses and accepted a connection to 127.0.0.1.
+    /// The service listens on all addresses and accepted a connection to 127.0.0.1.
     All,
-    /// It listens only on 127.0.0.1.
+    /// The service listens only on 127.0.0.1.
     Loopback,
-    /// It listens only on one address of this machine, or is not reachable at 127.0.0.1.
+    /// The service listens only on one address of this machine, or is not reachable at 127.0.0.1.
     Other,
 }
 
@@ -187,18 +190,18 @@ pub struct ServiceFacts {
     /// recorded.
     pub evidence: BTreeSet<(PathBuf, Evidence)>,
     pub local: BTreeSet<(PathBuf, LocalKind)>,
-    /// The users other than root that its processes run as. Many services drop privileges
+    /// The users other than root that the service's processes run as. Many services drop privileges
     /// themselves.
     pub users: BTreeSet<String>,
-    /// The executables of its processes.
+    /// The executables of the service's processes.
     pub programs: BTreeSet<PathBuf>,
     pub ports: BTreeSet<Port>,
     /// The system's ephemeral port range. Such ports change with each start.
     pub ephemeral_ports: Option<(u16, u16)>,
-    /// Whether its processes see a different file system, because of a container or a separate root
-    /// directory.
+    /// Whether the service's processes see a different file system, because of a container or a
+    /// separate root directory.
     pub confined: bool,
-    /// Its existing configuration files.
+    /// The service's existing configuration files.
     pub settings: BTreeSet<PathBuf>,
 }
 
@@ -214,7 +217,7 @@ impl ServiceFacts {
 
 /// Returns true if `path` is UTF-8 without control characters, so that it is safe in a comment or a
 /// list.
-pub fn is_plain(path: &Path) -> bool {
+pub fn is_printable_path(path: &Path) -> bool {
     path.to_str()
         .is_some_and(|text| !text.chars().any(char::is_control))
 }

@@ -10,15 +10,17 @@ mod facts;
 #[cfg(test)]
 mod tests;
 
-use crate::one_line;
+use crate::to_single_line;
 use cluster::config::limits::MAX_DIRECTORIES;
 use cluster::templates::Values;
-pub use facts::{Evidence, LocalKind, PROPERTIES, Port, Reach, ServiceFacts, Unit, is_plain};
+pub use facts::{
+    Evidence, LocalKind, PROPERTIES, Port, Reach, ServiceFacts, Unit, is_printable_path,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The template that is filled in.
+/// The name of the module template on which every proposal is based.
 pub const TEMPLATE: &str = "mirror";
 
 /// A proposed module: template values, extra tables and explanations.
@@ -40,9 +42,9 @@ pub struct Proposal {
 impl Proposal {
     /// Returns the rendered `module.toml` with the explanations as a leading comment and the extra
     /// tables appended.
-    pub fn complete_module_file(&self, module: &[u8]) -> Vec<u8> {
+    pub fn annotate_module_file(&self, module: &[u8]) -> Vec<u8> {
         let reasons: String = self
-            .explanation()
+            .render_explanation()
             .lines()
             .map(|line| format!("# {line}\n"))
             .collect();
@@ -55,7 +57,7 @@ impl Proposal {
     }
 
     /// Returns the explanations, the open questions, and the step to take before the first start.
-    pub fn explanation(&self) -> String {
+    pub fn render_explanation(&self) -> String {
         let mut text = String::new();
         for (title, lines) in [
             ("Observations and conclusions:", &self.reasons),
@@ -66,7 +68,7 @@ impl Proposal {
             // module file.
             lines
                 .iter()
-                .for_each(|line| text += &format!("\n- {}", one_line(line)));
+                .for_each(|line| text += &format!("\n- {}", to_single_line(line)));
             text.push('\n');
         }
         let units = self.units.join(" ");
@@ -175,7 +177,7 @@ const SYSTEM: [&str; 16] = [
 ];
 
 /// Classifies a directory to which a service writes.
-pub fn classify(directory: &Path) -> PathClass {
+pub fn classify_directory(directory: &Path) -> PathClass {
     let within = |list: &[&str]| list.iter().any(|top| directory.starts_with(top));
     if within(&LOCAL) || directory.starts_with("/var/tmp") {
         return PathClass::Local;
@@ -199,11 +201,11 @@ pub fn classify(directory: &Path) -> PathClass {
 
 /// Proposes a module for the service. `directory`, if given, overrides the detected data
 /// directories.
-pub fn propose(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal, Refusal> {
+pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal, Refusal> {
     let unit = &facts.unit;
     if ["RootDirectory", "RootImage"]
         .iter()
-        .any(|property| !unit.get(property).is_empty())
+        .any(|property| !unit.get_property(property).is_empty())
     {
         return Err(Refusal::OwnRoot);
     }
@@ -222,7 +224,7 @@ pub fn propose(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal
             Refusal::Stopped
         });
     }
-    add_replication(facts, &directories, &mut proposal);
+    add_replicated_directories(facts, &directories, &mut proposal);
     add_port_checks(facts, &mut proposal);
     add_timeouts(unit, &mut proposal);
     add_drift_checks(facts, &directories, &mut proposal);
@@ -239,7 +241,7 @@ pub fn propose(facts: &ServiceFacts, directory: Option<&str>) -> Result<Proposal
 /// rather than to the unit.
 fn starts_container(unit: &Unit) -> bool {
     let program = unit
-        .get("ExecStart")
+        .get_property("ExecStart")
         .split_whitespace()
         .find_map(|word| word.strip_prefix("path="));
     let name = program.and_then(|program| program.rsplit('/').next());
@@ -264,12 +266,15 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
         BTreeSet::new(),
         BTreeSet::new(),
     );
-    for (directory, sign) in &facts.evidence {
-        match classify(directory) {
-            PathClass::Data(top) => drop(data.entry(top).or_default().insert((directory, *sign))),
+    for (directory, evidence) in &facts.evidence {
+        match classify_directory(directory) {
+            PathClass::Data(top) => {
+                data.entry(top).or_default().insert((directory, *evidence));
+            }
             PathClass::Local => drop(local.insert(directory.as_path())),
-            // A unit seldom writes to the system paths that it is merely allowed to.
-            PathClass::System if *sign != Evidence::Declared => {
+            // System paths that the unit merely declares as writable are ignored, because services
+            // seldom write to them.
+            PathClass::System if *evidence != Evidence::Declared => {
                 system.insert(directory.as_path());
             }
             PathClass::System => {}
@@ -289,7 +294,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
             .any(|program| program.starts_with(&top));
         let written: BTreeSet<&Path> = signs
             .iter()
-            .filter(|(directory, sign)| *sign != Evidence::Owned && !logs(directory))
+            .filter(|(directory, evidence)| *evidence != Evidence::Owned && !logs(directory))
             .map(|(directory, _)| *directory)
             .collect();
         if written.is_empty() && programs {
@@ -298,10 +303,16 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
                  Install the same version on both servers",
                 top.display()
             ));
-        } else if written.is_empty() && signs.iter().all(|(_, sign)| *sign != Evidence::Owned) {
+        } else if written.is_empty()
+            && signs
+                .iter()
+                .all(|(_, evidence)| *evidence != Evidence::Owned)
+        {
             local.extend(signs.iter().map(|(directory, _)| *directory));
         } else if programs {
-            found.push(choose_within_program_dir(&top, &written, facts, proposal));
+            found.push(choose_data_within_program_dir(
+                &top, &written, facts, proposal,
+            ));
         } else if !found.iter().any(|above| top.starts_with(above)) {
             found.push(top);
         }
@@ -335,7 +346,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
 
 /// Chooses the part of a program directory to replicate: the only subdirectory that is written, if
 /// there is just one, or else all of it.
-fn choose_within_program_dir(
+fn choose_data_within_program_dir(
     top: &Path,
     written: &BTreeSet<&Path>,
     facts: &ServiceFacts,
@@ -381,7 +392,11 @@ fn join_paths(paths: &BTreeSet<&Path>) -> String {
         .join(", ")
 }
 
-fn add_replication(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
+fn add_replicated_directories(
+    facts: &ServiceFacts,
+    directories: &[PathBuf],
+    proposal: &mut Proposal,
+) {
     let mut clear = Vec::new();
     for (index, directory) in directories.iter().enumerate() {
         let mut excluded = Vec::new();
@@ -390,7 +405,11 @@ fn add_replication(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut
             .iter()
             .filter(|(path, _)| path.starts_with(directory) && path != directory)
         {
-            let Some(pattern) = path.strip_prefix(directory).ok().and_then(literal_pattern) else {
+            let Some(pattern) = path
+                .strip_prefix(directory)
+                .ok()
+                .and_then(build_literal_pattern)
+            else {
                 continue;
             };
             excluded.push(if *kind == LocalKind::Logs {
@@ -407,9 +426,12 @@ fn add_replication(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut
             .evidence
             .iter()
             .filter(|(path, _)| path.starts_with(directory))
-            .map(|(_, sign)| *sign)
+            .map(|(_, evidence)| *evidence)
             .collect();
-        let reasons: Vec<&str> = signs.iter().map(|sign| describe_evidence(*sign)).collect();
+        let reasons: Vec<&str> = signs
+            .iter()
+            .map(|evidence| describe_evidence(*evidence))
+            .collect();
         let reasons = if reasons.is_empty() {
             "it was specified with --set".to_owned()
         } else {
@@ -431,25 +453,28 @@ fn add_replication(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut
                 .insert("directory".into(), shown.to_string());
             proposal
                 .values
-                .insert("exclude".into(), join_bounded(excluded, ","));
+                .insert("exclude".into(), join_within_length_limit(excluded, ","));
         } else {
             let name = shown.to_string().trim_matches('/').replace('/', "-");
-            let exclude: Vec<String> = excluded.iter().map(|pattern| quoted(pattern)).collect();
+            let exclude: Vec<String> = excluded
+                .iter()
+                .map(|pattern| quote_toml_string(pattern))
+                .collect();
             proposal.tables += &format!(
                 "\n[[replicate]]\nname = {}\ndirectory = {}\nexclude = [{}]\n",
-                quoted(&name),
-                quoted(&shown.to_string()),
+                quote_toml_string(&name),
+                quote_toml_string(&shown.to_string()),
                 exclude.join(", ")
             );
         }
     }
     proposal
         .values
-        .insert("clear".into(), join_bounded(clear, " "));
+        .insert("clear".into(), join_within_length_limit(clear, " "));
 }
 
-fn describe_evidence(sign: Evidence) -> &'static str {
-    match sign {
+fn describe_evidence(evidence: Evidence) -> &'static str {
+    match evidence {
         Evidence::Open => "files in it are open for writing",
         Evidence::Changed => "files in it have changed since the service started",
         Evidence::Declared => "the unit declares it as its data",
@@ -459,7 +484,7 @@ fn describe_evidence(sign: Evidence) -> &'static str {
 
 /// Joins as many items as fit into a template value. Dropping further PID files or settings is
 /// harmless.
-fn join_bounded(items: Vec<String>, separator: &str) -> String {
+fn join_within_length_limit(items: Vec<String>, separator: &str) -> String {
     let mut remaining = 1000_usize;
     let fits = |item: &String| {
         remaining = remaining.saturating_sub(item.len() + separator.len());
@@ -474,14 +499,14 @@ fn join_bounded(items: Vec<String>, separator: &str) -> String {
 
 /// Returns a pattern that matches only `path`, or `None` if the path contains characters that are
 /// special in patterns or lists.
-fn literal_pattern(path: &Path) -> Option<String> {
+fn build_literal_pattern(path: &Path) -> Option<String> {
     let text = path.to_str()?;
     (!text.contains(['*', '?', '[', ']', '{', '}', '\\', '!', ',', '"']))
         .then(|| format!("/{text}"))
 }
 
 /// Quotes `text` as a TOML string. It contains no control characters.
-fn quoted(text: &str) -> String {
+fn quote_toml_string(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
@@ -552,11 +577,11 @@ const STOP_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
 
 fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
     let start = unit
-        .time("TimeoutStartUSec")
+        .parse_duration_property("TimeoutStartUSec")
         .unwrap_or(MIN_START_TIMEOUT)
         .max(MIN_START_TIMEOUT);
     let stop = unit
-        .time("TimeoutStopUSec")
+        .parse_duration_property("TimeoutStopUSec")
         .map_or(DEFAULT_STOP_TIMEOUT, |time| time + STOP_TIMEOUT_MARGIN);
     let mut set = |key: &str, time: Duration| {
         proposal
@@ -565,7 +590,7 @@ fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
     };
     set("start_timeout", start);
     set("stop_timeout", stop);
-    let reason = match unit.time("TimeoutStopUSec") {
+    let reason = match unit.parse_duration_property("TimeoutStopUSec") {
         Some(_) => "systemd's own timeout plus a margin",
         None => "systemd sets no limit, but a failover must not wait forever",
     };
@@ -579,7 +604,7 @@ fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
 /// servers.
 fn add_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
     let (unit, user) = (&facts.unit, facts.user());
-    if unit.get("DynamicUser") == "yes" {
+    if unit.get_property("DynamicUser") == "yes" {
         let user = "whether its user has the same UID on both servers: systemd creates the user \
              at each start (see `systemctl show -p UID`)";
         proposal.unknown.push(user.into());
@@ -608,13 +633,13 @@ fn add_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mu
         ));
         proposal
             .values
-            .insert("alike_files".into(), join_bounded(files, " "));
+            .insert("alike_files".into(), join_within_length_limit(files, " "));
     }
 }
 
 /// Records the units that trigger this one, that it needs, and that depend on it.
 fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
-    let triggers = unit.units(&["TriggeredBy"]);
+    let triggers = unit.list_related_units(&["TriggeredBy"]);
     if !triggers.is_empty() {
         let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");
         proposal.reasons.push(format!(
@@ -628,7 +653,7 @@ fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
         .chain([unit.name().to_owned()])
         .collect();
     for needed in unit
-        .units(&["Requires", "BindsTo", "Wants"])
+        .list_related_units(&["Requires", "BindsTo", "Wants"])
         .difference(&triggers)
     {
         proposal.unknown.push(format!(
@@ -636,7 +661,7 @@ fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
              (such as a database), make it a module too and list it in depends_on"
         ));
     }
-    for other in unit.units(&["RequiredBy", "BoundBy", "ConsistsOf"]) {
+    for other in unit.list_related_units(&["RequiredBy", "BoundBy", "ConsistsOf"]) {
         proposal.unknown.push(format!(
             "whether clients need {other}: systemd stops it together with {}, and it is not \
              restarted unless the module's scripts do so",

@@ -1,11 +1,11 @@
 //! Checks the modules proposed for typical vendor services.
 
 use super::*;
-use cluster::templates::{find, render};
+use cluster::templates::{find_template, render_template};
 
 /// Returns the facts of a running service. `properties` override the defaults, and `open` lists the
 /// directories in which it has open files.
-fn service(properties: &str, open: &[&str]) -> ServiceFacts {
+fn make_service_facts(properties: &str, open: &[&str]) -> ServiceFacts {
     let defaults = "Id=shop.service\n\
          LoadState=loaded\n\
          ActiveState=active\n\
@@ -38,12 +38,12 @@ fn service(properties: &str, open: &[&str]) -> ServiceFacts {
     }
 }
 
-fn paths<const N: usize>(paths: [&str; N]) -> BTreeSet<PathBuf> {
+fn make_path_set<const N: usize>(paths: [&str; N]) -> BTreeSet<PathBuf> {
     paths.into_iter().map(PathBuf::from).collect()
 }
 
 /// Renders the proposed module, validates it like `config check`, and returns it parsed.
-fn module(proposal: &Proposal) -> toml::Table {
+fn render_and_validate_module(proposal: &Proposal) -> toml::Table {
     let dir = tempfile::tempdir().expect("a directory");
     let node = |number: u32| {
         format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")
@@ -56,12 +56,12 @@ fn module(proposal: &Proposal) -> toml::Table {
     std::fs::write(dir.path().join("cluster.toml"), cluster).expect("written");
     let module_dir = dir.path().join("modules/shop");
     std::fs::create_dir_all(&module_dir).expect("made");
-    let mut files = render(
-        find(TEMPLATE).expect("the template exists"),
+    let mut files = render_template(
+        find_template(TEMPLATE).expect("the template exists"),
         &proposal.values,
     )
     .unwrap_or_else(|err| panic!("{err}"));
-    files[0].bytes = proposal.complete_module_file(&files[0].bytes);
+    files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
     for file in &files {
         let path = module_dir.join(&file.path);
         std::fs::write(&path, &file.bytes).expect("written");
@@ -77,7 +77,7 @@ fn module(proposal: &Proposal) -> toml::Table {
     text.parse().expect("TOML")
 }
 
-fn replicated(module: &toml::Table) -> Vec<&str> {
+fn list_replicated_directories(module: &toml::Table) -> Vec<&str> {
     let all = module["replicate"].as_array().expect("a list");
     all.iter()
         .map(|entry| entry["directory"].as_str().expect("text"))
@@ -93,17 +93,17 @@ fn assert_contains(lines: &[String], expected: &str) {
 
 #[test]
 fn data_is_replicated_but_programs_are_not() {
-    let mut facts = service(
+    let mut facts = make_service_facts(
         "EnvironmentFiles=/etc/default/shop (ignore_errors=yes)",
         &["/var/lib/shop/db", "/var/log/shop", "/opt/shop/logs"],
     );
-    facts.programs = paths(["/opt/shop/jre/bin/java"]);
+    facts.programs = make_path_set(["/opt/shop/jre/bin/java"]);
     facts.local = BTreeSet::from([
         (PathBuf::from("/opt/shop/logs"), LocalKind::Logs),
         (PathBuf::from("/var/lib/shop/shop.pid"), LocalKind::PidFile),
     ]);
     facts.evidence.insert(("/opt/shop".into(), Evidence::Owned));
-    facts.settings = paths(["/etc/default/shop"]);
+    facts.settings = make_path_set(["/etc/default/shop"]);
     facts.ports = BTreeSet::from(
         [
             (8005, Reach::Loopback),
@@ -112,10 +112,10 @@ fn data_is_replicated_but_programs_are_not() {
         ]
         .map(|(number, reach)| Port { number, reach }),
     );
-    let proposal = propose(&facts, None).expect("a proposal");
-    let module = module(&proposal);
+    let proposal = propose_module(&facts, None).expect("a proposal");
+    let module = render_and_validate_module(&proposal);
     assert_eq!(
-        replicated(&module),
+        list_replicated_directories(&module),
         ["/var/lib/shop"],
         "writing only logs is no reason to replicate the programs"
     );
@@ -158,22 +158,28 @@ fn data_is_replicated_but_programs_are_not() {
 
 #[test]
 fn two_data_directories_share_one_module() {
-    let facts = service("", &["/srv/a/files", "/srv/a", "/srv/b/x/y", "/tmp"]);
-    let module = module(&propose(&facts, None).expect("a proposal"));
-    assert_eq!(replicated(&module), ["/srv/a", "/srv/b"]);
+    let facts = make_service_facts("", &["/srv/a/files", "/srv/a", "/srv/b/x/y", "/tmp"]);
+    let module = render_and_validate_module(&propose_module(&facts, None).expect("a proposal"));
+    assert_eq!(list_replicated_directories(&module), ["/srv/a", "/srv/b"]);
 }
 
 #[test]
 fn data_among_programs_selects_the_smallest_directory() {
-    let mut facts = service("User=", &["/opt/app/data/db", "/opt/app/conf"]);
-    facts.programs = paths(["/opt/app/bin/server"]);
-    let proposal = propose(&facts, None).expect("a proposal");
-    assert_eq!(replicated(&module(&proposal)), ["/opt/app"]);
+    let mut facts = make_service_facts("User=", &["/opt/app/data/db", "/opt/app/conf"]);
+    facts.programs = make_path_set(["/opt/app/bin/server"]);
+    let proposal = propose_module(&facts, None).expect("a proposal");
+    assert_eq!(
+        list_replicated_directories(&render_and_validate_module(&proposal)),
+        ["/opt/app"]
+    );
     assert_contains(&proposal.unknown, "is replicated with its programs");
 
     facts.evidence = [("/opt/app/data/db".into(), Evidence::Open)].into();
-    let proposal = propose(&facts, None).expect("a proposal");
-    assert_eq!(replicated(&module(&proposal)), ["/opt/app/data"]);
+    let proposal = propose_module(&facts, None).expect("a proposal");
+    assert_eq!(
+        list_replicated_directories(&render_and_validate_module(&proposal)),
+        ["/opt/app/data"]
+    );
     assert_contains(&proposal.unknown, "--set directory=/opt/app");
 }
 
@@ -181,8 +187,9 @@ fn data_among_programs_selects_the_smallest_directory() {
 fn triggers_and_dependencies_of_an_instance_are_reported() {
     let unit = "Id=shop@1.service\nTriggeredBy=shop@1.socket\n\
                 Requires=shop@1.socket postgresql.service sysinit.target\nRequiredBy=worker.service\nTimeoutStopUSec=infinity";
-    let proposal = propose(&service(unit, &["/var/lib/shop/1"]), None).expect("a proposal");
-    let module = module(&proposal);
+    let proposal =
+        propose_module(&make_service_facts(unit, &["/var/lib/shop/1"]), None).expect("a proposal");
+    let module = render_and_validate_module(&proposal);
     assert_eq!(
         module["variables"]["APP_UNIT"].as_str(),
         Some("shop@1.service")
@@ -203,33 +210,39 @@ fn triggers_and_dependencies_of_an_instance_are_reported() {
 
 #[test]
 fn containers_and_chroots_are_refused() {
-    let podman = service(
+    let podman = make_service_facts(
         "ExecStart={ path=/usr/bin/podman ; argv[]=/usr/bin/podman run shop ; }",
         &["/srv/a"],
     );
-    assert_eq!(propose(&podman, None).unwrap_err(), Refusal::Container);
+    assert_eq!(
+        propose_module(&podman, None).unwrap_err(),
+        Refusal::Container
+    );
     let confined = ServiceFacts {
         confined: true,
-        ..service("", &["/data/x"])
+        ..make_service_facts("", &["/data/x"])
     };
-    assert_eq!(propose(&confined, None).unwrap_err(), Refusal::Container);
     assert_eq!(
-        propose(&service("RootDirectory=/srv/root", &[]), None).unwrap_err(),
+        propose_module(&confined, None).unwrap_err(),
+        Refusal::Container
+    );
+    assert_eq!(
+        propose_module(&make_service_facts("RootDirectory=/srv/root", &[]), None).unwrap_err(),
         Refusal::OwnRoot
     );
 }
 
 #[test]
 fn embedded_database_is_replicated_and_template_suggested() {
-    let mut facts = service("", &["/var/lib/shop/pg/base", "/var/lib/shop/files"]);
-    facts.programs = paths(["/usr/lib/postgresql/15/bin/postgres", "/usr/bin/java"]);
+    let mut facts = make_service_facts("", &["/var/lib/shop/pg/base", "/var/lib/shop/files"]);
+    facts.programs = make_path_set(["/usr/lib/postgresql/15/bin/postgres", "/usr/bin/java"]);
     // A directory named `log` is not excluded unless it was seen to contain only logs.
     facts
         .evidence
         .insert(("/var/lib/shop/derby/log".into(), Evidence::Changed));
-    let proposal = propose(&facts, None).expect("a proposal");
-    let module = module(&proposal);
-    assert_eq!(replicated(&module), ["/var/lib/shop"]);
+    let proposal = propose_module(&facts, None).expect("a proposal");
+    let module = render_and_validate_module(&proposal);
+    assert_eq!(list_replicated_directories(&module), ["/var/lib/shop"]);
     assert!(
         module["replicate"][0]["exclude"]
             .as_array()
@@ -243,19 +256,20 @@ fn embedded_database_is_replicated_and_template_suggested() {
 /// configuration.
 #[test]
 fn process_names_cannot_inject_configuration() {
-    let mut proposal = propose(&service("", &["/srv/a"]), None).expect("a proposal");
+    let mut proposal =
+        propose_module(&make_service_facts("", &["/srv/a"]), None).expect("a proposal");
     proposal
         .unknown
         .push("why x\n[fence]\ncommand = 1 (pid 7) is there".into());
-    assert!(module(&proposal).get("fence").is_none());
+    assert!(render_and_validate_module(&proposal).get("fence").is_none());
 }
 
 #[test]
 fn stopped_service_is_judged_by_its_unit_only() {
-    let mut facts = service("ActiveState=inactive", &[]);
-    assert_eq!(propose(&facts, None).unwrap_err(), Refusal::Stopped);
+    let mut facts = make_service_facts("ActiveState=inactive", &[]);
+    assert_eq!(propose_module(&facts, None).unwrap_err(), Refusal::Stopped);
     assert_eq!(
-        propose(&service("", &["/var/log/shop"]), None).unwrap_err(),
+        propose_module(&make_service_facts("", &["/var/log/shop"]), None).unwrap_err(),
         Refusal::NoWrites
     );
     facts.evidence = [
@@ -263,20 +277,26 @@ fn stopped_service_is_judged_by_its_unit_only() {
         ("/etc/shop".into(), Evidence::Declared),
     ]
     .into();
-    let proposal = propose(&facts, None).expect("a proposal");
+    let proposal = propose_module(&facts, None).expect("a proposal");
     assert!(
         proposal.unknown[0].contains("Start it and run this command again"),
         "{:?}",
         proposal.unknown
     );
-    assert_eq!(replicated(&module(&proposal)), ["/var/lib/shop"]);
-    let named = propose(&facts, Some("/data/shop")).expect("a proposal");
-    assert_eq!(replicated(&module(&named)), ["/data/shop"]);
+    assert_eq!(
+        list_replicated_directories(&render_and_validate_module(&proposal)),
+        ["/var/lib/shop"]
+    );
+    let named = propose_module(&facts, Some("/data/shop")).expect("a proposal");
+    assert_eq!(
+        list_replicated_directories(&render_and_validate_module(&named)),
+        ["/data/shop"]
+    );
 }
 
 #[test]
-fn directories_are_classified() {
-    let data = |path: &str| match classify(Path::new(path)) {
+fn directories_are_classified_as_data_local_or_system() {
+    let data = |path: &str| match classify_directory(Path::new(path)) {
         PathClass::Data(top) => top.display().to_string(),
         other => format!("{other:?}"),
     };
@@ -302,7 +322,7 @@ fn directories_are_classified() {
 }
 
 #[test]
-fn properties_are_read() {
+fn systemctl_show_properties_are_parsed() {
     let text = "Id=a.service\n\
          ExecStart={ path=/a ; }\n\
          ExecStart={ path=/b ; }\n\
@@ -312,11 +332,11 @@ fn properties_are_read() {
          StateDirectory=a b/c";
     let unit = Unit::parse(text);
     assert_eq!(
-        unit.paths("ReadWritePaths"),
+        unit.parse_path_property("ReadWritePaths"),
         [Path::new("/var/lib/a"), Path::new("/srv/a")]
     );
     assert_eq!(
-        unit.host_path(Path::new("/data/x")),
+        unit.translate_to_host_path(Path::new("/data/x")),
         Path::new("/srv/real/x")
     );
     assert_eq!(
@@ -326,5 +346,8 @@ fn properties_are_read() {
             Path::new("/var/lib/private/b/c")
         ]
     );
-    assert_eq!((unit.user(), unit.time("TimeoutStopUSec")), ("root", None));
+    assert_eq!(
+        (unit.user(), unit.parse_duration_property("TimeoutStopUSec")),
+        ("root", None)
+    );
 }

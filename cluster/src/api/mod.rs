@@ -151,7 +151,8 @@ pub struct ModuleCommand {
     pub node: Option<String>,
     /// Reports the consequences without changing anything.
     pub dry_run: bool,
-    /// The new value of a switch. If absent, it is true.
+    /// The new on/off value for the `failover`, `checks`, `drain` and `guard` commands. If absent,
+    /// it is true.
     pub on: Option<bool>,
     /// For a promotion, the kind of data loss that the operator accepts.
     pub accept: Option<Accept>,
@@ -180,7 +181,7 @@ impl Request {
     }
 
     /// Returns the node that must handle this request, if it names one.
-    pub fn node(&self) -> Option<&str> {
+    pub fn target_node(&self) -> Option<&str> {
         match self {
             Request::ReadLog(LogRequest { node, .. })
             | Request::RestoreSnapshot { node, .. }
@@ -190,7 +191,7 @@ impl Request {
     }
 
     /// Returns the command name that the operator uses, such as `start`.
-    pub fn verb(&self) -> String {
+    pub fn command_name(&self) -> String {
         serde_json::json!(self)["verb"]
             .as_str()
             .unwrap_or_default()
@@ -307,9 +308,9 @@ pub struct TextFile {
 pub struct DataSummary {
     /// The number of files, symlinks and devices, not counting excluded ones.
     pub files: u64,
-    /// Their total apparent size in bytes.
+    /// The total apparent size of the counted files, in bytes.
     pub bytes: u64,
-    /// The disk space that they use, in bytes.
+    /// The disk space that the counted files use, in bytes.
     pub used_bytes: u64,
     /// The free space in bytes on the file system of the first directory.
     pub free_bytes: u64,
@@ -395,14 +396,14 @@ pub struct ConfigPushResponse {
     pub nodes: Vec<NodePushResult>,
 }
 
-/// The result of a push to one node.
+/// The result of a configuration push to one node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePushResult {
     pub node: String,
     pub answer: PushOutcome,
 }
 
-/// The outcome of a push.
+/// The outcome of a configuration push.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PushOutcome {
@@ -455,7 +456,7 @@ pub struct NodeReplaceResponse {
     pub unreachable: Vec<String>,
 }
 
-/// A node that rejects the previous server from now on.
+/// A node that has recorded a node replacement and rejects the replaced server from now on.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeReplaceResult {
@@ -528,7 +529,7 @@ mod tests {
             (&json!("promote"), &json!("pg"), &json!("first"))
         );
         let line = json!({ "schema": 1, "verb": "engine", "args": { "module": "pg", "node": null, "directory": null, "verb": "sync", "args": null } });
-        let Request::Engine(to) = fsrepl::node::control::parse(line).unwrap() else {
+        let Request::Engine(to) = fsrepl::node::control::parse_request(line).unwrap() else {
             panic!("expected an engine request")
         };
         assert_eq!(
@@ -536,11 +537,12 @@ mod tests {
             ("pg", engine::Request::Sync {})
         );
         assert_eq!(
-            fsrepl::node::control::parse::<Request>(json!({ "verb": "ping" })).unwrap(),
+            fsrepl::node::control::parse_request::<Request>(json!({ "verb": "ping" })).unwrap(),
             Request::Ping {}
         );
-        let unknown = fsrepl::node::control::parse::<Request>(json!({ "verb": "fly", "args": {} }))
-            .unwrap_err();
+        let unknown =
+            fsrepl::node::control::parse_request::<Request>(json!({ "verb": "fly", "args": {} }))
+                .unwrap_err();
         assert!(unknown.to_string().contains("fly"), "{unknown}");
     }
 }

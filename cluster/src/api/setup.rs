@@ -101,7 +101,8 @@ pub struct ModuleCheckResult {
     /// The services that currently run the application and must be stopped so that the module can
     /// manage it.
     pub services: Vec<NodeService>,
-    /// The facts of a node that runs the module. They are exchanged only between daemons.
+    /// The properties of a node that runs the module, which must be equal on all nodes. They are
+    /// exchanged only between daemons.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(skip)]
     pub facts: Option<crate::config::compare::NodeFacts>,

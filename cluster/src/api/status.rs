@@ -166,9 +166,9 @@ pub struct ModuleStatus {
     pub nodes: Vec<ModuleOnNode>,
     pub resync: Option<Resync>,
     pub can_fail_over: CanFailOver,
-    #[serde(deserialize_with = "null_as_empty")]
+    #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub virtual_ips: Vec<Address>,
-    #[serde(deserialize_with = "null_as_empty")]
+    #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub kept: Vec<ConflictCopyInfo>,
     /// The pre-resync snapshot of the responding node.
     pub consistent: Option<SnapshotStatus>,
@@ -179,7 +179,7 @@ pub struct ModuleStatus {
     pub crash_consistent: bool,
     /// The checks of the serving node, plus the failing checks of the responding node. If no node
     /// is serving, all checks of the responding node.
-    #[serde(deserialize_with = "null_as_empty")]
+    #[serde(deserialize_with = "deserialize_null_as_empty")]
     pub checks: Vec<CheckStatus>,
     /// Whether automatic failover is enabled.
     pub failover: bool,
@@ -220,7 +220,7 @@ pub struct ModuleState {
     pub phase: String,
     /// The last failure that has not been resolved.
     pub trouble: Option<LastFailure>,
-    /// The application's own output about that failure.
+    /// The application's own output about the last unresolved failure.
     #[serde(rename = "said")]
     pub application_output: Option<String>,
     /// Whether the engine is connected to the peer's engine.
@@ -301,7 +301,7 @@ pub struct FarmOnNode {
 pub struct Service {
     /// The start time (RFC 3339). It is empty if unknown.
     pub since: String,
-    /// The downtime before this start, in seconds.
+    /// The downtime before this start of the service, in seconds.
     #[serde(rename = "away_seconds")]
     pub downtime_seconds: Option<f64>,
     /// Whether the node had every acknowledged write.
@@ -319,11 +319,11 @@ pub struct CanFailOver {
 }
 
 impl CanFailOver {
-    /// The reason code of a secondary that could not obtain a grant.
+    /// The reason code of a secondary that could not obtain permission to take over.
     pub const CANNOT_REQUEST: &str = "cannot_ask";
 
     /// Creates a result stating that failover is not possible now.
-    pub fn no(reason: &str, code: &str) -> CanFailOver {
+    pub fn not_possible(reason: &str, code: &str) -> CanFailOver {
         CanFailOver {
             now: false,
             reason: reason.to_owned(),
@@ -332,10 +332,10 @@ impl CanFailOver {
     }
 
     /// Creates a result stating that failover is possible now.
-    pub fn yes(reason: &str, code: &str) -> CanFailOver {
+    pub fn possible(reason: &str, code: &str) -> CanFailOver {
         CanFailOver {
             now: true,
-            ..CanFailOver::no(reason, code)
+            ..CanFailOver::not_possible(reason, code)
         }
     }
 }
@@ -369,7 +369,7 @@ pub struct CheckStatus {
     pub node: Option<String>,
 }
 
-fn null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+fn deserialize_null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     value: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(value)?.unwrap_or_default())
@@ -395,7 +395,7 @@ impl ClusterStatus {
 
 impl ModuleStatus {
     /// Returns the module's state on `node`.
-    pub fn on_node(&self, node: &str) -> Option<&ModuleOnNode> {
+    pub fn state_on_node(&self, node: &str) -> Option<&ModuleOnNode> {
         self.nodes.iter().find(|entry| entry.node == node)
     }
 
@@ -411,7 +411,7 @@ impl ModuleStatus {
 
     /// Returns true for a mirror that has no replica yet, so that the source of the first sync must
     /// still be chosen.
-    pub fn is_new(&self) -> bool {
+    pub fn is_mirror_without_replica(&self) -> bool {
         self.is_mirror()
             && self
                 .nodes

@@ -3,7 +3,7 @@
 
 use super::system::{self, Interface, PortUsage};
 use super::{Cluster, Launch, Module, NodeConfig, Quorum};
-use crate::quorum::fence::longest_suspension;
+use crate::quorum::fence::longest_io_suspension;
 use fsrepl::wire::keys::KeyRing;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -78,27 +78,27 @@ impl ConfigFindings<'_> {
         });
     }
 
-    fn error(&mut self, text: impl Into<String>, hint: impl Into<String>) {
+    fn add_error(&mut self, text: impl Into<String>, hint: impl Into<String>) {
         self.add(Severity::Error, text, hint);
     }
 }
 
 /// Returns the nodes whose addresses are configured on this machine. Normally there is one.
-pub fn local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
+pub fn find_local_nodes(cluster: &Cluster) -> Vec<&NodeConfig> {
     cluster
         .nodes
         .iter()
         .filter(|node| {
             node.networks
                 .iter()
-                .any(|network| system::is_local(network.bind))
+                .any(|network| system::is_local_address(network.bind))
         })
         .collect()
 }
 
 /// Returns the prefix length of the local network that contains `address`, if there is one.
-pub fn prefix_of(address: IpAddr) -> Option<u8> {
-    system::interfaces()
+pub fn find_local_prefix_length(address: IpAddr) -> Option<u8> {
+    system::list_interfaces()
         .iter()
         .filter(|interface| interface.contains(address))
         .map(|interface| interface.prefix)
@@ -109,15 +109,19 @@ pub fn prefix_of(address: IpAddr) -> Option<u8> {
 ///
 /// The checks read files and bind ports, but change nothing. A directory that a running engine has
 /// mounted counts as valid, because the engine has already checked it.
-pub fn check_local(cluster: &Cluster, modules: &[Module], node: &NodeConfig) -> Vec<ConfigFinding> {
+pub fn check_local_node(
+    cluster: &Cluster,
+    modules: &[Module],
+    node: &NodeConfig,
+) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
     let mut findings = ConfigFindings {
         subject: format!("node {}", node.name),
         all: &mut all,
     };
-    check_keys(cluster, &mut findings);
-    check_addresses(cluster, node, &mut findings);
-    check_commands(cluster, &mut findings);
+    check_keys_and_credentials(cluster, &mut findings);
+    check_node_addresses(cluster, node, &mut findings);
+    check_fence_and_notify_commands(cluster, &mut findings);
     check_fence_times(cluster, &mut findings);
     all.extend(
         modules
@@ -136,33 +140,38 @@ pub fn check_module(module: &Module) -> Vec<ConfigFinding> {
         all: &mut all,
     };
     check_directories(module, &mut findings);
-    check_virtual_ips(module, &system::interfaces(), &mut findings);
+    check_virtual_ips(module, &system::list_interfaces(), &mut findings);
     check_application(module, &mut findings);
     all
 }
 
-fn check_keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     if let Err(error) = KeyRing::load(&cluster.key_file) {
-        findings.error(
+        findings.add_error(
             error.to_string(),
             "create it with `understudy keygen`, or copy it from another node",
         );
     }
     if let Some(Quorum::Witness { key_file, .. }) = &cluster.quorum {
         if let Err(error) = KeyRing::load(key_file) {
-            findings.error(
+            findings.add_error(
                 error.to_string(),
                 "copy the key file that the witness has for this cluster",
             );
         } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
-            findings.error(
+            findings.add_error(
                 "the witness key is the same as the cluster key",
                 "create a separate key for the witness, which must only be able to vote",
             );
         }
     }
     if let Some(Quorum::Etcd(etcd)) = &cluster.quorum {
-        check_files(etcd.files(), etcd.secrets(), "[quorum]", findings);
+        check_credential_files(
+            etcd.required_files(),
+            etcd.secret_files(),
+            "[quorum]",
+            findings,
+        );
         if etcd.ca.is_none() {
             findings.add(
                 Severity::Warning,
@@ -173,7 +182,7 @@ fn check_keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
         }
     }
     if let Some(tls) = &cluster.http.tls {
-        check_files(
+        check_credential_files(
             [&tls.certificate, &tls.key, &tls.token_file].into_iter(),
             [&tls.key, &tls.token_file].into_iter(),
             "[http]",
@@ -182,7 +191,7 @@ fn check_keys(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-fn check_files<'a>(
+fn check_credential_files<'a>(
     all: impl Iterator<Item = &'a PathBuf>,
     secret: impl Iterator<Item = &'a PathBuf>,
     table: &str,
@@ -190,7 +199,7 @@ fn check_files<'a>(
 ) {
     for file in all {
         if let Err(error) = std::fs::File::open(file) {
-            findings.error(
+            findings.add_error(
                 format!("cannot read {} ({error})", file.display()),
                 format!("install the file, or correct {table}"),
             );
@@ -198,7 +207,7 @@ fn check_files<'a>(
     }
     for file in secret {
         if std::fs::metadata(file).is_ok_and(|metadata| metadata.mode() & 0o077 != 0) {
-            findings.error(
+            findings.add_error(
                 format!("{} is accessible to other users", file.display()),
                 format!("chmod 600 {}", file.display()),
             );
@@ -206,10 +215,10 @@ fn check_files<'a>(
     }
 }
 
-fn check_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
+fn check_node_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFindings<'_>) {
     for network in &node.networks {
-        if !system::is_local(network.bind) {
-            findings.error(
+        if !system::is_local_address(network.bind) {
+            findings.add_error(
                 format!("its address {} is not on this machine", network.bind),
                 "configure it on an interface, or correct it in cluster.toml",
             );
@@ -232,14 +241,19 @@ fn check_addresses(cluster: &Cluster, node: &NodeConfig, findings: &mut ConfigFi
                 .map(|tls| (false, tls.port, "http.tls_port")),
         );
         for (udp, port, key) in required_ports {
-            check_port((network.bind, port), udp, key, findings);
+            check_port_available((network.bind, port), udp, key, findings);
         }
     }
 }
 
 /// Checks that a port is free or is held by an understudy daemon.
-fn check_port(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFindings<'_>) {
-    let PortUsage::InUse(holder) = system::port_usage(at.into(), udp) else {
+fn check_port_available(
+    at: (IpAddr, u16),
+    udp: bool,
+    key: &str,
+    findings: &mut ConfigFindings<'_>,
+) {
+    let PortUsage::InUse(holder) = system::probe_port_usage(at.into(), udp) else {
         return;
     };
     let protocol = if udp { "UDP" } else { "TCP" };
@@ -248,13 +262,13 @@ fn check_port(at: (IpAddr, u16), udp: bool, key: &str, findings: &mut ConfigFind
         Some(name) => format!("held by {name}"),
         None => "held by another process".into(),
     };
-    findings.error(
+    findings.add_error(
         format!("port {} ({key}, {protocol}) of {} is {holder}", at.1, at.0),
         "stop that process, or set another port in [ports] on all nodes",
     );
 }
 
-fn check_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     let fence = cluster
         .fence
         .as_ref()
@@ -269,7 +283,8 @@ fn check_commands(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-/// Few fence devices cut the power in less time than this.
+/// The shortest `[fence] delay` that is accepted without a warning. Few fence devices cut the power
+/// in less time.
 const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
 
 fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
@@ -286,7 +301,7 @@ fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
             "set it to more than the time that the agent needs to cut the power",
         );
     }
-    let needed = longest_suspension(&cluster.profile, fence.delay, fence.timeout);
+    let needed = longest_io_suspension(&cluster.profile, fence.delay, fence.timeout);
     if needed > cluster.profile.suspend_timeout {
         findings.add(
             Severity::Warning,
@@ -303,8 +318,8 @@ fn check_program(command: &[String], setting: &str, findings: &mut ConfigFinding
     let Some(program) = command.first() else {
         return;
     };
-    if let Some(reason) = system::executable_problem(Path::new(program)) {
-        findings.error(
+    if let Some(reason) = system::find_executable_problem(Path::new(program)) {
+        findings.add_error(
             format!("the program of {setting}, {program}, {reason}"),
             "install it, or correct the path",
         );
@@ -319,38 +334,40 @@ fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
 
 fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     let shown = directory.display();
-    let kind = system::file_system_type(directory);
-    // The mount of a running or killed engine. The engine checks the directory when it starts.
+    let kind = system::find_file_system_type(directory);
+    // The directory is covered by the mount of a running or killed engine. Skip it, because the
+    // engine checks the directory when it starts.
     if kind.as_deref() == Some("fuse.understudy") {
         return;
     }
     let metadata = match std::fs::metadata(directory) {
         Ok(metadata) if metadata.is_dir() => metadata,
         Ok(_) => {
-            return findings.error(format!("{shown} is not a directory"), "specify a directory");
+            return findings
+                .add_error(format!("{shown} is not a directory"), "specify a directory");
         }
         Err(error) => {
-            return findings.error(
+            return findings.add_error(
                 format!("{shown} cannot be used ({error})"),
                 "create it, with the owner that the application needs",
             );
         }
     };
     if let Some(kind) = kind.filter(|kind| system::is_unsupported_file_system(kind)) {
-        findings.error(
+        findings.add_error(
             format!(
                 "{shown} is on a file system of type {kind}, which has no persistent file handles"
             ),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     } else if let Err(error) = probe_file_handle(directory) {
-        findings.error(
+        findings.add_error(
             format!("{shown} is on a file system that does not support file handles ({error})"),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
     }
-    if system::user_name(metadata.uid()).is_none() {
-        findings.error(
+    if system::lookup_user_name(metadata.uid()).is_none() {
+        findings.add_error(
             format!(
                 "the owner of {shown}, UID {}, is not a user on this machine",
                 metadata.uid()
@@ -358,7 +375,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             "create a user with this UID, or change the owner",
         );
     }
-    if system::group_name(metadata.gid()).is_none() {
+    if system::lookup_group_name(metadata.gid()).is_none() {
         findings.add(
             Severity::Warning,
             format!(
@@ -385,7 +402,7 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
         }
         match &ip.interface {
             Some(name) if !system::has_interface(name) => {
-                findings.error(
+                findings.add_error(
                     format!("no interface {name} for the address {}", ip.address),
                     "specify an interface that exists on every node",
                 );
@@ -397,8 +414,8 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
 }
 
 fn check_executable(script: &Path, findings: &mut ConfigFindings<'_>) {
-    if let Some(reason) = system::executable_problem(script) {
-        findings.error(
+    if let Some(reason) = system::find_executable_problem(script) {
+        findings.add_error(
             format!("{} {reason}", script.display()),
             format!("chmod 755 {}", script.display()),
         );
@@ -419,7 +436,7 @@ fn check_interface_by_subnet(
     names.sort_unstable();
     names.dedup();
     match names.as_slice() {
-        [] => findings.error(
+        [] => findings.add_error(
             format!(
                 "no interface of this machine is in the network of the address {address}/{prefix}"
             ),
@@ -463,7 +480,7 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
     };
     for unit in launched.into_iter().chain(units) {
         if !systemd {
-            findings.error(
+            findings.add_error(
                 format!("the unit {unit} needs systemd, which is not running on this machine"),
                 "use scripts or `run` instead",
             );

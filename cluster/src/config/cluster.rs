@@ -96,7 +96,7 @@ pub struct Etcd {
 
 impl Etcd {
     /// Returns the files that other users must not be able to read.
-    pub fn secrets(&self) -> impl Iterator<Item = &PathBuf> {
+    pub fn secret_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.identity
             .iter()
             .map(|(_, key)| key)
@@ -104,11 +104,11 @@ impl Etcd {
     }
 
     /// Returns all files that a node needs to connect.
-    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+    pub fn required_files(&self) -> impl Iterator<Item = &PathBuf> {
         self.ca
             .iter()
             .chain(self.identity.iter().map(|(certificate, _)| certificate))
-            .chain(self.secrets())
+            .chain(self.secret_files())
     }
 }
 
@@ -253,14 +253,14 @@ impl Cluster {
     }
 
     /// Returns the name of a node for messages, or `?` if it does not exist.
-    pub fn name_of(&self, id: NodeId) -> &str {
+    pub fn node_name(&self, id: NodeId) -> &str {
         self.nodes
             .get(usize::from(id.0))
             .map_or("?", |node| &node.name)
     }
 
     /// Returns the configured serial number of a node. The first server of a name has 0.
-    pub fn serial_of(&self, id: NodeId) -> u32 {
+    pub fn node_serial(&self, id: NodeId) -> u32 {
         self.nodes
             .get(usize::from(id.0))
             .map_or(0, |node| node.serial)

@@ -48,7 +48,12 @@ pub struct Owner {
 }
 
 /// Gathers the facts of this machine. `node` is its name and `version` the program version.
-pub fn gather_facts(cluster: &Cluster, modules: &[Module], node: &str, version: &str) -> NodeFacts {
+pub fn gather_node_facts(
+    cluster: &Cluster,
+    modules: &[Module],
+    node: &str,
+    version: &str,
+) -> NodeFacts {
     let local_id = cluster.node(node).map(|node| node.id);
     let local_modules = modules
         .iter()
@@ -70,7 +75,7 @@ pub fn gather_facts(cluster: &Cluster, modules: &[Module], node: &str, version: 
             .iter()
             .map(|module| (module.name.clone(), module.digest.clone()))
             .collect(),
-        owners: directories.filter_map(directory_owner).collect(),
+        owners: directories.filter_map(read_directory_owner).collect(),
         users: table("/etc/passwd"),
         groups: table("/etc/group"),
         clock: SystemTime::now()
@@ -79,23 +84,23 @@ pub fn gather_facts(cluster: &Cluster, modules: &[Module], node: &str, version: 
     }
 }
 
-fn directory_owner(directory: &Path) -> Option<(String, Owner)> {
+fn read_directory_owner(directory: &Path) -> Option<(String, Owner)> {
     let metadata = std::fs::metadata(directory).ok()?;
     let (uid, gid) = (metadata.uid(), metadata.gid());
     let owner = Owner {
         uid,
-        user: system::user_name(uid),
+        user: system::lookup_user_name(uid),
         gid,
-        group: system::group_name(gid),
+        group: system::lookup_group_name(gid),
     };
     Some((directory.display().to_string(), owner))
 }
 
-/// Returns the differences between two nodes that should not exist. The order of the arguments
-/// affects only the wording.
-pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
+/// Returns the differences in configuration, version, clock and accounts between two nodes. The
+/// order of the arguments affects only the wording.
+pub fn compare_node_facts(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     let mut all = Vec::new();
-    compare_files(a, b, &mut all);
+    compare_config_digests(a, b, &mut all);
     let mut findings = ConfigFindings {
         subject: format!("nodes {} and {}", a.node, b.node),
         all: &mut all,
@@ -129,7 +134,7 @@ pub fn compare(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
     all
 }
 
-fn compare_files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
+fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
     let hint = "run `understudy config diff`, then `understudy config push` on the node with the \
          correct files";
     let mut differ = |subject: String, difference: &str| {
@@ -169,7 +174,8 @@ fn compare_files(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFinding>) {
     }
 }
 
-/// Files are owned by numeric IDs, so each owner on `a` must be the same account on `b`.
+/// Checks that the owner of each replicated directory on node `a` has the same numeric IDs on node
+/// `b`, because ownership is replicated by ID.
 fn compare_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
     for (directory, owner) in &a.owners {
         let user = Account {
@@ -189,7 +195,7 @@ fn compare_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_
             change: "groupmod -g",
         };
         for account in [user, group] {
-            account.compare(directory, a, b, findings);
+            account.compare_with_peer(directory, a, b, findings);
         }
     }
 }
@@ -204,7 +210,7 @@ struct Account<'a> {
 }
 
 impl Account<'_> {
-    fn compare(
+    fn compare_with_peer(
         &self,
         directory: &str,
         a: &NodeFacts,

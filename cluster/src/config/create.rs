@@ -15,8 +15,8 @@ fn usage_error(reason: &str, hint: &str) -> Failure {
 }
 
 /// Validates a module name, which becomes part of paths.
-pub fn validate_name(name: &str) -> EngineResult {
-    if !config::is_name(name) {
+pub fn validate_module_name(name: &str) -> EngineResult {
+    if !config::is_valid_name(name) {
         let reason = format!("`{name}` is not a valid module name");
         return Err(usage_error(
             &reason,
@@ -26,9 +26,9 @@ pub fn validate_name(name: &str) -> EngineResult {
     Ok(())
 }
 
-/// Fills in missing values that can be detected on this machine. Returns them as `KEY=VALUE`
-/// strings.
-pub fn detect_values(
+/// Fills in the missing template values that can be detected on this machine. Returns them as
+/// `KEY=VALUE` strings.
+pub fn detect_template_values(
     template: &Template,
     values: &mut Values,
     config: &Path,
@@ -40,7 +40,7 @@ pub fn detect_values(
         .filter(|key| !values.contains_key(&key.name))
     {
         let value = match key.name.as_str() {
-            "nodes" | "node" => default_nodes(template, config)?,
+            "nodes" | "node" => choose_default_nodes(template, config)?,
             _ => detect_directory(key)?,
         };
         found.extend(value.map(|value| (key.name.clone(), value)));
@@ -54,7 +54,7 @@ pub fn detect_values(
 
 /// Returns the nodes on which a module of this kind runs by default, or `None` if `cluster.toml`
 /// cannot be loaded.
-fn default_nodes(template: &Template, directory: &Path) -> Result<Option<String>, Failure> {
+fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<String>, Failure> {
     let Ok(cluster) = config::load_cluster(directory) else {
         return Ok(None);
     };
@@ -66,7 +66,7 @@ fn default_nodes(template: &Template, directory: &Path) -> Result<Option<String>
     let all = names.join(",");
     let refuse = |reason: &str, hint: String| Err(usage_error(reason, &hint));
     match (template.kind.as_str(), names.len()) {
-        ("service", _) => Ok(config::check::local_nodes(&cluster)
+        ("service", _) => Ok(config::check::find_local_nodes(&cluster)
             .first()
             .map(|node| node.name.clone())),
         (_, 1) => refuse(
@@ -87,7 +87,7 @@ fn detect_directory(key: &Key) -> Result<Option<String>, Failure> {
     let mut found: Vec<PathBuf> = key
         .beside
         .iter()
-        .flat_map(|pattern| expand(pattern))
+        .flat_map(|pattern| expand_path_pattern(pattern))
         .filter_map(|file| Some(file.parent()?.to_owned()))
         .collect();
     found.sort();
@@ -115,7 +115,7 @@ fn detect_directory(key: &Key) -> Result<Option<String>, Failure> {
 
 /// Returns the existing paths that match an absolute pattern, in which `*` stands for a whole
 /// component.
-fn expand(pattern: &str) -> Vec<PathBuf> {
+fn expand_path_pattern(pattern: &str) -> Vec<PathBuf> {
     let step = |found: Vec<PathBuf>, part: &str| -> Vec<PathBuf> {
         let entries = |dir_path: PathBuf| -> Vec<PathBuf> {
             if part != "*" {
@@ -161,7 +161,8 @@ pub fn write_module(dir_path: &Path, files: &[RenderedFile]) -> EngineResult {
     }
     let modules = dir_path.parent().unwrap_or(Path::new("."));
     fs::create_dir_all(modules).map_err(creation_error)?;
-    // Stage it next to the modules. A name that starts with a dot is never loaded as a module.
+    // Write the new directory next to the other modules first. A name that starts with a dot is
+    // never loaded as a module.
     let new = modules.join(format!(".new-{}", uuid::Uuid::new_v4()));
     let written = write_files(&new, files).and_then(|()| fs::rename(&new, dir_path));
     written
@@ -186,7 +187,7 @@ fn write_files(dir_path: &Path, files: &[RenderedFile]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::templates::find;
+    use crate::templates::find_template;
 
     #[test]
     fn module_is_created_atomically_and_never_replaced() {
@@ -238,31 +239,39 @@ mod tests {
             let text = format!("schema = 1\nname = \"c\"\nkey_file = \"k\"\n{nodes}");
             fs::write(dir.path().join(config::load::CLUSTER_FILE), text).expect("written");
         };
-        let mirror = find("mirror").expect("the template exists");
-        assert_eq!(default_nodes(mirror, dir.path()).expect("no file"), None);
+        let mirror = find_template("mirror").expect("the template exists");
+        assert_eq!(
+            choose_default_nodes(mirror, dir.path()).expect("no file"),
+            None
+        );
         cluster(&["alpha", "beta"]);
         assert_eq!(
-            default_nodes(mirror, dir.path()).expect("two").as_deref(),
+            choose_default_nodes(mirror, dir.path())
+                .expect("two")
+                .as_deref(),
             Some("alpha,beta")
         );
         cluster(&["alpha"]);
         assert!(
-            default_nodes(mirror, dir.path())
+            choose_default_nodes(mirror, dir.path())
                 .expect_err("one")
                 .to_string()
                 .contains("understudy invite")
         );
         cluster(&["a", "b", "c"]);
         assert!(
-            default_nodes(mirror, dir.path())
+            choose_default_nodes(mirror, dir.path())
                 .expect_err("three")
                 .to_string()
                 .contains("--set nodes=a,b")
         );
         assert_eq!(
-            default_nodes(find("farm").expect("the template exists"), dir.path())
-                .expect("three")
-                .as_deref(),
+            choose_default_nodes(
+                find_template("farm").expect("the template exists"),
+                dir.path()
+            )
+            .expect("three")
+            .as_deref(),
             Some("a,b,c")
         );
 

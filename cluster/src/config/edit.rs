@@ -5,7 +5,7 @@
 //! including comments.
 
 use super::load::{CLUSTER_FILE, load_cluster_file};
-use super::parse::toml_string;
+use super::parse::quote_toml_string;
 use super::{Cluster, Network, Problem, Quorum};
 use std::fmt::Write as _;
 use std::fs::{self, File};
@@ -37,7 +37,7 @@ fn is_table_header(line: &str) -> bool {
 }
 
 /// Returns the index of the first line after the table that starts at line `start`.
-fn table_end(lines: &[&str], start: usize) -> usize {
+fn find_table_end(lines: &[&str], start: usize) -> usize {
     lines
         .iter()
         .skip(start + 1)
@@ -46,7 +46,7 @@ fn table_end(lines: &[&str], start: usize) -> usize {
 }
 
 /// Returns `text` with `serial` set in the table of `node`.
-fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
+fn set_serial_in_text(text: &str, node: &str, serial: u32) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     let mut from = 0;
     while let Some(start) = lines
@@ -55,7 +55,7 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
         .position(|line| line.trim_start().starts_with("[[node]]"))
         .map(|at| at + from)
     {
-        let end = table_end(&lines, start);
+        let end = find_table_end(&lines, start);
         let value = |at: usize, key: &str| {
             lines[at]
                 .trim_start()
@@ -91,14 +91,14 @@ fn with_serial(text: &str, node: &str, serial: u32) -> Option<String> {
 
 /// Returns `text` with `table` inserted after the last `[[node]]`, before any comments that belong
 /// to the next table.
-fn with_node(text: &str, table: &str) -> Option<String> {
+fn insert_node_table(text: &str, table: &str) -> Option<String> {
     let lines: Vec<&str> = text.split_inclusive('\n').collect();
     let start = lines
         .iter()
         .rposition(|line| line.trim_start().starts_with("[[node]]"))?;
     let has_content = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
     let last = start
-        + lines[start..table_end(&lines, start)]
+        + lines[start..find_table_end(&lines, start)]
             .iter()
             .rposition(has_content)?;
     let (before, after) = (lines[..=last].concat(), lines[last + 1..].concat());
@@ -142,7 +142,7 @@ fn edit_file(
 ///
 /// # Errors
 /// On failure, the file is unchanged.
-pub fn set_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditError> {
+pub fn set_node_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditError> {
     let is_applied =
         |cluster: &Cluster| cluster.node(node).is_some_and(|node| node.serial == serial);
     let layout_error = || {
@@ -153,13 +153,14 @@ pub fn set_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, EditEr
     };
     edit_file(
         dir,
-        |text| with_serial(text, node, serial),
+        |text| set_serial_in_text(text, node, serial),
         is_applied,
         layout_error,
     )
 }
 
-/// Adds a node. `like` gives the networks of an existing node, whose roles are copied.
+/// Adds a node to `cluster.toml`. `template_networks` are the networks of an existing node, whose
+/// roles are copied.
 ///
 /// # Errors
 /// On failure, the file is unchanged.
@@ -167,24 +168,30 @@ pub fn add_node(
     dir: &Path,
     name: &str,
     addresses: &[IpAddr],
-    like: &[Network],
+    template_networks: &[Network],
 ) -> Result<Cluster, EditError> {
-    let format_address =
-        |(address, like): (&IpAddr, &Network)| match (like.heartbeat, like.replication) {
-            (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
-            (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
-            _ => format!("\"{address}\""),
-        };
-    let addresses: Vec<String> = addresses.iter().zip(like).map(format_address).collect();
+    let format_address = |(address, template_networks): (&IpAddr, &Network)| match (
+        template_networks.heartbeat,
+        template_networks.replication,
+    ) {
+        (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
+        (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
+        _ => format!("\"{address}\""),
+    };
+    let addresses: Vec<String> = addresses
+        .iter()
+        .zip(template_networks)
+        .map(format_address)
+        .collect();
     let table = format!(
         "[[node]]\nname = {}\naddresses = [{}]\n",
-        toml_string(name),
+        quote_toml_string(name),
         addresses.join(", ")
     );
     let layout_error = || EditError::UnsupportedLayout(String::new(), table.replace('\n', " "));
     edit_file(
         dir,
-        |text| with_node(text, &table),
+        |text| insert_node_table(text, &table),
         |cluster| cluster.node(name).is_some(),
         layout_error,
     )
@@ -197,7 +204,7 @@ pub fn add_node(
 pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cluster, EditError> {
     let table = format!(
         "\n[quorum]\nkind = \"witness\"\naddress = \"{address}\"\nkey_file = {}\n",
-        toml_string(key_file)
+        quote_toml_string(key_file)
     );
     let is_applied = |cluster: &Cluster| matches!(&cluster.quorum, Some(Quorum::Witness { address: found, .. }) if *found == address);
     edit_file(
@@ -215,10 +222,10 @@ pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cl
 /// Generates a `cluster.toml` for `nodes`, with each node's addresses in network order.
 ///
 /// The result loads unchanged if the names and addresses are valid (see [`super::load_cluster`]).
-pub fn cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -> String {
+pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -> String {
     let mut text = format!(
         "{TEMPLATE_HEADER}name = {}\n{TEMPLATE_SETTINGS}",
-        toml_string(name)
+        quote_toml_string(name)
     );
     let none = Vec::new();
     for (index, node) in nodes.iter().enumerate() {
@@ -228,7 +235,7 @@ pub fn cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -
             .iter()
             .map(|address| format!("\"{address}\""))
             .collect();
-        let name = toml_string(node);
+        let name = quote_toml_string(node);
         write!(
             text,
             "\n[[node]]\nname = {name}\naddresses = [{}]\n",
@@ -331,15 +338,21 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();
-        assert_eq!(set_serial(dir.path(), "ab", 7).unwrap().nodes[1].serial, 7);
+        assert_eq!(
+            set_node_serial(dir.path(), "ab", 7).unwrap().nodes[1].serial,
+            7
+        );
         let once = fs::read_to_string(&path).unwrap();
         assert_eq!(once, TEXT.replace("# second\n", "# second\nserial = 7\n"));
-        assert_eq!(set_serial(dir.path(), "ab", 9).unwrap().nodes[1].serial, 9);
+        assert_eq!(
+            set_node_serial(dir.path(), "ab", 9).unwrap().nodes[1].serial,
+            9
+        );
         assert_eq!(
             fs::read_to_string(&path).unwrap(),
             once.replace('7', "9").replace("9481", "7481")
         );
-        let cluster = set_serial(dir.path(), "a", 3).unwrap();
+        let cluster = set_node_serial(dir.path(), "a", 3).unwrap();
         assert_eq!(
             (
                 cluster.nodes[0].serial,
@@ -349,14 +362,14 @@ mod tests {
             (3, 9, 7481)
         );
         assert!(
-            set_serial(dir.path(), "b", 3)
+            set_node_serial(dir.path(), "b", 3)
                 .unwrap_err()
                 .to_string()
                 .contains("write serial = 3")
         );
         fs::write(&path, "schema = 1\n[[node]]\nname = \"a\"").unwrap();
         assert!(matches!(
-            set_serial(dir.path(), "a", 3),
+            set_node_serial(dir.path(), "a", 3),
             Err(EditError::Invalid(_))
         ));
         assert_eq!(
@@ -422,13 +435,13 @@ mod tests {
         );
     }
 
-    fn template() -> String {
+    fn render_sample_template() -> String {
         let addresses = [["10.0.0.1", "fd00::1"], ["10.0.0.2", "fd00::2"]];
         let addresses = addresses.map(|node| node.map(|address| address.parse().unwrap()).to_vec());
-        cluster_template("shop", &["alpha", "beta"], &addresses)
+        render_cluster_template("shop", &["alpha", "beta"], &addresses)
     }
 
-    fn load(text: &str) -> crate::config::Cluster {
+    fn load_from_text(text: &str) -> crate::config::Cluster {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("cluster.toml"), text).unwrap();
         load_cluster(dir.path()).unwrap_or_else(|problems| panic!("{problems:?}"))
@@ -436,7 +449,7 @@ mod tests {
 
     #[test]
     fn template_loads_unchanged() {
-        let cluster = load(&template());
+        let cluster = load_from_text(&render_sample_template());
         assert_eq!(cluster.name, "shop");
         assert_eq!(cluster.nodes.len(), 2);
         assert_eq!(
@@ -456,21 +469,21 @@ mod tests {
                     .strip_prefix("# ")
                     .is_some_and(|rest| rest.split(' ').nth(1) == Some("="))
         };
-        let text: String = template()
+        let text: String = render_sample_template()
             .lines()
             .map(|line| if is_key(&line) { &line[2..] } else { line })
             .flat_map(|line| [line, "\n"])
             .collect();
         // A table header ends the top-level keys, so `[times]` must come after them and before the
         // nodes, as it does in the template.
-        let cluster = load(&text);
+        let cluster = load_from_text(&text);
         assert!(cluster.quorum.is_some() && cluster.fence.is_some() && cluster.http.tls.is_some());
         assert!(cluster.notify.command.is_some() && cluster.notify.webhook.is_some());
     }
 
     #[test]
-    fn odd_names_cannot_break_out_of_their_quotes() {
-        let text = cluster_template(
+    fn special_characters_in_names_are_escaped() {
+        let text = render_cluster_template(
             "a\"\nkey_file = \"x",
             &["b\\"],
             &[vec!["10.0.0.1".parse().unwrap()]],

@@ -32,19 +32,19 @@ pub const MAX_INTERFACE_NAME_LEN: usize = 15;
 pub const MAX_DURATION: Duration = Duration::from_secs(366 * 24 * 3600);
 /// Timeout for a script that moves an address.
 pub const ADDRESS_SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum value of `rise` and `fall`.
+/// The maximum value of a health check's `rise` and `fall` counts.
 pub const MAX_CONSECUTIVE_CHECKS: u32 = 1000;
 /// Maximum nesting depth in a module's directory.
 pub const MAX_DEPTH: usize = 16;
 /// Maximum files in a module's directory.
 pub const MAX_MODULE_FILES: usize = 4096;
-/// Maximum bytes per file that is pushed to other nodes.
+/// Maximum bytes per configuration file that is pushed to other nodes.
 pub const MAX_PUSH_FILE_BYTES: u64 = 1024 * 1024;
-/// Maximum total bytes of a push.
+/// Maximum total bytes of a configuration push.
 pub const MAX_PUSH_TOTAL_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum characters of an invalid value that are quoted in an error.
 pub const MAX_QUOTED_LEN: usize = 80;
-/// Maximum accounts per node that are compared.
+/// Maximum users or groups per node that are compared between nodes.
 pub const MAX_ACCOUNTS: usize = 4096;
 /// Files with more lines than this are not compared line by line.
 pub const MAX_DIFF_LINES: usize = 4000;

@@ -23,13 +23,13 @@ mod tests;
 pub use cluster::{
     Cluster, Etcd, Fence, Http, Network, NodeConfig, Notify, Ports, Quorum, Smtp, Tls,
 };
-pub use load::{load_all, load_cluster, load_module};
+pub use load::{load_cluster, load_cluster_and_modules, load_module};
 pub use module::{
     AddressLossPolicy, AddressScript, Affinity, Application, BalanceRule, Boot, Check, CheckKind,
     CheckTiming, FailurePolicy, Farm, Launch, Module, ModuleKind, Protocol, ReplicateConfig,
     VirtualIp,
 };
-pub use parse::is_name;
+pub use parse::is_valid_name;
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

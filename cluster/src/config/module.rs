@@ -74,10 +74,10 @@ impl Module {
     }
 
     /// Returns the settings for the `vip` crate, or `None` if this is not a farm.
-    pub fn farm_settings(&self, cluster: &Cluster) -> Option<farm::Settings> {
+    pub fn build_farm_settings(&self, cluster: &Cluster) -> Option<farm::Settings> {
         let config = self.farm.as_ref()?;
         let server = |(index, &id): (usize, &NodeId)| farm::Server {
-            name: cluster.name_of(id).to_owned(),
+            name: cluster.node_name(id).to_owned(),
             weight: config.weights[index],
             priority: config.priorities.as_ref().map_or(0, |all| all[index]),
         };
@@ -171,7 +171,7 @@ pub struct VirtualIp {
 pub struct AddressScript {
     /// The executable.
     pub file: PathBuf,
-    /// The time after which the script is killed.
+    /// The time after which the address script is killed.
     pub timeout: Duration,
 }
 
@@ -180,7 +180,7 @@ pub struct AddressScript {
 pub enum AddressLossPolicy {
     /// Restore the address.
     Restore,
-    /// Treat the loss like a failed check with `on_failure = "failover"`.
+    /// Treat the loss of the address like a failed check with `on_failure = "failover"`.
     Failover,
 }
 
@@ -299,7 +299,8 @@ pub enum CheckKind {
 /// The action to take when a check fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FailurePolicy {
-    /// Restart in place, within the restart budget.
+    /// Restart the application on the same node, up to `max_restarts` times within
+    /// `restart_window`.
     Restart,
     /// Fail over to the other node.
     Failover,

@@ -19,7 +19,7 @@ pub(super) const INTERFACE: &str = "the name of an interface, such as \"eth0\"";
 
 /// Returns true for a valid name of a cluster, node or module. Such names are used as directory
 /// names and in unit names and URLs.
-pub fn is_name(text: &str) -> bool {
+pub fn is_valid_name(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     !text.is_empty()
         && text.len() <= limits::MAX_NAME_LEN
@@ -27,13 +27,13 @@ pub fn is_name(text: &str) -> bool {
         && !text.starts_with(['.', '-'])
 }
 
-pub(super) fn is_label(text: &str) -> bool {
+pub(super) fn is_valid_label(text: &str) -> bool {
     !text.is_empty()
         && text.chars().count() <= limits::MAX_LABEL_LEN
         && !text.chars().any(char::is_control)
 }
 
-pub(super) fn is_interface(text: &str) -> bool {
+pub(super) fn is_valid_interface_name(text: &str) -> bool {
     let is_allowed = |c: char| !c.is_whitespace() && !c.is_control() && !matches!(c, '/' | ':');
     !text.is_empty()
         && text.len() <= limits::MAX_INTERFACE_NAME_LEN
@@ -43,32 +43,32 @@ pub(super) fn is_interface(text: &str) -> bool {
 }
 
 /// Parses a duration of at most [`limits::MAX_DURATION`].
-pub(super) fn duration(text: &str) -> Option<Duration> {
+pub(super) fn parse_duration(text: &str) -> Option<Duration> {
     humantime::parse_duration(text)
         .ok()
         .filter(|time| *time <= limits::MAX_DURATION)
 }
 
 /// Parses a rate in bytes per second.
-pub(super) fn rate(text: &str) -> Option<u64> {
-    size(text.trim().strip_suffix("/s")?)
+pub(super) fn parse_rate(text: &str) -> Option<u64> {
+    parse_size(text.trim().strip_suffix("/s")?)
 }
 
 /// Describes a valid space budget.
 pub(super) const BUDGET: &str = "a size with a unit, such as \"10GiB\", or \"0B\" for none";
 
 /// Parses a space budget in bytes. Unlike other sizes, it may be `0B`.
-pub(super) fn budget(text: &str) -> Option<u64> {
+pub(super) fn parse_space_budget(text: &str) -> Option<u64> {
     if text.trim() == "0B" {
         Some(0)
     } else {
-        size(text)
+        parse_size(text)
     }
 }
 
 /// Parses a non-zero size in bytes: an integer followed by B, kB, MB, GB or TB (powers of 1000), or
 /// KiB, MiB, GiB or TiB (powers of 1024).
-fn size(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
@@ -95,7 +95,7 @@ fn size(text: &str) -> Option<u64> {
 
 /// Returns the candidate that is most similar to a mistyped word, or `None` if none is close
 /// enough.
-pub(super) fn closest_match<'a>(
+pub(super) fn find_closest_match<'a>(
     text: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
@@ -157,7 +157,7 @@ pub(super) fn quote_truncated(text: &str) -> String {
 }
 
 /// Formats arbitrary text as a TOML basic string.
-pub(super) fn toml_string(text: &str) -> String {
+pub(super) fn quote_toml_string(text: &str) -> String {
     let escaped = |c: char| match c {
         '"' => "\\\"".into(),
         '\\' => "\\\\".into(),
@@ -181,7 +181,7 @@ mod tests {
             ("24h", Some(86_400_000)),
         ] {
             assert_eq!(
-                duration(text),
+                parse_duration(text),
                 expected.map(Duration::from_millis),
                 "{text}"
             );
@@ -195,7 +195,7 @@ mod tests {
             "400days",
             "99999999999999999999s",
         ] {
-            assert_eq!(duration(text), None, "{text}");
+            assert_eq!(parse_duration(text), None, "{text}");
         }
     }
 
@@ -207,7 +207,7 @@ mod tests {
             ("1GiB/s", Some(1 << 30)),
             ("7B/s", Some(7)),
         ] {
-            assert_eq!(rate(text), expected, "{text}");
+            assert_eq!(parse_rate(text), expected, "{text}");
         }
         for text in [
             "",
@@ -221,27 +221,31 @@ mod tests {
             "5mb/s",
             "é/s",
         ] {
-            assert_eq!(rate(text), None, "{text}");
+            assert_eq!(parse_rate(text), None, "{text}");
         }
     }
 
     #[test]
-    fn parses_budgets() {
+    fn parses_space_budgets_including_zero() {
         assert_eq!(
-            (budget("10GiB"), budget("0B"), budget("5 MB")),
+            (
+                parse_space_budget("10GiB"),
+                parse_space_budget("0B"),
+                parse_space_budget("5 MB")
+            ),
             (Some(10 << 30), Some(0), Some(5_000_000))
         );
         assert!(
             ["", "0", "10", "1GiB/s", "-1B"]
                 .iter()
-                .all(|text| budget(text).is_none())
+                .all(|text| parse_space_budget(text).is_none())
         );
     }
 
     #[test]
     fn validates_names() {
         for text in ["a", "db-1", "web.site_2", &"x".repeat(64)] {
-            assert!(is_name(text), "{text}");
+            assert!(is_valid_name(text), "{text}");
         }
         for text in [
             "",
@@ -254,18 +258,27 @@ mod tests {
             "ä",
             &"x".repeat(65),
         ] {
-            assert!(!is_name(text), "{text}");
+            assert!(!is_valid_name(text), "{text}");
         }
     }
 
     #[test]
     fn suggests_closest_match() {
         let candidates = ["address", "interval", "on_failure", "fall"];
-        assert_eq!(closest_match("adress", candidates), Some("address"));
-        assert_eq!(closest_match("intervall", candidates), Some("interval"));
-        assert_eq!(closest_match("onfailure", candidates), Some("on_failure"));
-        assert_eq!(closest_match("On_Failure", candidates), Some("on_failure"));
-        assert_eq!(closest_match("flal", candidates), Some("fall"));
-        assert_eq!(closest_match("colour", candidates), None);
+        assert_eq!(find_closest_match("adress", candidates), Some("address"));
+        assert_eq!(
+            find_closest_match("intervall", candidates),
+            Some("interval")
+        );
+        assert_eq!(
+            find_closest_match("onfailure", candidates),
+            Some("on_failure")
+        );
+        assert_eq!(
+            find_closest_match("On_Failure", candidates),
+            Some("on_failure")
+        );
+        assert_eq!(find_closest_match("flal", candidates), Some("fall"));
+        assert_eq!(find_closest_match("colour", candidates), None);
     }
 }

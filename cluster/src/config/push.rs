@@ -5,7 +5,7 @@
 //! next to the old one, validated like any other configuration, and then exchanged with it. Files
 //! that are never transferred (keys, certificates and any other files) are preserved.
 
-use super::load::{self, CLUSTER_FILE, MODULES_DIR, list_module_files, module_names};
+use super::load::{self, CLUSTER_FILE, MODULES_DIR, list_module_files, list_module_names};
 use super::{Cluster, Problem, Quorum, limits, parse};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::{Deserialize, Serialize};
@@ -67,7 +67,7 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> P
     }
 }
 
-fn refused(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
+fn refusal_error(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
     PushError::Refused {
         path: path.as_ref().display().to_string(),
         reason: reason.into(),
@@ -76,26 +76,26 @@ fn refused(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
 
 /// Returns the transferable files of a configuration directory, sorted by path. Hidden files,
 /// editor backups and files with private keys are omitted.
-pub fn pack(dir: &Path) -> Result<Vec<FileImage>, PushError> {
-    let mut images = vec![read_image(dir, Path::new(CLUSTER_FILE), false)?];
-    for name in module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
+pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
+    let mut images = vec![read_file_image(dir, Path::new(CLUSTER_FILE), false)?];
+    for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
         let directory = Path::new(MODULES_DIR).join(name);
         for (path, executable) in list_module_files(&dir.join(&directory))
-            .map_err(|reason| refused(&directory, reason))?
+            .map_err(|reason| refusal_error(&directory, reason))?
         {
-            images.push(read_image(dir, &directory.join(path), executable)?);
+            images.push(read_file_image(dir, &directory.join(path), executable)?);
         }
     }
-    images.retain(|image| !is_secret(&image.bytes));
+    images.retain(|image| !is_private_key(&image.bytes));
     images.sort_by(|a, b| a.path.cmp(&b.path));
     check_size_limits(&images)?;
     Ok(images)
 }
 
-fn read_image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
+fn read_file_image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
     let name = path
         .to_str()
-        .ok_or_else(|| refused(path, "the name is not valid UTF-8: rename the file"))?;
+        .ok_or_else(|| refusal_error(path, "the name is not valid UTF-8: rename the file"))?;
     let mut bytes = Vec::new();
     let file = File::open(dir.join(path)).map_err(io_error("open", path))?;
     // Preserve owner-only permissions, because a file may contain a secret such as a webhook URL.
@@ -111,17 +111,17 @@ fn read_image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, Pu
         .map_err(io_error("read", path))?;
     Ok(FileImage {
         path: name.into(),
-        mode: file_mode(executable, private),
+        mode: compute_file_mode(executable, private),
         bytes,
     })
 }
 
-fn file_mode(executable: bool, private: bool) -> u32 {
+fn compute_file_mode(executable: bool, private: bool) -> u32 {
     let base_mode = if executable { 0o755 } else { 0o644 };
     base_mode & if private { 0o700 } else { 0o777 }
 }
 
-fn is_secret(bytes: &[u8]) -> bool {
+fn is_private_key(bytes: &[u8]) -> bool {
     let first = bytes
         .split(|byte| *byte == b'\n')
         .find(|line| !line.is_empty() && line[0] != b'#')
@@ -137,7 +137,7 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
         .iter()
         .find(|image| image.bytes.len() as u64 > limits::MAX_PUSH_FILE_BYTES)
     {
-        return Err(refused(
+        return Err(refusal_error(
             &large.path,
             "larger than 1 MiB: move files that are not configuration out of the module's \
              directory",
@@ -149,14 +149,14 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
         .sum::<u64>()
         > limits::MAX_PUSH_TOTAL_BYTES
     {
-        return Err(refused(
+        return Err(refusal_error(
             MODULES_DIR,
             "more than 16 MiB in total: move files that are not configuration out of the module \
              directories",
         ));
     }
     if images.len() > limits::MAX_MODULES + limits::MAX_MODULE_FILES {
-        return Err(refused(
+        return Err(refusal_error(
             MODULES_DIR,
             "too many files: move files that are not configuration out of the module directories",
         ));
@@ -167,13 +167,13 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
 /// Replaces the transferable files in `dir` with `images`, and preserves all others. The previous
 /// directory is kept as `NAME.previous`, replacing an older backup. If any step up to the exchange
 /// fails, nothing is changed.
-pub fn unpack(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
-    unpack_with_keys(dir, images, &[])
+pub fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
+    install_config_with_keys(dir, images, &[])
 }
 
-/// Like [`unpack`], and also installs key files, which only an invitation carries. They are placed
-/// next to `cluster.toml` and replace files of the same name.
-pub fn unpack_with_keys(
+/// Like [`install_config`], and also installs key files, which only an invitation to join the
+/// cluster carries. They are placed next to `cluster.toml` and replace files of the same name.
+pub fn install_config_with_keys(
     dir: &Path,
     images: &[FileImage],
     keys: &[FileImage],
@@ -183,7 +183,7 @@ pub fn unpack_with_keys(
     validate_keys(keys)?;
     let dir = dir.canonicalize().map_err(io_error("find", dir))?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
-        return Err(refused(
+        return Err(refusal_error(
             &dir,
             "the root directory cannot be exchanged: use a dedicated configuration directory",
         ));
@@ -195,7 +195,7 @@ pub fn unpack_with_keys(
         parent.join(sibling)
     };
     let (next, previous) = (beside(".", ".next"), beside("", ".previous"));
-    remove(&next)?;
+    remove_dir_if_exists(&next)?;
     let result = build_new_dir(&dir, &next, images, keys)
         .and_then(|()| validate_config(&dir, &next))
         .and_then(|()| {
@@ -209,46 +209,53 @@ pub fn unpack_with_keys(
         return Err(error);
     }
     flush_dir(parent)?;
-    remove(&previous)?;
+    remove_dir_if_exists(&previous)?;
     fs::rename(&next, &previous)
         .map_err(io_error("save the previous configuration as", &previous))?;
     flush_dir(parent)
 }
 
-/// Accepts only paths that [`pack`] can produce, each at most once.
+/// Accepts only paths that [`pack_config_dir`] can produce, each at most once.
 fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
     let mut paths = BTreeSet::new();
     for image in images {
         if !is_transferable_path(&image.path) {
-            return Err(refused(
+            return Err(refusal_error(
                 &image.path,
                 "neither cluster.toml nor a file in a module's directory",
             ));
         }
         if !paths.insert(Path::new(&image.path)) {
-            return Err(refused(&image.path, "sent twice"));
+            return Err(refusal_error(&image.path, "sent twice"));
         }
     }
     for path in &paths {
         if path.ancestors().skip(1).any(|above| paths.contains(above)) {
-            return Err(refused(path, "one of its parent directories is a file"));
+            return Err(refusal_error(
+                path,
+                "one of its parent directories is a file",
+            ));
         }
     }
     if !paths.contains(Path::new(CLUSTER_FILE)) {
-        return Err(refused(CLUSTER_FILE, "missing from the received files"));
+        return Err(refusal_error(
+            CLUSTER_FILE,
+            "missing from the received files",
+        ));
     }
     Ok(())
 }
 
 /// Accepts only key files that belong next to `cluster.toml`.
 fn validate_keys(keys: &[FileImage]) -> Result<(), PushError> {
-    let beside = |name: &str| parse::is_name(name) && name != CLUSTER_FILE && name != MODULES_DIR;
+    let beside =
+        |name: &str| parse::is_valid_name(name) && name != CLUSTER_FILE && name != MODULES_DIR;
     match keys.iter().enumerate().find(|(at, key)| {
         !beside(&key.path)
-            || !is_secret(&key.bytes)
+            || !is_private_key(&key.bytes)
             || keys[..*at].iter().any(|one| one.path == key.path)
     }) {
-        Some((_, key)) => Err(refused(&key.path, "not a cluster key file")),
+        Some((_, key)) => Err(refusal_error(&key.path, "not a cluster key file")),
         None => Ok(()),
     }
 }
@@ -260,20 +267,20 @@ pub fn read_key_image(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
         .strip_prefix(&dir)
         .ok()
         .and_then(Path::to_str)
-        .filter(|name| parse::is_name(name));
+        .filter(|name| parse::is_valid_name(name));
     let name = beside.ok_or_else(|| {
-        refused(
+        refusal_error(
             path,
             "only a key next to cluster.toml can be sent to other nodes: move it there and \
              update cluster.toml",
         )
     })?;
-    let ring =
-        fsrepl::wire::KeyRing::load(path).map_err(|reason| refused(path, reason.to_string()))?;
+    let ring = fsrepl::wire::KeyRing::load(path)
+        .map_err(|reason| refusal_error(path, reason.to_string()))?;
     drop(ring);
     Ok(FileImage {
         mode: 0o600,
-        ..read_image(&dir, Path::new(name), false)?
+        ..read_file_image(&dir, Path::new(name), false)?
     })
 }
 
@@ -296,7 +303,7 @@ fn is_transferable_path(path: &str) -> bool {
         Some([first, module, rest @ ..]) => {
             let deep = (1..=limits::MAX_DEPTH + 1).contains(&rest.len());
             *first == MODULES_DIR
-                && parse::is_name(module)
+                && parse::is_valid_name(module)
                 && deep
                 && parts
                     .as_deref()
@@ -327,7 +334,7 @@ fn build_new_dir(
         let path = next.join(&key.path);
         write_file(&path, &key.bytes, 0o600)?;
         fsrepl::wire::KeyRing::load(&path)
-            .map_err(|reason| refused(&key.path, reason.to_string()))?;
+            .map_err(|reason| refusal_error(&key.path, reason.to_string()))?;
     }
     let mut directories = BTreeSet::from([next.to_owned(), next.join(MODULES_DIR)]);
     for image in images {
@@ -344,7 +351,7 @@ fn build_new_dir(
         write_file(
             &path,
             &image.bytes,
-            file_mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
+            compute_file_mode(image.mode & 0o100 != 0, image.mode & 0o044 == 0),
         )?;
     }
     directories
@@ -384,7 +391,7 @@ fn link_local_files(
     images: &[FileImage],
     keys: &[FileImage],
 ) -> Result<(), PushError> {
-    for name in list_names(dir)? {
+    for name in list_dir_names(dir)? {
         if name != CLUSTER_FILE && name != MODULES_DIR && !keys.iter().any(|key| name == *key.path)
         {
             link_tree(&dir.join(&name), &next.join(&name), false, 0)?;
@@ -399,13 +406,13 @@ fn link_local_files(
             .iter()
             .any(|image| Path::new(&image.path).starts_with(Path::new(MODULES_DIR).join(module)))
     };
-    list_names(&from)?
+    list_dir_names(&from)?
         .iter()
         .filter(|module| still_exists(module))
         .try_for_each(|module| link_tree(&from.join(module), &to.join(module), true, 1))
 }
 
-fn list_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
+fn list_dir_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
     let entries = fs::read_dir(directory).map_err(io_error("read", directory))?;
     entries
         .map(|entry| {
@@ -418,14 +425,14 @@ fn list_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
 
 fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), PushError> {
     if depth > limits::MAX_DEPTH {
-        return Err(refused(
+        return Err(refusal_error(
             from,
             "nested too deeply: move files that are not configuration elsewhere",
         ));
     }
     let metadata = fs::symlink_metadata(from).map_err(io_error("stat", from))?;
     if !metadata.is_dir() {
-        if only_secrets && !(metadata.is_file() && contains_secret(from)?) {
+        if only_secrets && !(metadata.is_file() && file_contains_private_key(from)?) {
             return Ok(());
         }
         if let Some(above) = to.parent() {
@@ -441,7 +448,7 @@ fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result
         std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata)))
             .map_err(io_error("set the owner of", to))?;
     }
-    list_names(from)?
+    list_dir_names(from)?
         .iter()
         .try_for_each(|name| link_tree(&from.join(name), &to.join(name), only_secrets, depth + 1))
 }
@@ -454,13 +461,13 @@ fn gid(metadata: &fs::Metadata) -> u32 {
     std::os::unix::fs::MetadataExt::gid(metadata)
 }
 
-fn contains_secret(path: &Path) -> Result<bool, PushError> {
+fn file_contains_private_key(path: &Path) -> Result<bool, PushError> {
     let mut head = Vec::new();
     let file = File::open(path).map_err(io_error("open", path))?;
     file.take(4096)
         .read_to_end(&mut head)
         .map_err(io_error("read", path))?;
-    Ok(is_secret(&head))
+    Ok(is_private_key(&head))
 }
 
 /// Returns the reason to reject a configuration that would break this node's quorum. Omitting
@@ -486,11 +493,11 @@ fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
 /// Checks that the received configuration loads on this node. Problems are reported with the files'
 /// final paths.
 fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
-    let problems: Vec<Problem> = match load::load_all(next) {
+    let problems: Vec<Problem> = match load::load_cluster_and_modules(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
             if let Some(reason) = check_quorum_change(dir, &cluster) {
-                return Err(refused(CLUSTER_FILE, reason));
+                return Err(refusal_error(CLUSTER_FILE, reason));
             }
             modules
                 .into_iter()
@@ -513,7 +520,7 @@ fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
     ))
 }
 
-fn remove(path: &Path) -> Result<(), PushError> {
+fn remove_dir_if_exists(path: &Path) -> Result<(), PushError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(io_error("remove", path)(error))
@@ -530,26 +537,30 @@ fn flush_dir(directory: &Path) -> Result<(), PushError> {
 
 /// Returns a unified diff from `local` (`-` lines) to `remote` (`+` lines). It is empty if they are
 /// equal.
-pub fn diff(local: &[FileImage], remote: &[FileImage]) -> String {
+pub fn diff_configs(local: &[FileImage], remote: &[FileImage]) -> String {
     let by_path = |images: &'_ [FileImage]| -> BTreeMap<String, FileImage> {
         images
             .iter()
             .map(|image| (image.path.clone(), image.clone()))
             .collect()
     };
-    let (ours, theirs) = (by_path(local), by_path(remote));
-    let paths: BTreeSet<&String> = ours.keys().chain(theirs.keys()).collect();
+    let (local_files, remote_files) = (by_path(local), by_path(remote));
+    let paths: BTreeSet<&String> = local_files.keys().chain(remote_files.keys()).collect();
     paths
         .into_iter()
-        .map(|path| diff_file(path, ours.get(path), theirs.get(path)))
+        .map(|path| diff_file(path, local_files.get(path), remote_files.get(path)))
         .collect()
 }
 
-fn diff_file(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -> String {
+fn diff_file(
+    path: &str,
+    local_file: Option<&FileImage>,
+    remote_file: Option<&FileImage>,
+) -> String {
     let mut text = String::new();
     let mode = |image: Option<&FileImage>| image.map(|image| image.mode & 0o100);
-    if let (Some(ours), Some(theirs)) = (mode(ours), mode(theirs))
-        && ours != theirs
+    if let (Some(local_file), Some(remote_file)) = (mode(local_file), mode(remote_file))
+        && local_file != remote_file
     {
         let label = |executable| {
             if executable == 0 {
@@ -560,17 +571,17 @@ fn diff_file(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -
         };
         text.push_str(&format!(
             "{path}: {} here, {} there\n",
-            label(ours),
-            label(theirs)
+            label(local_file),
+            label(remote_file)
         ));
     }
     let bytes =
         |image: Option<&FileImage>| image.map(|image| image.bytes.clone()).unwrap_or_default();
-    let (local_bytes, remote_bytes) = (bytes(ours), bytes(theirs));
+    let (local_bytes, remote_bytes) = (bytes(local_file), bytes(remote_file));
     let header = |image: Option<&FileImage>, side: &str| {
         image.map_or("/dev/null".to_owned(), |_| format!("{side}/{path}"))
     };
-    if ours.is_some() == theirs.is_some() && local_bytes == remote_bytes {
+    if local_file.is_some() == remote_file.is_some() && local_bytes == remote_bytes {
         return text;
     }
     let lines = |bytes: &[u8]| bytes.iter().filter(|byte| **byte == b'\n').count();
@@ -584,7 +595,7 @@ fn diff_file(path: &str, ours: Option<&FileImage>, theirs: Option<&FileImage>) -
         return format!("{text}{path}: large files differ\n");
     }
     let difference = similar::TextDiff::from_lines(old, new);
-    let (old, new) = (header(ours, "here"), header(theirs, "there"));
+    let (old, new) = (header(local_file, "here"), header(remote_file, "there"));
     let unified = difference
         .unified_diff()
         .context_radius(3)

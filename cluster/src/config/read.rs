@@ -17,7 +17,7 @@ use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
 /// Reads a configuration file as text.
-pub(super) fn text(file: &Path) -> Result<String, Problem> {
+pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
     let problem = |found: String| Problem {
         file: file.into(),
         line: 0,
@@ -74,12 +74,12 @@ impl<'t> Document<'t> {
             problems: RefCell::default(),
         };
         for error in errors {
-            let line = document.line(error.span().map_or(0, |span| span.start));
+            let line = document.line_at_offset(error.span().map_or(0, |span| span.start));
             let (found, expected) = error
                 .message()
                 .split_once(", expected ")
                 .unwrap_or((error.message(), "valid TOML"));
-            document.problem(line, String::new(), found.into(), expected.into());
+            document.record_problem(line, String::new(), found.into(), expected.into());
         }
         if document.problems.borrow().is_empty() {
             Ok(document)
@@ -112,7 +112,7 @@ impl<'t> Document<'t> {
         problems
     }
 
-    fn problem(&self, line: usize, key: String, found: String, expected: String) {
+    fn record_problem(&self, line: usize, key: String, found: String, expected: String) {
         self.problems.borrow_mut().push(Problem {
             file: self.file.clone(),
             line,
@@ -122,12 +122,12 @@ impl<'t> Document<'t> {
         });
     }
 
-    fn line(&self, at: usize) -> usize {
+    fn line_at_offset(&self, at: usize) -> usize {
         self.lines.partition_point(|start| *start <= at)
     }
 }
 
-/// A table and the keys that have been requested from it.
+/// A TOML table, and the keys that the loader has read from it so far.
 pub(super) struct Section<'d> {
     document: &'d Document<'d>,
     table: &'d DeTable<'d>,
@@ -140,7 +140,7 @@ impl<'d> Section<'d> {
     /// Returns the value of an optional key.
     pub(super) fn get(&self, key: &'static str) -> Option<Value<'d>> {
         self.requested.borrow_mut().push(key);
-        self.table.get(key).map(|value| self.value(key, value))
+        self.table.get(key).map(|value| self.wrap_value(key, value))
     }
 
     /// Returns the value of a required key, and reports an error if it is missing.
@@ -156,24 +156,24 @@ impl<'d> Section<'d> {
     pub(super) fn entries(&self) -> impl Iterator<Item = (&'d str, Value<'d>)> {
         self.table
             .iter()
-            .map(|(key, value)| (&**key.get_ref(), self.value(key.get_ref(), value)))
+            .map(|(key, value)| (&**key.get_ref(), self.wrap_value(key.get_ref(), value)))
     }
 
     /// Returns an optional subtable.
-    pub(super) fn section(&self, key: &'static str) -> Option<Section<'d>> {
-        self.get(key)?.section()
+    pub(super) fn read_section(&self, key: &'static str) -> Option<Section<'d>> {
+        self.get(key)?.read_section()
     }
 
     /// Returns the tables of `[[key]]`, or an empty list if the key is absent.
-    pub(super) fn sections(&self, key: &'static str) -> Vec<Section<'d>> {
+    pub(super) fn read_sections(&self, key: &'static str) -> Vec<Section<'d>> {
         let Some(value) = self.get(key) else {
             return Vec::new();
         };
         value
-            .list()
+            .read_list()
             .unwrap_or_default()
             .iter()
-            .filter_map(Value::section)
+            .filter_map(Value::read_section)
             .collect()
     }
 
@@ -188,8 +188,12 @@ impl<'d> Section<'d> {
 
     /// Reports a missing key.
     pub(super) fn report_missing(&self, key: &str, expected: &str) {
-        self.document
-            .problem(self.line, self.path(key), "nothing".into(), expected.into());
+        self.document.record_problem(
+            self.line,
+            self.qualified_key(key),
+            "nothing".into(),
+            expected.into(),
+        );
     }
 
     /// Returns the number of errors found in the document so far.
@@ -200,10 +204,10 @@ impl<'d> Section<'d> {
     /// Reports an error about the table as a whole.
     pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
         self.document
-            .problem(self.line, self.key.clone(), found.into(), expected.into());
+            .record_problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
-    /// Reports every key that was not requested as unknown.
+    /// Reports every key that the loader has not read as unknown.
     pub(super) fn report_unknown_keys(&self) {
         let requested = self.requested.borrow();
         for (key, _) in self.table {
@@ -211,7 +215,7 @@ impl<'d> Section<'d> {
             if requested.contains(&name) {
                 continue;
             }
-            let expected = match parse::closest_match(name, requested.iter().copied()) {
+            let expected = match parse::find_closest_match(name, requested.iter().copied()) {
                 Some(suggestion) => format!("`{suggestion}`?"),
                 None => {
                     let mut known: Vec<&str> = requested.clone();
@@ -225,16 +229,16 @@ impl<'d> Section<'d> {
                 .take(limits::MAX_NAME_LEN)
                 .flat_map(char::escape_debug)
                 .collect();
-            self.document.problem(
-                self.document.line(at),
-                self.path(&shown),
+            self.document.record_problem(
+                self.document.line_at_offset(at),
+                self.qualified_key(&shown),
                 "an unknown key".into(),
                 expected,
             );
         }
     }
 
-    fn path(&self, key: &str) -> String {
+    fn qualified_key(&self, key: &str) -> String {
         if self.key.is_empty() {
             key.into()
         } else {
@@ -242,12 +246,12 @@ impl<'d> Section<'d> {
         }
     }
 
-    fn value(&self, key: &str, value: &'d Spanned<DeValue<'d>>) -> Value<'d> {
-        let line = self.document.line(value.span().start);
+    fn wrap_value(&self, key: &str, value: &'d Spanned<DeValue<'d>>) -> Value<'d> {
+        let line = self.document.line_at_offset(value.span().start);
         Value {
             document: self.document,
             value: value.get_ref(),
-            key: self.path(key),
+            key: self.qualified_key(key),
             line,
         }
     }
@@ -265,7 +269,7 @@ impl<'d> Value<'d> {
     /// Reports an error at this value.
     pub(super) fn report_error(&self, found: impl Into<String>, expected: impl Into<String>) {
         self.document
-            .problem(self.line, self.key.clone(), found.into(), expected.into());
+            .record_problem(self.line, self.key.clone(), found.into(), expected.into());
     }
 
     /// Reports that this value is not what was `expected`.
@@ -287,7 +291,7 @@ impl<'d> Value<'d> {
     }
 
     /// Returns any string without a NUL, which could not be passed to a program or system call.
-    pub(super) fn text(&self, expected: &str) -> Option<&'d str> {
+    pub(super) fn read_text(&self, expected: &str) -> Option<&'d str> {
         match self.value {
             DeValue::String(text) if !text.contains('\0') => Some(text),
             _ => {
@@ -308,20 +312,20 @@ impl<'d> Value<'d> {
         expected: &str,
         parse: impl FnOnce(&str) -> Option<T>,
     ) -> Option<T> {
-        let parse_with = parse(self.text(expected)?);
-        if parse_with.is_none() {
+        let parsed = parse(self.read_text(expected)?);
+        if parsed.is_none() {
             self.report_expected(expected);
         }
-        parse_with
+        parsed
     }
 
     /// Parses a string with the `FromStr` implementation of `T`.
-    pub(super) fn read<T: std::str::FromStr>(&self, expected: &str) -> Option<T> {
+    pub(super) fn parse_from_str<T: std::str::FromStr>(&self, expected: &str) -> Option<T> {
         self.parse_with(expected, |text| text.parse().ok())
     }
 
     /// Returns a string that satisfies `is_valid`.
-    pub(super) fn validated_text(
+    pub(super) fn read_validated_text(
         &self,
         expected: &str,
         is_valid: impl FnOnce(&str) -> bool,
@@ -330,11 +334,11 @@ impl<'d> Value<'d> {
     }
 
     /// Returns the value associated with one of the keywords in `choices`.
-    pub(super) fn keyword<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
+    pub(super) fn parse_keyword<T: Copy>(&self, choices: &[(&str, T)]) -> Option<T> {
         let expected = || {
             let all: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
             let suggestion = match self.value {
-                DeValue::String(text) => parse::closest_match(text, all.iter().copied()),
+                DeValue::String(text) => parse::find_closest_match(text, all.iter().copied()),
                 _ => None,
             };
             let suggestion = suggestion
@@ -356,8 +360,8 @@ impl<'d> Value<'d> {
     }
 
     /// Parses a duration. Zero is accepted only if `allow_zero` is set.
-    pub(super) fn duration(&self, allow_zero: bool) -> Option<Duration> {
-        let time = self.parse_with(parse::DURATION, parse::duration)?;
+    pub(super) fn parse_duration(&self, allow_zero: bool) -> Option<Duration> {
+        let time = self.parse_with(parse::DURATION, parse::parse_duration)?;
         if time.is_zero() && !allow_zero {
             self.report_expected("a duration greater than 0");
             return None;
@@ -366,7 +370,7 @@ impl<'d> Value<'d> {
     }
 
     /// Parses `true` or `false`.
-    pub(super) fn boolean(&self) -> Option<bool> {
+    pub(super) fn parse_boolean(&self) -> Option<bool> {
         match self.value {
             DeValue::Boolean(flag) => Some(*flag),
             _ => {
@@ -377,7 +381,7 @@ impl<'d> Value<'d> {
     }
 
     /// Parses an integer between `min` and `max`, inclusive.
-    pub(super) fn number<T: TryFrom<u64> + PartialOrd + Display>(
+    pub(super) fn parse_integer<T: TryFrom<u64> + PartialOrd + Display>(
         &self,
         min: T,
         max: T,
@@ -400,7 +404,7 @@ impl<'d> Value<'d> {
     }
 
     /// Returns the elements of a list. Each keeps the list's key for error messages.
-    pub(super) fn list(&self) -> Option<Vec<Value<'d>>> {
+    pub(super) fn read_list(&self) -> Option<Vec<Value<'d>>> {
         let DeValue::Array(list) = self.value else {
             self.report_expected("a list (for tables: [[double brackets]])");
             return None;
@@ -416,21 +420,21 @@ impl<'d> Value<'d> {
             document: self.document,
             value: value.get_ref(),
             key: self.key.clone(),
-            line: self.document.line(value.span().start),
+            line: self.document.line_at_offset(value.span().start),
         };
         Some(list.iter().map(item).collect())
     }
 
     /// Returns the strings of a list that satisfy `is_valid`, and reports the others.
-    pub(super) fn text_list(
+    pub(super) fn read_text_list(
         &self,
         expected: &str,
         is_valid: impl Fn(&str) -> bool,
     ) -> Option<Vec<String>> {
         Some(
-            self.list()?
+            self.read_list()?
                 .iter()
-                .filter_map(|value| value.validated_text(expected, &is_valid))
+                .filter_map(|value| value.read_validated_text(expected, &is_valid))
                 .collect(),
         )
     }
@@ -440,7 +444,7 @@ impl<'d> Value<'d> {
     }
 
     /// Returns this value as a table.
-    pub(super) fn section(&self) -> Option<Section<'d>> {
+    pub(super) fn read_section(&self) -> Option<Section<'d>> {
         let DeValue::Table(table) = self.value else {
             self.report_expected("a table");
             return None;

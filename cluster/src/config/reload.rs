@@ -84,7 +84,7 @@ impl KeyChanges {
     }
 
     /// Compares a value that is always present.
-    fn compare<T: PartialEq>(
+    fn compare_value<T: PartialEq>(
         &mut self,
         key: impl Into<String>,
         old: &T,
@@ -107,12 +107,12 @@ impl KeyChanges {
         match (old, new) {
             (None, Some(_)) => self.push(key, ChangeKind::Added, effect),
             (Some(_), None) => self.push(key, ChangeKind::Removed, effect),
-            _ => self.compare(key, old, new, effect),
+            _ => self.compare_value(key, old, new, effect),
         }
     }
 
     /// Compares lists of named tables. A change of position alone is ignored.
-    fn compare_named<T: PartialEq>(
+    fn compare_named_tables<T: PartialEq>(
         &mut self,
         key: &str,
         old: &[T],
@@ -128,7 +128,7 @@ impl KeyChanges {
                     effect,
                 ),
                 Some(after) => {
-                    self.compare(format!("{key}.{}", name(before)), before, after, effect)
+                    self.compare_value(format!("{key}.{}", name(before)), before, after, effect)
                 }
             }
         }
@@ -143,51 +143,51 @@ impl KeyChanges {
 
 /// Returns the differences between two versions of a module, and when each takes effect. Scripts
 /// are not compared, because they are read each time they run.
-pub fn changes(old: &Module, new: &Module) -> Vec<KeyChange> {
+pub fn list_module_changes(old: &Module, new: &Module) -> Vec<KeyChange> {
     use TakesEffect::{AfterRestart, AfterSwap, Now};
-    let mut all = KeyChanges {
+    let mut changes = KeyChanges {
         cluster: false,
         changes: Vec::new(),
     };
-    all.compare("kind", &old.kind, &new.kind, AfterRestart);
-    all.compare("nodes", &old.nodes, &new.nodes, AfterRestart);
-    all.compare_optional("preferred_node", &old.preferred, &new.preferred, Now);
-    all.compare("failback", &old.failback, &new.failback, Now);
-    all.compare("boot", &old.boot, &new.boot, Now);
-    all.compare("depends_on", &old.depends_on, &new.depends_on, Now);
-    all.compare("ack", &old.ack, &new.ack, AfterSwap);
-    all.compare_optional(
+    changes.compare_value("kind", &old.kind, &new.kind, AfterRestart);
+    changes.compare_value("nodes", &old.nodes, &new.nodes, AfterRestart);
+    changes.compare_optional("preferred_node", &old.preferred, &new.preferred, Now);
+    changes.compare_value("failback", &old.failback, &new.failback, Now);
+    changes.compare_value("boot", &old.boot, &new.boot, Now);
+    changes.compare_value("depends_on", &old.depends_on, &new.depends_on, Now);
+    changes.compare_value("ack", &old.ack, &new.ack, AfterSwap);
+    changes.compare_optional(
         "resync_max_rate",
         &old.resync_max_rate,
         &new.resync_max_rate,
         AfterSwap,
     );
-    all.compare_optional(
+    changes.compare_optional(
         "keep_budget",
         &old.snapshot_budget,
         &new.snapshot_budget,
         AfterSwap,
     );
-    all.compare("low_latency", &old.low_latency, &new.low_latency, AfterSwap);
-    all.compare("transport", &old.transport, &new.transport, AfterSwap);
-    all.compare("idmap", &old.idmap, &new.idmap, AfterSwap);
-    all.compare(
+    changes.compare_value("low_latency", &old.low_latency, &new.low_latency, AfterSwap);
+    changes.compare_value("transport", &old.transport, &new.transport, AfterSwap);
+    changes.compare_value("idmap", &old.idmap, &new.idmap, AfterSwap);
+    changes.compare_value(
         "start_after_power_cut",
         &old.start_after_power_cut,
         &new.start_after_power_cut,
         Now,
     );
-    compare_replicate(&mut all, old, new);
-    all.compare_named(
+    compare_replicate_tables(&mut changes, old, new);
+    changes.compare_named_tables(
         "virtual_ip",
         &old.virtual_ips,
         &new.virtual_ips,
         |ip| ip.address.to_string(),
         AfterRestart,
     );
-    compare_application(&mut all, old, new);
-    all.compare_optional("alike", &old.drift_check, &new.drift_check, Now);
-    all.compare_named(
+    compare_application(&mut changes, old, new);
+    changes.compare_optional("alike", &old.drift_check, &new.drift_check, Now);
+    changes.compare_named_tables(
         "check",
         &old.checks,
         &new.checks,
@@ -205,52 +205,52 @@ pub fn changes(old: &Module, new: &Module) -> Vec<KeyChange> {
             old.variables.get(key).cloned(),
             new.variables.get(key).cloned(),
         );
-        all.compare_optional(&format!("variables.{key}"), &before, &after, AfterRestart);
+        changes.compare_optional(&format!("variables.{key}"), &before, &after, AfterRestart);
     }
     if let (Some(before), Some(after)) = (&old.farm, &new.farm) {
-        all.compare("load_balancing", &before.balance, &after.balance, Now);
-        all.compare("farm.weights", &before.weights, &after.weights, Now);
-        all.compare_optional(
+        changes.compare_value("load_balancing", &before.balance, &after.balance, Now);
+        changes.compare_value("farm.weights", &before.weights, &after.weights, Now);
+        changes.compare_optional(
             "farm.priorities",
             &before.priorities,
             &after.priorities,
             Now,
         );
-        all.compare(
+        changes.compare_value(
             "farm.lost_after",
             &before.lost_after,
             &after.lost_after,
             Now,
         );
     }
-    all.changes
+    changes.changes
 }
 
-fn compare_replicate(all: &mut KeyChanges, old: &Module, new: &Module) {
+fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module) {
     let ([before], [after]) = (old.replicate.as_slice(), new.replicate.as_slice()) else {
-        return compare_directories(all, old, new);
+        return compare_directories(changes, old, new);
     };
-    all.compare(
+    changes.compare_value(
         "replicate.name",
         &before.name,
         &after.name,
         TakesEffect::Now,
     );
     // A different directory is a different replica, to which the previous history does not apply.
-    all.compare(
+    changes.compare_value(
         "replicate.directory",
         &before.directory,
         &after.directory,
         TakesEffect::AfterRestart,
     );
     // Both engines of a session must use the same exclusions.
-    all.compare(
+    changes.compare_value(
         "replicate.exclude",
         &before.exclude,
         &after.exclude,
         TakesEffect::AfterRestart,
     );
-    all.compare(
+    changes.compare_value(
         "replicate.require",
         &before.require,
         &after.require,
@@ -260,8 +260,8 @@ fn compare_replicate(all: &mut KeyChanges, old: &Module, new: &Module) {
 
 /// Compares the directories of a module that has several. Each engine is named after its directory,
 /// and the first after the module, so a change of name or order requires a restart.
-fn compare_directories(all: &mut KeyChanges, old: &Module, new: &Module) {
-    all.compare_named(
+fn compare_directories(changes: &mut KeyChanges, old: &Module, new: &Module) {
+    changes.compare_named_tables(
         "replicate",
         &old.replicate,
         &new.replicate,
@@ -276,7 +276,7 @@ fn compare_directories(all: &mut KeyChanges, old: &Module, new: &Module) {
         common.map(|one| one.name.clone()).collect()
     };
     if common_names(old, new) != common_names(new, old) {
-        all.push(
+        changes.push(
             "replicate (order)",
             ChangeKind::Changed,
             TakesEffect::AfterRestart,
@@ -284,46 +284,46 @@ fn compare_directories(all: &mut KeyChanges, old: &Module, new: &Module) {
     }
 }
 
-fn compare_application(all: &mut KeyChanges, old: &Module, new: &Module) {
+fn compare_application(changes: &mut KeyChanges, old: &Module, new: &Module) {
     let (Some(before), Some(after)) = (&old.application, &new.application) else {
-        return all.compare_optional(
+        return changes.compare_optional(
             "application",
             &old.application,
             &new.application,
             TakesEffect::AfterRestart,
         );
     };
-    all.compare(
+    changes.compare_value(
         "application",
         &before.launch,
         &after.launch,
         TakesEffect::AfterRestart,
     );
-    all.compare_optional(
+    changes.compare_optional(
         "application.probe",
         &before.probe,
         &after.probe,
         TakesEffect::AfterRestart,
     );
-    all.compare(
+    changes.compare_value(
         "application.start_timeout",
         &before.start_timeout,
         &after.start_timeout,
         TakesEffect::Now,
     );
-    all.compare(
+    changes.compare_value(
         "application.stop_timeout",
         &before.stop_timeout,
         &after.stop_timeout,
         TakesEffect::Now,
     );
-    all.compare(
+    changes.compare_value(
         "application.max_restarts",
         &before.max_restarts,
         &after.max_restarts,
         TakesEffect::Now,
     );
-    all.compare(
+    changes.compare_value(
         "application.restart_window",
         &before.restart_window,
         &after.restart_window,
@@ -333,17 +333,17 @@ fn compare_application(all: &mut KeyChanges, old: &Module, new: &Module) {
 
 /// Returns the differences between two versions of the cluster configuration, and when each takes
 /// effect.
-pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
+pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     use TakesEffect::{AfterRestart, Now};
-    let mut all = KeyChanges {
+    let mut changes = KeyChanges {
         cluster: true,
         changes: Vec::new(),
     };
-    all.compare("name", &old.name, &new.name, AfterRestart);
-    all.compare("key_file", &old.key_file, &new.key_file, AfterRestart);
+    changes.compare_value("name", &old.name, &new.name, AfterRestart);
+    changes.compare_value("key_file", &old.key_file, &new.key_file, AfterRestart);
     // All nodes must use the same failure detection timings, so they change for all daemons
     // together, not one by one.
-    all.compare("profile", &old.profile, &new.profile, AfterRestart);
+    changes.compare_value("profile", &old.profile, &new.profile, AfterRestart);
     let order = |cluster: &Cluster| {
         cluster
             .nodes
@@ -353,7 +353,7 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
     };
     if order(old) != order(new) {
         // A node's position is its identity in the state that the other nodes store.
-        all.push("node", ChangeKind::Changed, AfterRestart);
+        changes.push("node", ChangeKind::Changed, AfterRestart);
     }
     // A new serial number takes effect immediately on the other nodes. The node itself reads it
     // when its daemon starts.
@@ -366,7 +366,7 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
             })
             .collect::<Vec<_>>()
     };
-    all.compare_named(
+    changes.compare_named_tables(
         "node",
         &without_serials(&old.nodes),
         &without_serials(&new.nodes),
@@ -379,37 +379,37 @@ pub fn cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
         .zip(&new.nodes)
         .filter(|(before, after)| before.name == after.name)
     {
-        all.compare(
+        changes.compare_value(
             format!("node.{}.serial", before.name),
             &before.serial,
             &after.serial,
             Now,
         );
     }
-    all.compare_optional("quorum", &old.quorum, &new.quorum, AfterRestart);
-    all.compare("ports", &old.ports, &new.ports, AfterRestart);
-    all.compare_optional("http", &old.http.tls, &new.http.tls, AfterRestart);
-    all.compare_optional("fence", &old.fence, &new.fence, AfterRestart);
-    all.compare_optional(
+    changes.compare_optional("quorum", &old.quorum, &new.quorum, AfterRestart);
+    changes.compare_value("ports", &old.ports, &new.ports, AfterRestart);
+    changes.compare_optional("http", &old.http.tls, &new.http.tls, AfterRestart);
+    changes.compare_optional("fence", &old.fence, &new.fence, AfterRestart);
+    changes.compare_optional(
         "notify.command",
         &old.notify.command,
         &new.notify.command,
         Now,
     );
-    all.compare_optional(
+    changes.compare_optional(
         "notify.webhook",
         &old.notify.webhook,
         &new.notify.webhook,
         Now,
     );
-    all.compare_optional(
+    changes.compare_optional(
         "notify.webhook_body",
         &old.notify.webhook_body,
         &new.notify.webhook_body,
         Now,
     );
-    all.compare_optional("notify.mail", &old.notify.mail, &new.notify.mail, Now);
-    all.changes
+    changes.compare_optional("notify.mail", &old.notify.mail, &new.notify.mail, Now);
+    changes.changes
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ const BIND_ATTEMPTS: u32 = 5;
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns true if this host has the address.
-pub(super) fn is_local(address: IpAddr) -> bool {
+pub(super) fn is_local_address(address: IpAddr) -> bool {
     !matches!(UdpSocket::bind((address, 0)), Err(error) if error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 
@@ -29,7 +29,7 @@ pub(super) enum PortUsage {
     InUse(Option<String>),
 }
 
-pub(super) fn port_usage(address: SocketAddr, udp: bool) -> PortUsage {
+pub(super) fn probe_port_usage(address: SocketAddr, udp: bool) -> PortUsage {
     let bind = || {
         if udp {
             UdpSocket::bind(address).map(drop)
@@ -42,7 +42,7 @@ pub(super) fn port_usage(address: SocketAddr, udp: bool) -> PortUsage {
             Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {}
             _ => return PortUsage::Free,
         }
-        if let Some(name) = port_owner(address, udp) {
+        if let Some(name) = find_port_owner(address, udp) {
             return PortUsage::InUse(Some(name));
         }
         // No owner is visible. A child process between `fork` and `exec` may briefly hold a socket
@@ -53,7 +53,7 @@ pub(super) fn port_usage(address: SocketAddr, udp: bool) -> PortUsage {
 }
 
 /// Returns the name of the process that has a socket on this port.
-fn port_owner(address: SocketAddr, udp: bool) -> Option<String> {
+fn find_port_owner(address: SocketAddr, udp: bool) -> Option<String> {
     let tables = if udp {
         ["udp", "udp6"]
     } else {
@@ -131,7 +131,7 @@ impl Interface {
 }
 
 /// Returns the networks to which this host's interfaces are attached.
-pub(super) fn interfaces() -> Vec<Interface> {
+pub(super) fn list_interfaces() -> Vec<Interface> {
     let read = |file| fs::read_to_string(file).unwrap_or_default();
     let mut interfaces_found = parse_ipv4_routes(&read("/proc/thread-self/net/route"));
     interfaces_found.extend(parse_ipv6_addresses(&read(
@@ -193,9 +193,9 @@ pub(super) fn has_interface(name: &str) -> bool {
 
 /// Returns the type, including any subtype, of the file system that holds `path`. The topmost mount
 /// is used.
-pub(super) fn file_system_type(path: &Path) -> Option<String> {
-    let path = mounts::resolve(path).ok()?;
-    let mounts = mounts::list().ok()?;
+pub(super) fn find_file_system_type(path: &Path) -> Option<String> {
+    let path = mounts::canonicalize_mount_point(path).ok()?;
+    let mounts = mounts::list_mounts().ok()?;
     let containing = mounts
         .iter()
         .filter(|mount| path.starts_with(&mount.mount_point));
@@ -227,7 +227,7 @@ pub(super) fn is_unsupported_file_system(kind: &str) -> bool {
 }
 
 /// Returns the reason why root cannot execute the file, or `None` if it can.
-pub(super) fn executable_problem(path: &Path) -> Option<String> {
+pub(super) fn find_executable_problem(path: &Path) -> Option<String> {
     match fs::metadata(path) {
         Ok(metadata) if !metadata.is_file() => Some("is not a regular file".into()),
         Ok(metadata) if metadata.mode() & 0o111 == 0 => Some("is not executable".into()),
@@ -237,16 +237,16 @@ pub(super) fn executable_problem(path: &Path) -> Option<String> {
 }
 
 /// Returns the name of a user, from `/etc/passwd` or else from NSS.
-pub(super) fn user_name(uid: u32) -> Option<String> {
-    account_name("passwd", Uid::from_raw(uid).as_raw())
+pub(super) fn lookup_user_name(uid: u32) -> Option<String> {
+    lookup_account_name("passwd", Uid::from_raw(uid).as_raw())
 }
 
 /// Returns the name of a group, from `/etc/group` or else from NSS.
-pub(super) fn group_name(gid: u32) -> Option<String> {
-    account_name("group", Gid::from_raw(gid).as_raw())
+pub(super) fn lookup_group_name(gid: u32) -> Option<String> {
+    lookup_account_name("group", Gid::from_raw(gid).as_raw())
 }
 
-fn account_name(table: &str, id: u32) -> Option<String> {
+fn lookup_account_name(table: &str, id: u32) -> Option<String> {
     let local = fs::read_to_string(format!("/etc/{table}")).unwrap_or_default();
     let find = |text: &str| {
         parse_accounts(text)
@@ -317,8 +317,8 @@ mod tests {
 
     #[test]
     fn resolves_user_and_group_names() {
-        assert_eq!(user_name(0).as_deref(), Some("root"));
-        assert_eq!(group_name(0).as_deref(), Some("root"));
-        assert_eq!(user_name(3_999_999_999), None);
+        assert_eq!(lookup_user_name(0).as_deref(), Some("root"));
+        assert_eq!(lookup_group_name(0).as_deref(), Some("root"));
+        assert_eq!(lookup_user_name(3_999_999_999), None);
     }
 }

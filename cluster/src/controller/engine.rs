@@ -37,15 +37,16 @@ impl Controller {
     pub(super) fn handle_engine_report(&mut self, report: EngineReport) {
         let previous = std::mem::replace(&mut self.report, report.clone());
         if report.primary && report.serving && !previous.serving {
-            self.dispatch(Event::EngineUp);
+            self.dispatch_event(Event::EngineUp);
         }
         if report.session != previous.session {
-            self.dispatch(Event::Replication(report.session));
+            self.dispatch_event(Event::Replication(report.session));
         }
         if report.in_sync && !previous.in_sync {
-            self.dispatch(Event::InSync);
+            self.dispatch_event(Event::InSync);
         }
-        // A session may have ended, and the next one reached sync, between two reports.
+        // Between two engine reports, one replication session may have ended and the next one may
+        // have reached sync, so compare the sessions too.
         if report.primary
             && report.in_sync
             && (!previous.in_sync || self.lease.session() != self.stored.session)
@@ -53,7 +54,7 @@ impl Controller {
             self.start_lease();
         }
         if !report.in_sync && previous.in_sync {
-            self.lease.stop();
+            self.lease.stop_managing();
         }
         if report.primary {
             self.handle_primary_report(&report, &previous);
@@ -64,13 +65,13 @@ impl Controller {
 
     fn handle_primary_report(&mut self, report: &EngineReport, previous: &EngineReport) {
         if let (Some(reason), None) = (&report.suspend_reason, &previous.suspend_reason) {
-            self.dispatch(Event::Suspended(reason.clone()));
+            self.dispatch_event(Event::Suspended(reason.clone()));
         }
         if became_degraded(report, previous, self.machine.phase()) {
             if previous.suspend_reason.is_none() {
-                self.dispatch(Event::Suspended(report.reason.clone()));
+                self.dispatch_event(Event::Suspended(report.reason.clone()));
             }
-            self.dispatch(Event::Degraded);
+            self.dispatch_event(Event::Degraded);
         }
         if previous.exit_cause.is_none() {
             self.handle_exit_cause(report);
@@ -79,10 +80,10 @@ impl Controller {
 
     fn handle_secondary_report(&mut self, report: EngineReport, previous: &EngineReport) {
         if report.refused && !previous.refused {
-            self.dispatch(Event::SessionRefused(report.reason));
+            self.dispatch_event(Event::SessionRefused(report.reason));
         }
         if report.primary_stopped_cleanly && !previous.primary_stopped_cleanly {
-            self.dispatch(Event::PeerClean);
+            self.dispatch_event(Event::PeerClean);
         }
     }
 
@@ -90,7 +91,7 @@ impl Controller {
         match report.exit_cause {
             None | Some(Cause::Cancelled) => {}
             Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => {
-                self.dispatch(event_for_cause(cause, report.reason.clone()))
+                self.dispatch_event(event_for_cause(cause, report.reason.clone()))
             }
             // From here on, this is handled like an engine that was killed.
             Some(Cause::Failed | Cause::PrimaryRefused | Cause::Unreachable) => {
@@ -104,8 +105,8 @@ impl Controller {
     pub(super) fn handle_engine_exit(&mut self, failure: Option<(Cause, String)>) {
         let last = std::mem::take(&mut self.report);
         self.engine_running = false;
-        self.lease.stop();
-        self.dispatch(exit_event(failure, last));
+        self.lease.stop_managing();
+        self.dispatch_event(event_for_engine_exit(failure, last));
     }
 
     /// Adopts an engine that kept running while the daemon was down.
@@ -124,7 +125,7 @@ impl Controller {
             (false, _) if report.in_sync => (Phase::Second, true),
             (false, _) => (Phase::Joining, false),
         };
-        self.machine.restore(
+        self.machine.restore_after_daemon_restart(
             phase,
             in_sync,
             "found running after a daemon restart",
@@ -142,7 +143,7 @@ impl Controller {
         if report.in_sync && report.primary {
             self.start_lease();
         }
-        self.dispatch(Event::Replication(report.session));
+        self.dispatch_event(Event::Replication(report.session));
         self.handle_exit_cause(&report);
     }
 }
@@ -157,7 +158,7 @@ fn became_degraded(report: &EngineReport, previous: &EngineReport, phase: Phase)
         && (was_mirrored || phase == Phase::Prim)
 }
 
-fn exit_event(failure: Option<(Cause, String)>, last: EngineReport) -> Event {
+fn event_for_engine_exit(failure: Option<(Cause, String)>, last: EngineReport) -> Event {
     match (failure, last.exit_cause) {
         (None, None) => Event::Quiesced,
         (None | Some((Cause::Failed, _)), Some(cause)) => event_for_cause(cause, last.reason),
@@ -181,7 +182,7 @@ fn event_for_cause(cause: Cause, reason: String) -> Event {
 mod tests {
     use super::*;
 
-    fn primary() -> EngineReport {
+    fn serving_primary_report() -> EngineReport {
         EngineReport {
             primary: true,
             serving: true,
@@ -193,19 +194,25 @@ mod tests {
     fn data_is_outdated_only_if_engine_reported_superseded() {
         let killed = || Some((Cause::Failed, "signal: 9".to_owned()));
         let died = |reason: &str| Event::EngineDied(reason.into());
-        assert_eq!(exit_event(killed(), primary()), died("signal: 9"));
-        assert_eq!(exit_event(None, primary()), Event::Quiesced);
+        assert_eq!(
+            event_for_engine_exit(killed(), serving_primary_report()),
+            died("signal: 9")
+        );
+        assert_eq!(
+            event_for_engine_exit(None, serving_primary_report()),
+            Event::Quiesced
+        );
         let refused = |cause| Some((cause, "b serves".to_owned()));
         assert_eq!(
-            exit_event(refused(Cause::Superseded), primary()),
+            event_for_engine_exit(refused(Cause::Superseded), serving_primary_report()),
             Event::Refused("b serves".into())
         );
         assert_eq!(
-            exit_event(refused(Cause::ArbitrationTimeout), primary()),
+            event_for_engine_exit(refused(Cause::ArbitrationTimeout), serving_primary_report()),
             Event::SuspendTimeout
         );
         assert_eq!(
-            exit_event(refused(Cause::Cancelled), primary()),
+            event_for_engine_exit(refused(Cause::Cancelled), serving_primary_report()),
             died("b serves")
         );
         // The engine could not write the cause because its run directory was full, but the daemon
@@ -213,14 +220,14 @@ mod tests {
         let reported = EngineReport {
             exit_cause: Some(Cause::Superseded),
             reason: "b serves".into(),
-            ..primary()
+            ..serving_primary_report()
         };
         assert_eq!(
-            exit_event(killed(), reported.clone()),
+            event_for_engine_exit(killed(), reported.clone()),
             Event::Refused("b serves".into())
         );
         assert_eq!(
-            exit_event(None, reported),
+            event_for_engine_exit(None, reported),
             Event::Refused("b serves".into())
         );
     }
@@ -232,17 +239,17 @@ mod tests {
         let in_sync = EngineReport {
             session: true,
             in_sync: true,
-            ..primary()
+            ..serving_primary_report()
         };
         let suspended = EngineReport {
             suspend_reason: Some("silent".into()),
-            ..primary()
+            ..serving_primary_report()
         };
         let (between, alone) = (
-            primary(),
+            serving_primary_report(),
             EngineReport {
                 alone: true,
-                ..primary()
+                ..serving_primary_report()
             },
         );
         for previous in [&in_sync, &suspended, &between] {

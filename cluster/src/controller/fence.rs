@@ -11,7 +11,7 @@ use std::time::Duration;
 impl Controller {
     /// Returns how long ago the peer was last known to be running. Only a fence that was started
     /// within this time has removed the peer that this module last replicated with.
-    pub fn since_contact(&self, now: Moment) -> Duration {
+    pub fn time_since_peer_contact(&self, now: Moment) -> Duration {
         if self.machine.presence() == Presence::Reachable {
             return Duration::ZERO;
         }
@@ -19,7 +19,7 @@ impl Controller {
     }
 
     /// Updates the time of the last contact. Must be called before `input` is applied.
-    pub(super) fn track_contact(&mut self, input: &Input) {
+    pub(super) fn track_peer_contact(&mut self, input: &Input) {
         let view = self.machine.view();
         let contact = match input {
             Input::Event(Event::Presence(Presence::Lost))
@@ -42,7 +42,7 @@ impl Controller {
             if self.accepted {
                 return presence != Presence::Reachable;
             }
-            // A request is granted only after any fencing that it needs.
+            // A promotion request is granted only after any fencing that it needs.
             if step.from == Phase::Asking {
                 return false;
             }

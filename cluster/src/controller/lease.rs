@@ -6,7 +6,7 @@ use crate::Moment;
 use crate::failover::Phase;
 use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, witness_notice};
+use crate::quorum::{QuorumKind, build_witness_notice};
 
 /// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
@@ -39,7 +39,7 @@ impl LeaseState {
     }
 
     /// Stops managing the lease, because the pair is no longer in sync.
-    pub(super) fn stop(&mut self) {
+    pub(super) fn stop_managing(&mut self) {
         self.primary = None;
     }
 
@@ -99,8 +99,8 @@ impl Controller {
         let Some((session, lease)) = &mut self.lease.primary else {
             return;
         };
-        let actions = lease.step(at, event);
-        self.effects.extend(to_effects(
+        let actions = lease.handle_event(at, event);
+        self.effects.extend(lease_actions_to_effects(
             *session,
             lease.is_armed(),
             &mut actions.into_iter(),
@@ -167,14 +167,14 @@ impl Controller {
         }
         self.lease.last_notice = Some(self.now);
         self.effects.extend(
-            witness_notice(self.local_node, &self.stored.replica).map(Effect::SendToWitness),
+            build_witness_notice(self.local_node, &self.stored.replica).map(Effect::SendToWitness),
         );
     }
 }
 
 /// Converts lease actions to effects. The actions that follow a record are nested in it, so that
 /// they run only once it is durable.
-fn to_effects(
+fn lease_actions_to_effects(
     session: Session,
     armed: bool,
     actions: &mut dyn Iterator<Item = LeaseAction>,
@@ -182,14 +182,17 @@ fn to_effects(
     let mut effects = Vec::new();
     while let Some(action) = actions.next() {
         effects.push(match action {
-            // Once the lease is armed, the quorum is monitored continuously anyway.
+            // Once the pair can survive the failure of either node (the lease is armed), the quorum
+            // is monitored continuously anyway.
             LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping if armed => continue,
             LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping => Effect::QueryQuorum,
             LeaseAction::Witness(request) => Effect::SendToWitness(request),
             LeaseAction::Send(message) => Effect::SendLeaseMessage(session, message),
-            LeaseAction::Record(holder) => {
-                Effect::MoveLease(holder, session, self::to_effects(session, armed, actions))
-            }
+            LeaseAction::Record(holder) => Effect::MoveLease(
+                holder,
+                session,
+                self::lease_actions_to_effects(session, armed, actions),
+            ),
         });
     }
     effects

@@ -65,7 +65,8 @@ pub enum Input {
     /// The engine has exited: `None` after a clean shutdown, otherwise with its last reported cause
     /// and reason.
     EngineExited(Option<(Cause, String)>),
-    /// [`Effect::RequestPromotion`] was granted. Holds the generations that the peer has given up.
+    /// [`Effect::RequestPromotion`] was granted. Holds the data generations that the peer has
+    /// claimed and given up.
     Granted(Vec<Generation>),
     /// The peer requests consent to continue without this node.
     PeerRequest(ConsentRequest),
@@ -130,7 +131,7 @@ pub enum Effect {
     FenceEngine,
     /// Makes the engine connect immediately, because the secondary is ready.
     ConnectNow,
-    /// Records the intent and requests permission to become primary (→ [`Input::Stored`],
+    /// Records the promotion intent and requests permission to become primary (→ [`Input::Stored`],
     /// [`Input::Granted`], [`Event::Refused`]). The flag is true if the peer may have continued
     /// without this node long ago.
     RequestPromotion(Candidate, bool),
@@ -141,7 +142,7 @@ pub enum Effect {
     RecordConsent(Generation, ConsentResponse),
     /// Responds to the peer's request.
     Respond(ConsentResponse),
-    /// Records a change durably (→ [`Input::Stored`]).
+    /// Durably records a change to the replica's identity (→ [`Input::Stored`]).
     Record(IdentityChange),
     /// Moves the failover lease, for this session only. The nested effects are executed only once
     /// the move is durable (→ [`Input::Stored`], [`Input::LeaseMoveFailed`]).
@@ -182,7 +183,7 @@ impl Refusal {
     fn from_step(step: &Step, machine: &Machine) -> Option<Refusal> {
         let required_accept = machine
             .view()
-            .required_accept()
+            .required_accept_override()
             .filter(|_| step.reason_code == "word_needed");
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
@@ -227,7 +228,8 @@ pub struct Controller {
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     accepted: bool,
     fence_peer_first: bool,
-    /// See [`Controller::since_contact`]; `None` before the first input.
+    /// The last time at which the peer was known to be running; `None` before the first input. See
+    /// [`Controller::time_since_peer_contact`].
     last_contact: Option<Moment>,
     /// The session whose failover lease this node has tried to take back after a clean stop.
     reclaimed: Option<Session>,
@@ -274,13 +276,13 @@ impl Controller {
     /// Processes an input that occurred at `now` and returns the effects to execute.
     pub fn handle(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         self.now = now;
-        self.track_contact(&input);
+        self.track_peer_contact(&input);
         match input {
             Input::Tick => self.tick(),
             Input::Event(event) => self.handle_event(event),
             Input::Stored(stored) => {
                 self.stored = stored;
-                self.dispatch(Event::Replica(self.stored.replica.clone()));
+                self.dispatch_event(Event::Replica(self.stored.replica.clone()));
             }
             Input::FoundRunning(report, application) => {
                 self.adopt_running_engine(report, application)
@@ -288,16 +290,17 @@ impl Controller {
             Input::Engine(report) => self.handle_engine_report(report),
             Input::EngineExited(reason) => self.handle_engine_exit(reason),
             Input::Granted(superseded) => {
-                // Ignore the grant if the intent has been withdrawn in the meantime.
+                // Ignore the grant if the promotion intent has been withdrawn in the meantime.
                 if let Some(next) = self.stored.replica.intent {
                     self.granted = Some((Some(next), superseded));
-                    self.dispatch(Event::Granted);
+                    self.dispatch_event(Event::Granted);
                 }
             }
             Input::PeerRequest(request) => self.handle_peer_request(&request),
             Input::ConsentRecorded(answer) => {
-                // The old session must end before the consent is sent.
-                self.dispatch(Event::Consented);
+                // The old replication session must end before this node sends its consent for the
+                // peer to continue alone.
+                self.dispatch_event(Event::Consented);
                 self.effects.push(Effect::Respond(answer));
             }
             Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
@@ -305,7 +308,7 @@ impl Controller {
             Input::LeaseMoveFailed(session) => self.lease.on_record_failed(session, now),
             Input::AddressesFailed(reason) => {
                 if std::mem::take(&mut self.wants_addresses) {
-                    self.dispatch(Event::AppFailed(reason));
+                    self.dispatch_event(Event::AppFailed(reason));
                 }
             }
         }
@@ -371,13 +374,13 @@ impl Controller {
 
     fn tick(&mut self) {
         self.reclaim_lease();
-        self.dispatch(Event::Tick);
+        self.dispatch_event(Event::Tick);
         self.step_lease(self.now, &LeaseEvent::Tick);
         self.notify_witness();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
-            self.kill_now();
+            self.kill_application_now();
         }
     }
 
@@ -398,7 +401,7 @@ impl Controller {
             _ => {}
         }
         let replaced = matches!(event, Event::Replaced(_));
-        self.dispatch(event);
+        self.dispatch_event(event);
         // If no engine is running, record here that another history has won. Otherwise it is
         // recorded while the engine shuts down.
         let is_idle =
@@ -414,7 +417,7 @@ impl Controller {
     }
 
     /// Passes `event` to the state machine, followed by all events that result from it.
-    fn dispatch(&mut self, event: Event) {
+    fn dispatch_event(&mut self, event: Event) {
         self.queue.push_back(event);
         while let Some(event) = self.queue.pop_front() {
             for step in self.machine.handle_event(self.now, event) {
@@ -428,7 +431,7 @@ impl Controller {
             self.last_refusal = Some(refusal);
             return;
         }
-        self.action = script_action(step.from, step.reason_code);
+        self.action = script_action_name(step.from, step.reason_code);
         let is_serving = matches!(self.machine.phase(), Phase::Alone | Phase::Prim);
         self.effects
             .push(Effect::PublishTransition(step.clone(), is_serving));
@@ -453,10 +456,10 @@ impl Controller {
                 self.clear_engine_state();
                 Effect::StopEngine
             }
-            Action::Quiesce => return self.quiesce(),
+            Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => Effect::RequestPromotion(
-                self.machine.view().candidate(),
-                self.machine.view().is_request_late(),
+                self.machine.view().to_candidate(),
+                self.machine.view().is_promotion_request_late(),
             ),
             Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
             Action::FencePeer => {
@@ -465,23 +468,23 @@ impl Controller {
                 self.fence_peer_first = self.must_fence_before(step);
                 return;
             }
-            Action::PromoteEngine => return self.promote(),
+            Action::PromoteEngine => return self.promote_engine(),
             Action::CreateSet => return self.granted = Some((None, Vec::new())),
-            Action::OverrideQuorum => return self.apply_override(step),
+            Action::OverrideQuorum => return self.apply_operator_override(step),
             Action::RecordOutdated => Effect::Record(IdentityChange::Superseded),
             Action::AddAddresses => {
                 self.wants_addresses = true;
-                Effect::AddAddresses(self.address_context())
+                Effect::AddAddresses(self.address_script_context())
             }
             Action::RemoveAddresses => {
                 self.wants_addresses = false;
-                Effect::RemoveAddresses(self.address_context())
+                Effect::RemoveAddresses(self.address_script_context())
             }
             Action::StartApplication => return self.start_application(step),
             Action::StopApplication => {
                 self.stopping = StopProgress::Requested;
                 let stays_stopped = self.machine.view().stop_requested || step.to == Phase::StopApp;
-                Effect::StopApplication(self.transition_context(
+                Effect::StopApplication(self.transition_script_context(
                     step,
                     if stays_stopped {
                         State::Stop
@@ -508,7 +511,7 @@ impl Controller {
         (self.engine_running, self.report) = (false, EngineReport::default());
     }
 
-    fn quiesce(&mut self) {
+    fn quiesce_engine(&mut self) {
         if self.engine_running {
             self.effects.push(Effect::Quiesce);
             if !self.report.primary {
@@ -519,7 +522,7 @@ impl Controller {
         }
     }
 
-    fn promote(&mut self) {
+    fn promote_engine(&mut self) {
         let fence_peer_first = std::mem::take(&mut self.fence_peer_first);
         let Some((generation, superseded)) = self.granted.take() else {
             return self
@@ -548,7 +551,7 @@ impl Controller {
     }
 
     /// Applies the operator's decision: all generations known only to the peer are superseded.
-    fn apply_override(&mut self, step: &Step) {
+    fn apply_operator_override(&mut self, step: &Step) {
         let local = &self.stored.replica;
         let peer_replica = self
             .machine
@@ -557,7 +560,7 @@ impl Controller {
             .as_ref()
             .map(|facts| &facts.candidate.replica);
         let mut superseded: Vec<Generation> = peer_replica.map_or_else(Vec::new, |replica| {
-            [replica.attempts(), replica.lineage()].concat()
+            [replica.requested_generations(), replica.lineage()].concat()
         });
         superseded.retain(|generation| !local.has_generation(*generation));
         // On a node that is already primary, `--accept` only selects its history. On any other
@@ -575,7 +578,7 @@ impl Controller {
             )));
     }
 
-    fn transition_context(&self, step: &Step, next: State) -> ScriptContext {
+    fn transition_script_context(&self, step: &Step, next: State) -> ScriptContext {
         ScriptContext {
             state: step.state,
             next,
@@ -583,7 +586,7 @@ impl Controller {
         }
     }
 
-    fn address_context(&self) -> ScriptContext {
+    fn address_script_context(&self) -> ScriptContext {
         let phase = self.machine.phase();
         let next = if phase.is_primary() {
             State::Alone
@@ -601,7 +604,7 @@ impl Controller {
         // Restore the addresses if they were removed temporarily.
         if !std::mem::replace(&mut self.wants_addresses, true) {
             self.effects
-                .push(Effect::AddAddresses(self.address_context()));
+                .push(Effect::AddAddresses(self.address_script_context()));
         }
         self.stopping = StopProgress::Idle;
         let next = if self.machine.view().in_sync {
@@ -610,7 +613,7 @@ impl Controller {
             State::Alone
         };
         self.effects.push(Effect::StartApplication(
-            self.transition_context(step, next),
+            self.transition_script_context(step, next),
         ));
     }
 
@@ -625,14 +628,14 @@ impl Controller {
         if self.stopping == StopProgress::Requested {
             self.stopping = StopProgress::Forced(self.now);
             self.effects.push(Effect::ForceStopApplication(
-                self.transition_context(step, State::Wait),
+                self.transition_script_context(step, State::Wait),
             ));
         } else {
-            self.kill_now();
+            self.kill_application_now();
         }
     }
 
-    fn kill_now(&mut self) {
+    fn kill_application_now(&mut self) {
         self.stopping = StopProgress::Idle;
         self.effects
             .push(Effect::KillApplication(self.script_context()));
@@ -641,7 +644,7 @@ impl Controller {
     /// Handles the peer's request to continue without this node. Before consent is sent, it is
     /// durable on this node and the old session has ended.
     fn handle_peer_request(&mut self, request: &ConsentRequest) {
-        let mut party = self.machine.view().candidate();
+        let mut party = self.machine.view().to_candidate();
         party.replica = self
             .machine
             .view()
@@ -660,7 +663,7 @@ impl Controller {
                 .effects
                 .push(Effect::RecordConsent(request.next, response)),
             _ => {
-                self.dispatch(Event::Consented);
+                self.dispatch_event(Event::Consented);
                 self.effects.push(Effect::Respond(response));
             }
         }
@@ -668,7 +671,7 @@ impl Controller {
 }
 
 /// Returns the name of the action that is passed to scripts.
-fn script_action(from: Phase, code: &str) -> &'static str {
+fn script_action_name(from: Phase, code: &str) -> &'static str {
     match code {
         "swap" => "swap",
         "failback" => "failback",
@@ -699,7 +702,7 @@ mod tests {
             Moment::ZERO,
         );
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
-        let mut replica = Replica::first(Uuid::from_u128(1));
+        let mut replica = Replica::first_primary(Uuid::from_u128(1));
         replica.mark_superseded();
         controller.handle(
             Moment::ZERO,
@@ -724,10 +727,10 @@ mod tests {
 
     const GENERATION: Generation = Uuid::from_u128(1);
 
-    fn stored(session: u64) -> Input {
+    fn stored_input_for_session(session: u64) -> Input {
         let replica = Replica {
             lease_holder: LeaseHolder::Peer,
-            ..Replica::first(GENERATION)
+            ..Replica::first_primary(GENERATION)
         };
         Input::Stored(Stored {
             replica,
@@ -736,7 +739,7 @@ mod tests {
         })
     }
 
-    fn in_sync(primary: bool) -> (Controller, EngineReport) {
+    fn create_in_sync_controller(primary: bool) -> (Controller, EngineReport) {
         let machine = Machine::new(
             NodeId(0),
             "b",
@@ -751,7 +754,7 @@ mod tests {
             in_sync: true,
             ..EngineReport::default()
         };
-        controller.handle(Moment::ZERO, stored(1));
+        controller.handle(Moment::ZERO, stored_input_for_session(1));
         controller.handle(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
         (controller, report)
     }
@@ -760,8 +763,8 @@ mod tests {
     /// and the pair could never fail over.
     #[test]
     fn lease_follows_session_whose_start_was_missed() {
-        let (mut controller, report) = in_sync(true);
-        controller.handle(Moment::ZERO, stored(2));
+        let (mut controller, report) = create_in_sync_controller(true);
+        controller.handle(Moment::ZERO, stored_input_for_session(2));
         controller.handle(Moment::ZERO, Input::Engine(report));
         assert!(
             controller
@@ -777,7 +780,7 @@ mod tests {
     /// secondary could never take over, although the status showed that it could.
     #[test]
     fn unrecorded_lease_move_is_retried() {
-        let (mut controller, _) = in_sync(true);
+        let (mut controller, _) = create_in_sync_controller(true);
         let session = (GENERATION, 1);
         for input in [
             Input::Tick,
@@ -797,7 +800,7 @@ mod tests {
     /// Regression test: each repeated message cost a flush, during which more repetitions arrived.
     #[test]
     fn repeated_lease_message_is_recorded_once() {
-        let (mut controller, _) = in_sync(false);
+        let (mut controller, _) = create_in_sync_controller(false);
         let session = (GENERATION, 1);
         let (give, given) = (
             Input::LeaseMessage(session, LeaseMessage::Give(1)),

@@ -162,7 +162,7 @@ impl DerefMut for ModuleSnapshot {
 }
 
 /// Formats a time as RFC 3339 with milliseconds.
-pub fn rfc3339(time: SystemTime) -> String {
+pub fn format_rfc3339(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
@@ -188,19 +188,19 @@ impl ModuleSnapshot {
             },
             kind: kind.into(),
             serves: state == "UP" && readiness == Readiness::Ready,
-            can_fail_over: CanFailOver::no("there is no secondary", "not_a_mirror"),
+            can_fail_over: CanFailOver::not_possible("there is no secondary", "not_a_mirror"),
             checks_on: true,
             ..ModuleSnapshot::default()
         }
     }
 }
 
-/// Returns the results of the checks for `status`.
-pub fn check_statuses(checks: &Checks) -> Vec<CheckStatus> {
+/// Returns the results of the module's health checks for `status`.
+pub fn collect_check_statuses(checks: &Checks) -> Vec<CheckStatus> {
     let to_status = |check: &checks::CheckStatus| CheckStatus {
         name: check.name.clone(),
         ok: check.ok,
-        since: Some(rfc3339(check.since)),
+        since: Some(format_rfc3339(check.since)),
         output: Some(check.output.clone()),
         node: None,
     };

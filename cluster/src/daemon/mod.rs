@@ -81,12 +81,12 @@ pub fn socket_directory(run: &Path) -> PathBuf {
     run.join("node")
 }
 
-fn failed(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
+fn operation_failure(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(FailureKind::Failed, operation, cause.to_string(), hint)
 }
 
 fn startup_failure(cause: impl std::fmt::Display) -> Failure {
-    failed(
+    operation_failure(
         "cannot start the daemon",
         cause,
         "see the log for earlier errors",
@@ -120,21 +120,21 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     // Bind the control socket first, so that a second daemon fails before it changes anything.
     let handler_node = node.clone();
     let control = ControlServer::start(&socket_directory(&options.run), SOCKET, move |request| {
-        operator::dispatch(&handler_node, request)
+        operator::dispatch_request(&handler_node, request)
     })?;
-    let server = start_server(&node)?;
+    let server = start_rpc_server(&node)?;
     let (sender, heartbeat_events) = bounded(EVENT_QUEUE_LEN);
     let origin = Origin {
         me: local_id,
-        epoch: heartbeats::next_epoch(&options.state).map_err(startup_failure)?,
-        boot: heartbeats::boot_id().map_err(startup_failure)?,
+        epoch: heartbeats::allocate_epoch(&options.state).map_err(startup_failure)?,
+        boot: heartbeats::read_boot_id().map_err(startup_failure)?,
     };
     let heartbeat_service =
         HeartbeatService::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
             .map_err(startup_failure)?;
     let _ = node.heartbeats.set(heartbeat_service);
-    registry::start_all(&node);
-    node.set_loaded();
+    registry::start_all_modules(&node);
+    node.mark_modules_loaded();
     rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(startup_failure)?;
     operator::status::spawn_notifier(&node).map_err(startup_failure)?;
     let http = http::start(&node, http_security).map_err(startup_failure)?;
@@ -145,10 +145,10 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
         "daemon started"
     );
     ready();
-    let after_exit = stop.wait();
+    let after_exit = stop.wait_for_signal();
     tracing::info!("daemon stopping; engines and applications keep running");
     drop((control, server, http));
-    registry::stop_threads(&node);
+    registry::stop_module_threads(&node);
     Ok(after_exit)
 }
 
@@ -183,7 +183,7 @@ fn find_local_node(cluster: &Cluster, name: Option<&str>) -> Result<NodeId, Fail
             )
         });
     }
-    let local_nodes = config::check::local_nodes(cluster);
+    let local_nodes = config::check::find_local_nodes(cluster);
     match local_nodes.as_slice() {
         [only] => Ok(only.id),
         [] => Err(usage(
@@ -214,7 +214,7 @@ fn build_node(
         &options.state,
     )
     .map_err(|cause| {
-        failed(
+        operation_failure(
             "cannot use the witness key",
             cause,
             "see [quorum] in cluster.toml",
@@ -232,11 +232,11 @@ fn build_node(
     let serials = Serials::from_config(&cluster);
     let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
         .map_err(startup_failure)?;
-    let clients = build_clients(&cluster, local_id, &keys, &serials);
+    let clients = build_rpc_clients(&cluster, local_id, &keys, &serials);
     let record = options.run.join("addresses.json");
-    let primary_modules = registry::local_primaries(&paths);
+    let primary_modules = registry::find_local_primary_modules(&paths);
     for removed in
-        Manager::clean_stale_except(&record, &primary_modules).map_err(startup_failure)?
+        Manager::clean_stale_addresses_except(&record, &primary_modules).map_err(startup_failure)?
     {
         tracing::warn!(
             address = %removed.ip,
@@ -253,15 +253,17 @@ fn build_node(
     })
     .map_err(startup_failure)?;
     let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
-    let heading = NodeInfo {
+    let node_info = NodeInfo {
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
-    let digests = registry::digests(&options.config);
+    let digests = registry::create_module_digest_cache(&options.config);
     let outboxes =
-        Outboxes::start(&clients, &status_store, &heading, &digests).map_err(startup_failure)?;
+        Outboxes::start(&clients, &status_store, &node_info, &digests).map_err(startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
-    notify.configure(&cluster.notify).map_err(startup_failure)?;
+    notify
+        .configure_channels(&cluster.notify)
+        .map_err(startup_failure)?;
     let boot = fsrepl::node::offline::current_boot_id();
     let node = Node::new(
         (cluster, digest),
@@ -279,19 +281,19 @@ fn build_node(
         options.version.clone(),
     );
     let node = Arc::new(node);
-    node.console.load(&node.config);
+    node.console.reload_users(&node.config);
     let _ = node_slot.set(Arc::downgrade(&node));
     Ok(node)
 }
 
-fn build_clients(
+fn build_rpc_clients(
     cluster: &Cluster,
     local_id: NodeId,
     keys: &SharedKeys,
     serials: &Serials,
 ) -> BTreeMap<NodeId, Arc<Client>> {
     let port = cluster.ports.control;
-    let identity = NodeIdentity::node(&cluster.name, local_id, cluster.name_of(local_id))
+    let identity = NodeIdentity::node(&cluster.name, local_id, cluster.node_name(local_id))
         .with_serial(serials.get(local_id));
     let others = cluster.nodes.iter().filter(|node| node.id != local_id);
     let client = |node: &config::NodeConfig| {
@@ -314,7 +316,7 @@ fn build_clients(
     others.map(client).collect()
 }
 
-fn start_server(node: &Arc<Node>) -> Result<Server, Failure> {
+fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
     let local_node = &node.cluster.nodes[usize::from(node.local_id.0)];
     let (handler_node, run_dir) = (node.clone(), node.paths.run.clone());
     let replication = Arc::new(move |module: &str, stream| {
@@ -365,7 +367,7 @@ impl SignalHandler {
         Signals::new([SIGTERM, SIGINT, SIGHUP]).map(SignalHandler)
     }
 
-    pub fn wait(mut self) -> AfterExit {
+    pub fn wait_for_signal(mut self) -> AfterExit {
         if self.0.forever().next() == Some(SIGHUP) {
             AfterExit::Restart
         } else {

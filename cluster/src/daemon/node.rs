@@ -62,8 +62,8 @@ impl ModuleHandle {
 /// The query interface of a farm on this node.
 pub trait LocalFarm: Send + Sync {
     fn status(&self) -> FarmOnNode;
-    /// Returns the server of this client under each rule, or `None` if the farm is not running on
-    /// this node.
+    /// Returns the server that handles this client under each load-balancing rule, or `None` if the
+    /// farm is not running on this node.
     fn client_assignments(
         &self,
         client: IpAddr,
@@ -107,7 +107,7 @@ pub struct Node {
     pub console: ConsoleAccess,
     /// The heartbeat service, once it has started.
     pub heartbeats: OnceLock<HeartbeatService>,
-    /// The reachability and stability of each peer, as last sent to the mirrors.
+    /// The reachability of each peer and whether it is steady, as last sent to the mirror modules.
     peer_states: Mutex<BTreeMap<NodeId, (Presence, bool)>>,
     /// The program's version.
     pub version: String,
@@ -174,14 +174,14 @@ impl Node {
     }
 
     /// Records that the modules are loaded.
-    pub fn set_loaded(&self) {
+    pub fn mark_modules_loaded(&self) {
         *self.loaded.0.lock() = true;
         self.loaded.1.notify_all();
     }
 
     /// Waits until the modules are loaded, so that an early request does not find none. Returns
     /// false on timeout.
-    pub fn wait_loaded(&self) -> bool {
+    pub fn wait_until_modules_loaded(&self) -> bool {
         let mut loaded = self.loaded.0.lock();
         if !*loaded {
             self.loaded
@@ -193,13 +193,13 @@ impl Node {
 
     /// Returns this node's name.
     pub fn name(&self) -> &str {
-        self.cluster.name_of(self.local_id)
+        self.cluster.node_name(self.local_id)
     }
 
     /// Returns the identity that this node presents to others.
     pub fn identity(&self) -> NodeIdentity {
         NodeIdentity::node(&self.cluster.name, self.local_id, self.name())
-            .with_serial(self.cluster.serial_of(self.local_id))
+            .with_serial(self.cluster.node_serial(self.local_id))
     }
 
     /// Returns the configured quorum.
@@ -221,7 +221,11 @@ impl Node {
     }
 
     /// Returns the control addresses of `node` on the networks that `filter` accepts.
-    pub fn addresses_of(&self, node: NodeId, filter: impl Fn(&Network) -> bool) -> Vec<SocketAddr> {
+    pub fn control_addresses_of(
+        &self,
+        node: NodeId,
+        filter: impl Fn(&Network) -> bool,
+    ) -> Vec<SocketAddr> {
         let networks = self
             .cluster
             .nodes
@@ -237,7 +241,7 @@ impl Node {
     }
 
     /// Returns the arbiter for promoting this node in `module`. It retries without a timeout.
-    pub fn arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
+    pub fn build_arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
         let profile = crate::heartbeat::Profile {
             suspend_timeout: Duration::from_secs(365 * 86_400),
             ..self.cluster.profile
@@ -246,7 +250,7 @@ impl Node {
             local: self.identity(),
             peer,
             module: module.to_owned(),
-            peer_addresses: self.addresses_of(peer, |_| true),
+            peer_addresses: self.control_addresses_of(peer, |_| true),
             keys: self.keys.clone(),
             serials: self.serials.clone(),
             quorum: self.quorum.clone(),
@@ -267,13 +271,16 @@ impl Node {
     }
 
     /// Publishes a module's current status, and advertises any change to the other nodes.
-    pub fn publish(
+    pub fn publish_module_status(
         &self,
         module: &str,
         snapshot: ModuleSnapshot,
         advertised: Option<AdvertisedState>,
     ) {
-        let Some(version) = self.status_store.publish(module, snapshot, advertised) else {
+        let Some(version) = self
+            .status_store
+            .publish_snapshot(module, snapshot, advertised)
+        else {
             return;
         };
         self.outboxes.broadcast_state();
@@ -294,13 +301,13 @@ impl Node {
     }
 
     /// Sends a message to every module.
-    pub fn broadcast(&self, input: impl Fn() -> ModuleMessage) {
+    pub fn send_to_all_modules(&self, input: impl Fn() -> ModuleMessage) {
         for handle in self.modules.read().values() {
             let _ = handle.inputs.send(input());
         }
     }
 
-    /// Sends a message to every mirror whose other node is `peer`.
+    /// Sends a message to every mirror module whose other node is `peer`.
     pub fn send_to_mirrors(&self, peer: NodeId, input: impl Fn() -> ModuleMessage) {
         for handle in self
             .modules
@@ -356,7 +363,7 @@ impl PeerUpdate {
 }
 
 /// Builds the log event of a state transition.
-pub fn state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
+pub fn build_state_event(state: &str, reason: &str, code: &str, consequence: String) -> LogEvent {
     LogEvent {
         kind: EventKind::State,
         state: state.to_owned(),
@@ -381,17 +388,18 @@ const MIN_FREE_BYTES: u64 = 16 << 20;
 const MIN_FREE_INODES: u64 = 200;
 
 /// Returns a status warning for each of these directories that is nearly full.
-pub fn free_space_warnings(state: &Path, run: &Path) -> Vec<Warning> {
+pub fn collect_free_space_warnings(state: &Path, run: &Path) -> Vec<Warning> {
     [state, run]
         .into_iter()
         .filter_map(|dir| {
-            free_space(dir).and_then(|(bytes, files)| low_space_warning(dir, bytes, files))
+            read_free_space(dir)
+                .and_then(|(bytes, files)| build_low_space_warning(dir, bytes, files))
         })
         .collect()
 }
 
 /// Returns the available bytes and inodes.
-fn free_space(dir: &Path) -> Option<(u64, u64)> {
+fn read_free_space(dir: &Path) -> Option<(u64, u64)> {
     let found = statvfs(dir).ok()?;
     // Some file systems do not limit the number of inodes.
     let files = if found.f_files == 0 {
@@ -402,7 +410,7 @@ fn free_space(dir: &Path) -> Option<(u64, u64)> {
     Some((found.f_bavail.saturating_mul(found.f_frsize), files))
 }
 
-fn low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
+fn build_low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
     let remaining = match (bytes < MIN_FREE_BYTES, files < MIN_FREE_INODES) {
         (true, _) => format!("{} KiB free", bytes / 1024),
         (false, true) => format!("space for {files} files"),
@@ -422,7 +430,7 @@ fn low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
 }
 
 /// Returns the device and inode of a program, which identify it regardless of its current name.
-fn file_identity(program: &Path) -> Option<(u64, u64)> {
+fn read_device_and_inode(program: &Path) -> Option<(u64, u64)> {
     metadata(program)
         .ok()
         .map(|found| (found.dev(), found.ino()))
@@ -430,8 +438,8 @@ fn file_identity(program: &Path) -> Option<(u64, u64)> {
 
 fn differs_from_running_binary(program: &Path) -> bool {
     let (running, program) = (
-        file_identity(Path::new("/proc/self/exe")),
-        file_identity(program),
+        read_device_and_inode(Path::new("/proc/self/exe")),
+        read_device_and_inode(program),
     );
     // Do not warn if either file cannot be examined.
     running.is_some() && program.is_some() && running != program
@@ -443,7 +451,7 @@ pub fn runs_different_binary(pid: u32) -> bool {
 }
 
 /// Returns a status warning if the installed `program` is not the one that this daemon runs.
-pub fn outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
+pub fn collect_outdated_daemon_warnings(program: &Path) -> Vec<Warning> {
     let text = "the daemon is not running the installed version: run `systemctl restart \
          understudy` (applications keep running)";
     let warning = || Warning {
@@ -464,13 +472,13 @@ mod tests {
     #[test]
     fn low_space_warning_includes_a_hint() {
         let text_for = |bytes, files| {
-            low_space_warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text)
+            build_low_space_warning(Path::new("/run/x"), bytes, files).map(|warning| warning.text)
         };
         assert_eq!(text_for(MIN_FREE_BYTES, MIN_FREE_INODES), None);
         assert!(text_for(0, u64::MAX).is_some_and(|text| {
             text.contains("/run/x is nearly full (0 KiB free)") && text.contains("du -xh /run/x")
         }));
         assert!(text_for(u64::MAX, 3).is_some_and(|text| text.contains("3 files")));
-        assert!(free_space(Path::new("/proc/self")).is_some());
+        assert!(read_free_space(Path::new("/proc/self")).is_some());
     }
 }

@@ -132,7 +132,7 @@ struct OutboxWorker {
 impl OutboxWorker {
     fn run(&self, queue: &Receiver<Outgoing>) {
         loop {
-            match queue.recv_timeout(if self.is_behind() {
+            match queue.recv_timeout(if self.has_unacknowledged_state() {
                 RETRY_DELAY
             } else {
                 RESEND_INTERVAL
@@ -141,19 +141,19 @@ impl OutboxWorker {
                     drop(self.client.call(&message.encode(), SEND_TIMEOUT))
                 }
                 Ok(Outgoing::StateChanged) => {}
-                Err(RecvTimeoutError::Timeout) if !self.is_behind() => {
+                Err(RecvTimeoutError::Timeout) if !self.has_unacknowledged_state() => {
                     self.acked_version.store(0, SeqCst)
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            if self.is_behind() {
+            if self.has_unacknowledged_state() {
                 self.send_state();
             }
         }
     }
 
-    fn is_behind(&self) -> bool {
+    fn has_unacknowledged_state(&self) -> bool {
         self.acked_version.load(SeqCst) < self.status_store.version().max(1)
     }
 

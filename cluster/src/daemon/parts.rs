@@ -15,7 +15,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 /// Returns the environment for the module's scripts and checks.
-pub fn environment(node: &Node, module: &Module) -> Environment {
+pub fn build_script_environment(node: &Node, module: &Module) -> Environment {
     let peer = module
         .nodes
         .iter()
@@ -24,7 +24,7 @@ pub fn environment(node: &Node, module: &Module) -> Environment {
     Environment {
         module: module.name.clone(),
         node: node.name().to_owned(),
-        peer: peer.map_or_else(String::new, |&id| node.cluster.name_of(id).to_owned()),
+        peer: peer.map_or_else(String::new, |&id| node.cluster.node_name(id).to_owned()),
         directories: module
             .replicate
             .iter()
@@ -41,14 +41,14 @@ pub fn environment(node: &Node, module: &Module) -> Environment {
 
 /// Returns the application's definition on this node. `engines` lists the processes that may
 /// legitimately hold the directories.
-pub fn application_spec(
+pub fn build_application_spec(
     node: &Arc<Node>,
     module: &Arc<Module>,
     engines: Arc<Mutex<Vec<u32>>>,
 ) -> ApplicationSpec {
     let (status_store, name) = (node.status_store.clone(), module.name.clone());
     ApplicationSpec {
-        environment: environment(node, module),
+        environment: build_script_environment(node, module),
         module_dir: module.dir.clone(),
         application: module.application.clone(),
         run: node.paths.run.clone(),
@@ -61,25 +61,25 @@ pub fn application_spec(
                 .chain([std::process::id()])
                 .collect()
         }),
-        log: Arc::new(move |line| status_store.output(&name, &line)),
+        log: Arc::new(move |line| status_store.log_output_line(&name, &line)),
     }
 }
 
 /// Returns a sink that forwards application events to `inputs`.
-pub fn application_sink(inputs: &Sender<ModuleMessage>) -> application::ApplicationSink {
+pub fn create_application_sink(inputs: &Sender<ModuleMessage>) -> application::ApplicationSink {
     let inputs = inputs.clone();
     Arc::new(move |event| drop(inputs.send(ModuleMessage::App(event))))
 }
 
 /// Returns the context in which the module's checks run.
-pub fn check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckContext {
+pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckContext {
     let (status_store, name, others) = (
         node.status_store.clone(),
         module.name.clone(),
         node.status_store.clone(),
     );
     CheckContext {
-        environment: environment(node, module),
+        environment: build_script_environment(node, module),
         directory: module.dir.clone(),
         context: Arc::new(move || {
             let state = status_store
@@ -98,7 +98,7 @@ pub fn check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckContext {
 
 /// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a
 /// client would. Their failures are only logged.
-pub fn client_view_checks(module: &Module) -> Vec<Check> {
+pub fn build_client_view_checks(module: &Module) -> Vec<Check> {
     let is_virtual_ip = |address: &SocketAddr| {
         module
             .virtual_ips
@@ -118,7 +118,7 @@ pub fn client_view_checks(module: &Module) -> Vec<Check> {
 }
 
 /// Returns a sink that forwards check events to `inputs`.
-pub fn check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
+pub fn create_check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
     let inputs = inputs.clone();
     Arc::new(move |event| drop(inputs.send(ModuleMessage::Check(event))))
 }

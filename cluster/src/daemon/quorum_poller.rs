@@ -90,7 +90,7 @@ struct Subscription {
 }
 
 impl Subscription {
-    fn update(&mut self, response: QuorumResponse, queried_at: Instant) {
+    fn record_response(&mut self, response: QuorumResponse, queried_at: Instant) {
         let has_changed = self
             .response
             .as_ref()
@@ -134,7 +134,9 @@ impl QuorumPoller {
         let query = move |sets: &[Uuid]| query_quorum(&quorum, sets, &profile);
         std::thread::Builder::new()
             .name("quorum".into())
-            .spawn(move || run(&shared, &wake_rx, profile.witness_poll_interval, &query))?;
+            .spawn(move || {
+                run_poll_loop(&shared, &wake_rx, profile.witness_poll_interval, &query)
+            })?;
         let failure_timeout = profile
             .witness_away
             .max(profile.witness_poll_interval * IDLE_POLL_INTERVALS)
@@ -194,7 +196,7 @@ impl QuorumPoller {
     }
 }
 
-fn run(
+fn run_poll_loop(
     (subscriptions, last_contact): &(Subscriptions, LastContact),
     wake_rx: &Receiver<()>,
     interval: Duration,
@@ -241,7 +243,7 @@ fn run(
             let mut subscriptions = subscriptions.lock();
             for (set, response) in sets.iter().zip(responses) {
                 if let Some(subscription) = subscriptions.get_mut(set) {
-                    subscription.update(response, queried_at);
+                    subscription.record_response(response, queried_at);
                 }
             }
         }
@@ -273,7 +275,7 @@ mod tests {
                 last_contact,
                 failure_timeout: interval * 2,
             },
-            std::thread::spawn(move || run(&shared, &wake_rx, interval, &query)),
+            std::thread::spawn(move || run_poll_loop(&shared, &wake_rx, interval, &query)),
         )
     }
 
@@ -295,7 +297,7 @@ mod tests {
         thread.join().unwrap();
     }
 
-    fn known_responses(sets: &[Uuid]) -> Vec<QuorumResponse> {
+    fn make_witness_responses(sets: &[Uuid]) -> Vec<QuorumResponse> {
         sets.iter()
             .map(|set| {
                 QuorumResponse::Witness(Reply::Known {
@@ -318,7 +320,7 @@ mod tests {
         let (query_tx, queries) = unbounded();
         let (poller, thread) = start(NEVER, move |sets| {
             query_tx.send(sets.to_vec()).unwrap();
-            Ok(known_responses(sets))
+            Ok(make_witness_responses(sets))
         });
         let [(one, receiver_one), (two, receiver_two)] = [unbounded(), unbounded()];
         for (set, inputs, receiver) in [
@@ -326,10 +328,10 @@ mod tests {
             (Uuid::from_u128(2), &two, &receiver_two),
         ] {
             assert_eq!(poller.subscribe(set, inputs), None);
-            assert_eq!(recv_response(receiver), known_responses(&[set])[0]);
+            assert_eq!(recv_response(receiver), make_witness_responses(&[set])[0]);
             assert_eq!(
                 poller.subscribe(set, inputs).unwrap().0,
-                known_responses(&[set])[0]
+                make_witness_responses(&[set])[0]
             );
             assert_eq!(queries.recv().unwrap(), [set]);
         }
@@ -347,7 +349,7 @@ mod tests {
         let (query_tx, queries) = unbounded();
         let (poller, thread) = start(Duration::from_millis(5), move |sets| {
             query_tx.send(sets.to_vec()).unwrap();
-            Ok(known_responses(sets))
+            Ok(make_witness_responses(sets))
         });
         let (inputs, receiver) = unbounded();
         let sets: Vec<Uuid> = (1..=MAX_SETS_PER_QUERY as u128 + 1)
@@ -358,7 +360,7 @@ mod tests {
         // The sets are split into batches, and none is omitted.
         let all: Vec<QuorumResponse> = sets.iter().map(|_| recv_response(&receiver)).collect();
         assert!(
-            known_responses(&sets)
+            make_witness_responses(&sets)
                 .iter()
                 .all(|response| all.contains(response))
         );
@@ -390,7 +392,7 @@ mod tests {
             script_rx
                 .recv()
                 .unwrap_or(None)
-                .map(|number| known_responses(&vec![Uuid::from_u128(number); sets.len()]))
+                .map(|number| make_witness_responses(&vec![Uuid::from_u128(number); sets.len()]))
                 .ok_or_else(String::new)
         });
         let (inputs, receiver) = unbounded();
@@ -406,8 +408,8 @@ mod tests {
         assert_eq!(
             [recv_response(&receiver), recv_response(&receiver)],
             [
-                &known_responses(&[Uuid::from_u128(1)])[..],
-                &known_responses(&[Uuid::from_u128(2)])
+                &make_witness_responses(&[Uuid::from_u128(1)])[..],
+                &make_witness_responses(&[Uuid::from_u128(2)])
             ]
             .concat()[..]
         );

@@ -18,8 +18,8 @@ use vip::manager::Event as AddressEvent;
 
 /// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
 /// virtual IPs must stay.
-pub fn local_primaries(home: &EnginePaths) -> BTreeSet<String> {
-    let running = fsrepl::node::control::list(&home.run);
+pub fn find_local_primary_modules(home: &EnginePaths) -> BTreeSet<String> {
+    let running = fsrepl::node::control::list_running_engines(&home.run);
     running
         .into_iter()
         .filter(|name| Engine::is_running_as_primary(home, name))
@@ -31,7 +31,9 @@ pub fn local_primaries(home: &EnginePaths) -> BTreeSet<String> {
 const DIGEST_CACHE_TTL: Duration = Duration::from_secs(5);
 
 /// Returns a function that yields the cached digests of the module directories.
-pub fn digests(config: &Path) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync> {
+pub fn create_module_digest_cache(
+    config: &Path,
+) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send + Sync> {
     let config = config.to_owned();
     let cache: Mutex<Option<(Instant, BTreeMap<String, String>)>> = Mutex::default();
     Arc::new(move || {
@@ -41,9 +43,10 @@ pub fn digests(config: &Path) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send
         {
             return digests.clone();
         }
-        let names = config::load::module_names(&config).unwrap_or_default();
+        let names = config::load::list_module_names(&config).unwrap_or_default();
         let digest = |name: String| {
-            let digest = config::load::module_digest(&config.join("modules").join(&name)).ok()?;
+            let digest =
+                config::load::compute_module_digest(&config.join("modules").join(&name)).ok()?;
             Some((name, digest))
         };
         let digests: BTreeMap<String, String> = names.into_iter().filter_map(digest).collect();
@@ -53,8 +56,8 @@ pub fn digests(config: &Path) -> Arc<dyn Fn() -> BTreeMap<String, String> + Send
 }
 
 /// Loads and starts all modules of this node. A module that fails to load is logged and skipped.
-pub fn start_all(node: &Arc<Node>) {
-    let names = match config::load::module_names(&node.config) {
+pub fn start_all_modules(node: &Arc<Node>) {
+    let names = match config::load::list_module_names(&node.config) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
     };
@@ -70,11 +73,11 @@ pub fn start_all(node: &Arc<Node>) {
         }
     }
     if modules.iter().any(|module| module.kind == ModuleKind::Farm) {
-        remove_stale_rules();
+        remove_stale_farm_rules();
     }
     for module in modules {
         let name = module.name.clone();
-        if let Err(reason) = start(node, module) {
+        if let Err(reason) = start_module(node, module) {
             not_loaded(&name, &reason);
         }
     }
@@ -82,8 +85,8 @@ pub fn start_all(node: &Arc<Node>) {
 
 /// Removes farm rules left by a killed daemon. They would keep sharing traffic with servers that
 /// are no longer monitored.
-fn remove_stale_rules() {
-    match vip::farm::filter::remove_stale("nft", &[]) {
+fn remove_stale_farm_rules() {
+    match vip::farm::filter::remove_stale_tables("nft", &[]) {
         Ok(removed) if removed.is_empty() => {}
         Ok(removed) => tracing::warn!(?removed, "removed farm rules left by a previous daemon"),
         Err(err) => {
@@ -94,7 +97,8 @@ fn remove_stale_rules() {
 
 /// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
 fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
-    if let Some(drop_ins) = DropIns::of_node(&node.config, &node.paths.state, &node.paths.run)
+    if let Some(drop_ins) =
+        DropIns::for_system_node(&node.config, &node.paths.state, &node.paths.run)
         && let Err(err) = drop_ins.remove(is_selected)
     {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
@@ -102,7 +106,7 @@ fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
 }
 
 /// Starts the thread of a loaded module, if the module runs on this node.
-pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
+pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
     if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.local_id) {
         remove_drop_ins(node, |name| name == module.name);
     }
@@ -119,7 +123,7 @@ pub fn start(node: &Arc<Node>, module: Module) -> Result<(), String> {
     };
     let stopped =
         ModuleSnapshot::without_replica(kind, "STOP", Readiness::NotReady, "stopped", "stopped");
-    let desired = node.status_store.add(node.name(), name, stopped);
+    let desired = node.status_store.add_module(node.name(), name, stopped);
     let handle = ModuleHandle {
         module: module.clone(),
         inputs: inputs.clone(),
@@ -189,7 +193,7 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
 
 /// Applies a changed module configuration as far as possible. Returns one message per change.
 pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) -> Vec<String> {
-    let changes = config::reload::changes(&handle.module, &module);
+    let changes = config::reload::list_module_changes(&handle.module, &module);
     let name = module.name.clone();
     if changes.is_empty() {
         if module.digest == handle.module.digest {
@@ -222,7 +226,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         .is_some_and(|shown| shown.state == "STOP")
     {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
-        return match start(node, module) {
+        return match start_module(node, module) {
             Ok(()) => changes.iter().map(ToString::to_string).collect(),
             Err(reason) => vec![format!("cannot be loaded: {reason}")],
         };
@@ -252,7 +256,7 @@ pub fn remove_module(node: &Node, name: &str) -> String {
     if let Some(handle) = node.modules.write().remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
-    node.status_store.remove(name);
+    node.status_store.remove_module(name);
     remove_drop_ins(node, |module| module == name);
     "removed".into()
 }
@@ -267,7 +271,7 @@ pub fn join_problems(problems: &[config::Problem]) -> String {
 }
 
 /// Stops the module threads. Applications and engines keep running.
-pub fn stop_threads(node: &Node) {
+pub fn stop_module_threads(node: &Node) {
     for handle in node.modules.read().values() {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
@@ -285,7 +289,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             mac,
             ..
         } => {
-            node.status_store.note(
+            node.status_store.log_notice(
                 module,
                 &format!("{ip} is also claimed by {mac} on {interface}"),
                 "address_rival",
@@ -295,7 +299,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             let cause = held
                 .lost
                 .map_or_else(String::new, |reason| reason.to_string());
-            node.status_store.note(
+            node.status_store.log_notice(
                 &held.module,
                 &format!("{} on {} was lost: {cause}", held.ip, held.interface),
                 "address_lost",
@@ -313,7 +317,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             }
         }
         AddressEvent::Restored(held) => {
-            node.status_store.note(
+            node.status_store.log_notice(
                 &held.module,
                 &format!("{} on {} was restored", held.ip, held.interface),
                 "address_restored",
@@ -323,7 +327,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             held,
             reason: cause,
         } => {
-            node.status_store.note(
+            node.status_store.log_notice(
                 &held.module,
                 &format!(
                     "failed to restore {} on {}: {cause}",
@@ -336,7 +340,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             held,
             reset: Some(Err(cause)),
         } => {
-            node.status_store.note(
+            node.status_store.log_notice(
                 &held.module,
                 &format!("failed to reset the connections to {}: {cause}", held.ip),
                 "reset_failed",

@@ -36,12 +36,13 @@ impl ReplacedNotice {
                 ));
             }
         };
-        let local_serial = cluster.serial_of(me);
+        let local_serial = cluster.node_serial(me);
         let recorded = recorded.filter(|&serial| serial > local_serial);
         if recorded.is_none() {
             let _ = std::fs::remove_file(&file);
         }
-        let message = recorded.map(|serial| net::replaced_message(cluster.name_of(me), serial));
+        let message = recorded
+            .map(|serial| net::format_replaced_server_message(cluster.node_name(me), serial));
         Ok(ReplacedNotice {
             file,
             message: Mutex::new(message),

@@ -16,7 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Timeout for giving consent, which requires closing a session and writing to disk.
+/// Timeout for consenting to the peer's request for a new generation, which requires closing a
+/// replication session and writing to disk.
 const CONSENT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Handles one encoded request and returns the encoded response.
@@ -39,7 +40,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
             let Some(handle) = node.module(&module) else {
                 return unknown();
             };
-            // A replaced server must not give consent.
+            // A replaced server must not consent to the peer's request for a new generation.
             if let Some(text) = node.replaced.message() {
                 return Message::error("replaced", text);
             }
@@ -85,7 +86,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
         }
         Message::Operator { verb, args } => {
             let args: Value = serde_json::from_str(&args).unwrap_or_default();
-            let parsed = control::parse(json!({ "verb": verb, "args": args }));
+            let parsed = control::parse_request(json!({ "verb": verb, "args": args }));
             match parsed.and_then(|request| operator::handle_local(node, request)) {
                 Ok(value) => Message::Result(value.to_string()),
                 Err(failure) => Message::Failure {
@@ -161,7 +162,7 @@ pub fn spawn_event_dispatcher(
 fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
     match event {
         HeartbeatEvent::Change { node: peer, change } => {
-            let name = node.cluster.name_of(peer);
+            let name = node.cluster.node_name(peer);
             match change {
                 PeerChange::Presence(presence) => {
                     tracing::info!(peer = name, ?presence, "peer reachability changed");
@@ -222,22 +223,22 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
 
 /// Stops serving all modules, because node `by` reports that this server was replaced.
 fn handle_local_replacement(node: &Node, by: NodeId, serial: u32) {
-    let text = net::replaced_message(node.name(), serial);
-    tracing::error!(by = node.cluster.name_of(by), "{text}");
+    let text = net::format_replaced_server_message(node.name(), serial);
+    tracing::error!(by = node.cluster.node_name(by), "{text}");
     node.replaced.record(serial, &text);
     for name in node.modules.read().keys() {
-        node.status_store.note(name, &text, "replaced");
+        node.status_store.log_notice(name, &text, "replaced");
     }
-    node.broadcast(|| ModuleMessage::Replaced(text.clone()));
+    node.send_to_all_modules(|| ModuleMessage::Replaced(text.clone()));
 }
 
 /// Reports that a replaced server has reappeared.
 fn report_stale_server(node: &Node, of: NodeId, serial: u32) {
-    let name = node.cluster.name_of(of);
+    let name = node.cluster.node_name(of);
     let text = format!(
         "the previous server of {name} has reappeared and is refused: it was replaced on {}, and \
          its data is not used",
-        net::serial_date(serial)
+        net::format_serial_date(serial)
     );
     let affected: Vec<String> = node
         .modules
@@ -249,7 +250,8 @@ fn report_stale_server(node: &Node, of: NodeId, serial: u32) {
     if affected.is_empty() {
         tracing::warn!("{text}");
     }
-    affected
-        .iter()
-        .for_each(|module| node.status_store.note(module, &text, "replaced_returned"));
+    affected.iter().for_each(|module| {
+        node.status_store
+            .log_notice(module, &text, "replaced_returned")
+    });
 }

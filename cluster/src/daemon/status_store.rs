@@ -1,7 +1,7 @@
 //! The known state of every module on this node and on the others. It feeds `status`, the health
 //! endpoint and the state advertised to peers.
 
-use super::mailbox::{ModuleSnapshot, PeerStatus, rfc3339};
+use super::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::NodeId;
 use crate::api::status::Service;
 use crate::config::Module;
@@ -89,14 +89,14 @@ struct ModuleEntry {
 /// The state that another node has advertised.
 #[derive(Clone, Debug)]
 pub struct RemoteStatus {
-    /// When it was received.
+    /// When the advertised state was received.
     pub at: Instant,
     /// The node's program version.
     pub version: String,
-    /// The digest of its `cluster.toml`.
+    /// The digest of that node's `cluster.toml`.
     pub config_digest: String,
     pub modules: BTreeMap<String, PeerStatus>,
-    /// The digests of its module directories.
+    /// The digests of that node's module directories.
     pub digests: BTreeMap<String, String>,
 }
 
@@ -115,12 +115,16 @@ struct Inner {
 impl ModuleEntry {
     /// Describes a service that starts on this node now. `lost` is the time at which the previously
     /// serving node became unreachable.
-    fn service_started(&self, had_all_writes: Option<bool>, lost: Option<SystemTime>) -> Service {
+    fn describe_service_start(
+        &self,
+        had_all_writes: Option<bool>,
+        lost: Option<SystemTime>,
+    ) -> Service {
         let now = SystemTime::now();
         let until = self.served_until.max(lost);
         // If `had_all_writes` is `None`, the service predates this daemon and its start time is
         // unknown.
-        let since = had_all_writes.map_or_else(String::new, |_| rfc3339(now));
+        let since = had_all_writes.map_or_else(String::new, |_| format_rfc3339(now));
         let until = until.filter(|_| had_all_writes.is_some());
         let downtime = until
             .and_then(|until| now.duration_since(until).ok())
@@ -134,7 +138,8 @@ impl ModuleEntry {
 
     /// Records the time if the module stops serving with the new snapshot `now`.
     fn record_service_end(&mut self, now: &ModuleSnapshot) {
-        // After `withdraw`, the time has already been recorded.
+        // If the module was marked as not serving before its stop, the time has already been
+        // recorded.
         if self.status.snapshot.serves
             && self.status.snapshot.service.is_some()
             && now.service.is_none()
@@ -195,7 +200,7 @@ impl StatusStore {
         inner.version + inner.local_changes
     }
 
-    fn desired_file(&self, module: &str) -> PathBuf {
+    fn desired_state_path(&self, module: &str) -> PathBuf {
         self.desired_dir.join(format!("{module}.json"))
     }
 
@@ -206,8 +211,13 @@ impl StatusStore {
 
     /// Registers a module of this node with its initial snapshot, and returns its stored desired
     /// state.
-    pub fn add(&self, node: &str, module: &str, mut snapshot: ModuleSnapshot) -> DesiredState {
-        let desired: DesiredState = fs::read(self.desired_file(module))
+    pub fn add_module(
+        &self,
+        node: &str,
+        module: &str,
+        mut snapshot: ModuleSnapshot,
+    ) -> DesiredState {
+        let desired: DesiredState = fs::read(self.desired_state_path(module))
             .ok()
             .and_then(|text| serde_json::from_slice(&text).ok())
             .unwrap_or_default();
@@ -221,7 +231,7 @@ impl StatusStore {
         .map_err(|err| tracing::warn!(module, %err, "failed to open the module's event log"))
         .ok()
         .map(Arc::new);
-        snapshot.since = Some(rfc3339(SystemTime::now()));
+        snapshot.since = Some(format_rfc3339(SystemTime::now()));
         let status = PeerStatus {
             facts: None,
             snapshot,
@@ -241,12 +251,12 @@ impl StatusStore {
     }
 
     /// Removes a module that no longer runs on this node.
-    pub fn remove(&self, module: &str) {
+    pub fn remove_module(&self, module: &str) {
         self.lock_for_change().local.remove(module);
     }
 
     /// Stores the current snapshot of a module. Returns the new version if anything changed.
-    pub fn publish(
+    pub fn publish_snapshot(
         &self,
         module: &str,
         mut snapshot: ModuleSnapshot,
@@ -271,7 +281,7 @@ impl StatusStore {
                 had_all_acked_writes: new.had_all_acked_writes,
                 ..old.clone()
             }),
-            (None, Some(new)) => Some(entry.service_started(new.had_all_acked_writes, lost)),
+            (None, Some(new)) => Some(entry.describe_service_start(new.had_all_acked_writes, lost)),
         };
         snapshot.application_output = snapshot
             .trouble
@@ -279,7 +289,7 @@ impl StatusStore {
             .and_then(|_| entry.last_output.iter().flatten().last().cloned());
         let moved = old.state != snapshot.state || old.reason_code != snapshot.reason_code;
         snapshot.since = if moved {
-            Some(rfc3339(SystemTime::now()))
+            Some(format_rfc3339(SystemTime::now()))
         } else {
             old.since.clone()
         };
@@ -335,7 +345,7 @@ impl StatusStore {
 
     /// Marks the module as not serving, so that the health endpoint fails before the possibly slow
     /// stop begins.
-    pub fn withdraw(&self, module: &str) {
+    pub fn mark_not_serving(&self, module: &str) {
         let mut inner = self.inner.lock();
         if let Some(entry) = inner.local.get_mut(module)
             && std::mem::take(&mut entry.status.snapshot.serves)
@@ -363,7 +373,7 @@ impl StatusStore {
     }
 
     /// Returns the number of application restarts since the daemon started.
-    pub fn restarts(&self, module: &str) -> u64 {
+    pub fn restart_count(&self, module: &str) -> u64 {
         self.inner
             .lock()
             .local
@@ -373,14 +383,16 @@ impl StatusStore {
 
     /// Appends an event to a module's log.
     pub fn append_event(&self, module: &str, event: LogEvent) {
-        let Some(log) = self.log(module) else { return };
+        let Some(log) = self.event_log(module) else {
+            return;
+        };
         if let Err(err) = log.append(event) {
             tracing::warn!(module, %err, "failed to write an event to the module's log");
         }
     }
 
     /// Logs a notice that is not a state change.
-    pub fn note(&self, module: &str, text: &str, code: &str) {
+    pub fn log_notice(&self, module: &str, text: &str, code: &str) {
         tracing::warn!(module, code, "{text}");
         let (reason, reason_code) = (text.to_owned(), code.to_owned());
         self.append_event(
@@ -396,7 +408,7 @@ impl StatusStore {
     }
 
     /// Logs a line of output from or about the application.
-    pub fn output(&self, module: &str, line: &OutputLine) {
+    pub fn log_output_line(&self, module: &str, line: &OutputLine) {
         if line.source == OutputSource::Application
             && !line.text.trim().is_empty()
             && let Some(entry) = self.inner.lock().local.get_mut(module)
@@ -407,7 +419,7 @@ impl StatusStore {
         self.append_event(module, LogEvent::from_output(line));
     }
 
-    pub fn log(&self, module: &str) -> Option<Arc<EventLog>> {
+    pub fn event_log(&self, module: &str) -> Option<Arc<EventLog>> {
         self.inner
             .lock()
             .local
@@ -416,7 +428,7 @@ impl StatusStore {
     }
 
     /// Persists the lasting effect of a command that has been executed.
-    pub fn set_desired(&self, module: &str, command: Command) {
+    pub fn persist_command_effect(&self, module: &str, command: Command) {
         self.update_desired(module, |desired| match command {
             Command::Start | Command::Promote(_) => desired.started = true,
             Command::Stop | Command::StopAll => desired.started = false,
@@ -440,7 +452,7 @@ impl StatusStore {
         drop(inner);
         let stored = serde_json::to_vec(&desired)
             .map_err(io::Error::other)
-            .and_then(|text| durable::replace_using_spare(&self.desired_file(module), &text));
+            .and_then(|text| durable::replace_using_spare(&self.desired_state_path(module), &text));
         if let Err(err) = stored {
             tracing::error!(
                 module,
@@ -451,7 +463,7 @@ impl StatusStore {
     }
 
     /// Returns the desired state of a module.
-    pub fn desired(&self, module: &str) -> DesiredState {
+    pub fn desired_state(&self, module: &str) -> DesiredState {
         self.inner
             .lock()
             .local
@@ -493,7 +505,7 @@ impl StatusStore {
     }
 
     /// Returns the digest of the configuration with which `node` runs `module`.
-    pub fn config_of(&self, node: NodeId, module: &str) -> Option<String> {
+    pub fn remote_config_digest(&self, node: NodeId, module: &str) -> Option<String> {
         let inner = self.inner.lock();
         let config = &inner
             .remote
@@ -506,7 +518,7 @@ impl StatusStore {
     }
 
     /// Discards the state of a node whose server has been replaced.
-    pub fn forget(&self, node: NodeId) {
+    pub fn forget_node(&self, node: NodeId) {
         self.lock_for_change().remote.remove(&node);
     }
 

@@ -54,11 +54,12 @@ impl std::fmt::Debug for EngineArbiter {
     }
 }
 
-/// An arbitration request that starts more than this long after the loss counts as late.
+/// An arbitration request that starts more than this long after the loss of the secondary counts as
+/// late.
 const LATE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Describes this node, a serving primary, as a candidate for arbitration.
-fn local_candidate(local_node: NodeId, identity: &Identity, durable: bool) -> Candidate {
+fn build_local_candidate(local_node: NodeId, identity: &Identity, durable: bool) -> Candidate {
     let replica: replica::Replica = Replica::from_identity(identity, &current_boot_id(), durable);
     Candidate {
         node: local_node,
@@ -70,7 +71,7 @@ fn local_candidate(local_node: NodeId, identity: &Identity, durable: bool) -> Ca
 
 impl EngineArbiter {
     /// Returns the refusal for an arbitration that timed out. `detail` is appended to the reason.
-    fn suspend_timeout_refusal(detail: &str) -> ArbiterDecision {
+    fn build_timeout_refusal(detail: &str) -> ArbiterDecision {
         let reason = format!(
             "timed out with I/O suspended: no response to the request to continue degraded{detail}"
         );
@@ -82,7 +83,7 @@ impl EngineArbiter {
 
     /// Returns the refusal for an arbitration that was cancelled because the engine is shutting
     /// down.
-    fn cancelled_refusal() -> ArbiterDecision {
+    fn build_cancelled_refusal() -> ArbiterDecision {
         ArbiterDecision::Refused {
             cause: Cause::Cancelled,
             reason: "this node is stopping".into(),
@@ -91,11 +92,11 @@ impl EngineArbiter {
 }
 
 impl Arbiter for EngineArbiter {
-    fn requires_intent(&self) -> bool {
+    fn must_record_generation_intent(&self) -> bool {
         self.group.is_leader()
     }
 
-    fn has_leader_advanced(&self, identity: &Identity) -> bool {
+    fn has_leading_replica_advanced(&self, identity: &Identity) -> bool {
         self.group.has_leader_advanced(identity)
     }
 
@@ -116,7 +117,10 @@ impl Arbiter for EngineArbiter {
                 self.suspend_timeout * 2
             };
         // No other directory of the module may keep replicating once this one continues degraded.
-        match self.group.coordinate(identity, deadline, is_cancelled) {
+        match self
+            .group
+            .coordinate_degraded_mode(identity, deadline, is_cancelled)
+        {
             GroupStep::Arbitrate => {}
             GroupStep::Join {
                 generation,
@@ -129,11 +133,9 @@ impl Arbiter for EngineArbiter {
             }
             GroupStep::Refused(cause, reason) => return ArbiterDecision::Refused { cause, reason },
             GroupStep::TimedOut(engine) => {
-                return Self::suspend_timeout_refusal(&format!(
-                    " (engine {engine} did not respond)"
-                ));
+                return Self::build_timeout_refusal(&format!(" (engine {engine} did not respond)"));
             }
-            GroupStep::Cancelled => return Self::cancelled_refusal(),
+            GroupStep::Cancelled => return Self::build_cancelled_refusal(),
         }
         let measured_silence = if silent {
             self.peer_timeout
@@ -144,16 +146,20 @@ impl Arbiter for EngineArbiter {
             is_late: !silent || started.elapsed() > LATE_THRESHOLD,
             since_contact: started.elapsed() + measured_silence,
         };
-        // An engine receives no heartbeats, so the peer is never reported as reachable.
+        // An engine receives no heartbeats, so the callback that reports whether the peer is
+        // reachable always returns false.
         let updated_arbiter = (self.updated_arbiter)();
-        match updated_arbiter.as_ref().unwrap_or(&self.arbiter).decide(
-            identity.set,
-            local_candidate(self.local_node, identity, self.durable),
-            next,
-            loss,
-            &|| false,
-            is_cancelled,
-        ) {
+        match updated_arbiter
+            .as_ref()
+            .unwrap_or(&self.arbiter)
+            .request_new_generation(
+                identity.set,
+                build_local_candidate(self.local_node, identity, self.durable),
+                next,
+                loss,
+                &|| false,
+                is_cancelled,
+            ) {
             arbiter::ArbiterDecision::Granted { superseded, by } => {
                 tracing::info!(?by, %next, "granted permission to continue degraded");
                 ArbiterDecision::Granted { superseded }
@@ -162,8 +168,8 @@ impl Arbiter for EngineArbiter {
                 cause: Cause::Superseded,
                 reason,
             },
-            arbiter::ArbiterDecision::Cancelled => Self::cancelled_refusal(),
-            arbiter::ArbiterDecision::SuspendTimeout => Self::suspend_timeout_refusal(""),
+            arbiter::ArbiterDecision::Cancelled => Self::build_cancelled_refusal(),
+            arbiter::ArbiterDecision::SuspendTimeout => Self::build_timeout_refusal(""),
         }
     }
 }
@@ -206,7 +212,7 @@ pub enum GroupStep {
         /// The generations that it supersedes.
         superseded: Vec<Uuid>,
     },
-    /// The leader was refused permission to continue.
+    /// The arbiter refused the group's leader permission to continue without the secondary.
     Refused(Cause, String),
     /// The named engine did not respond in time.
     TimedOut(String),
@@ -241,7 +247,7 @@ impl ConsistencyGroup {
         let ConsistencyGroup::Member { run, leader } = self else {
             return false;
         };
-        let response = control::call::<EngineView>(
+        let response = control::call_engine::<EngineView>(
             run,
             leader,
             &Request::Watch {
@@ -257,8 +263,9 @@ impl ConsistencyGroup {
             && leader_identity.history.contains(&identity.current)
     }
 
-    /// Waits until all engines of the module agree on the next step, or until `deadline`.
-    pub fn coordinate(
+    /// Waits until all engines of the module agree on how to continue after the loss of the
+    /// secondary, or until `deadline`.
+    pub fn coordinate_degraded_mode(
         &self,
         identity: &Identity,
         deadline: Instant,
@@ -278,7 +285,7 @@ impl ConsistencyGroup {
             ConsistencyGroup::Member { run, leader } => {
                 let mut joined = None;
                 let failure = poll_until(leader, deadline, is_cancelled, || {
-                    joined = request_generation(run, leader, from);
+                    joined = request_generation_from_leader(run, leader, from);
                     joined.is_some()
                 });
                 joined.or(failure).unwrap_or(GroupStep::Cancelled)
@@ -310,7 +317,8 @@ fn poll_until(
 /// Requests that an engine disconnect from its secondary. Returns true if it has done so or has
 /// exited. An engine that merely fails to respond might still acknowledge writes.
 fn request_disconnect(run: &Path, name: &str, from: Uuid) -> bool {
-    match control::call::<Confirmed>(run, name, &Request::Degrade { from }, REQUEST_TIMEOUT) {
+    match control::call_engine::<Confirmed>(run, name, &Request::Degrade { from }, REQUEST_TIMEOUT)
+    {
         Ok(_) => true,
         Err(failure) => {
             tracing::debug!(name, %failure, "the request to disconnect from the secondary failed");
@@ -320,9 +328,13 @@ fn request_disconnect(run: &Path, name: &str, from: Uuid) -> bool {
 }
 
 /// Requests the next generation from the leader. Returns `None` if the request must be retried.
-fn request_generation(run: &Path, leader: &str, from: Uuid) -> Option<GroupStep> {
-    let response =
-        control::call::<RenewResponse>(run, leader, &Request::Renew { from }, REQUEST_TIMEOUT);
+fn request_generation_from_leader(run: &Path, leader: &str, from: Uuid) -> Option<GroupStep> {
+    let response = control::call_engine::<RenewResponse>(
+        run,
+        leader,
+        &Request::Renew { from },
+        REQUEST_TIMEOUT,
+    );
     let response = response
         .inspect_err(|failure| tracing::debug!(leader, %failure, "the request for the next generation failed"))
         .ok()?;
@@ -350,16 +362,16 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(20);
 
-    fn names() -> Vec<String> {
+    fn sample_engine_names() -> Vec<String> {
         vec!["m".into(), "m:wal".into(), "m:logs".into()]
     }
 
-    fn coordinate_within(
+    fn coordinate_with_timeout(
         group: &ConsistencyGroup,
         identity: &Identity,
         timeout: Duration,
     ) -> GroupStep {
-        group.coordinate(identity, Instant::now() + timeout, &|| false)
+        group.coordinate_degraded_mode(identity, Instant::now() + timeout, &|| false)
     }
 
     #[test]
@@ -370,7 +382,7 @@ mod tests {
             (&ConsistencyGroup::Single, true)
         );
         assert_eq!(
-            coordinate_within(&group, &Identity::create("m"), Duration::ZERO),
+            coordinate_with_timeout(&group, &Identity::create("m"), Duration::ZERO),
             GroupStep::Arbitrate
         );
     }
@@ -391,9 +403,9 @@ mod tests {
         .unwrap();
         let identity = Identity::create("m");
         // The third engine is not running.
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 0);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 0);
         assert_eq!(
-            coordinate_within(&group, &identity, LONG),
+            coordinate_with_timeout(&group, &identity, LONG),
             GroupStep::Arbitrate
         );
         assert_eq!(
@@ -409,14 +421,14 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let refuse = |_: Value| Err(Failure::new(FailureKind::Refused, "no", "", ""));
         let _wal = ControlServer::start(temp.path(), "m:wal", refuse).unwrap();
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 0);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 0);
         let identity = Identity::create("m");
         assert_eq!(
-            coordinate_within(&group, &identity, Duration::from_millis(30)),
+            coordinate_with_timeout(&group, &identity, Duration::from_millis(30)),
             GroupStep::TimedOut("m:wal".into())
         );
         assert_eq!(
-            group.coordinate(&identity, Instant::now() + LONG, &|| true),
+            group.coordinate_degraded_mode(&identity, Instant::now() + LONG, &|| true),
             GroupStep::Cancelled
         );
     }
@@ -434,10 +446,10 @@ mod tests {
             })
         })
         .unwrap();
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 1);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 1);
         assert!(!group.is_leader());
         assert_eq!(
-            coordinate_within(&group, &local, LONG),
+            coordinate_with_timeout(&group, &local, LONG),
             GroupStep::Join {
                 generation: next,
                 superseded: vec![between]
@@ -452,8 +464,8 @@ mod tests {
             Ok(json!({ "generation": null, "refused": "b serves", "cause": "superseded" }))
         };
         let _first = ControlServer::start(temp.path(), "m", refused).unwrap();
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 2);
-        let step = coordinate_within(&group, &Identity::create("m:logs"), LONG);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 2);
+        let step = coordinate_with_timeout(&group, &Identity::create("m:logs"), LONG);
         assert_eq!(
             step,
             GroupStep::Refused(Cause::Superseded, "b serves".into())
@@ -463,10 +475,10 @@ mod tests {
     #[test]
     fn member_times_out_without_leader() {
         let temp = tempfile::tempdir().unwrap();
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 1);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 1);
         let identity = Identity::create("m:wal");
         assert_eq!(
-            coordinate_within(&group, &identity, Duration::from_millis(30)),
+            coordinate_with_timeout(&group, &identity, Duration::from_millis(30)),
             GroupStep::TimedOut("m".into())
         );
         assert!(!group.has_leader_advanced(&identity));
@@ -486,7 +498,7 @@ mod tests {
             }))
         })
         .unwrap();
-        let group = ConsistencyGroup::for_engine(temp.path(), &names(), 1);
+        let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 1);
         assert!(!group.has_leader_advanced(&local));
         first.begin_generation(Uuid::new_v4(), &[], "boot".into());
         *served.lock().unwrap() = first;

@@ -32,7 +32,8 @@ struct GroupState {
     members: Vec<Engine>,
     views: Vec<Option<EngineView>>,
     exits: Vec<(usize, EngineExit)>,
-    /// True if all engines were requested to stop. No deadline is then enforced here.
+    /// True if all engines were requested to stop. The group then does not kill the remaining
+    /// engines after `EXIT_TIMEOUT`.
     stop_requested: Arc<AtomicBool>,
     /// The version of the merged view, which is independent of the engines' own versions.
     version: u64,
@@ -55,11 +56,11 @@ impl GroupState {
     /// any.
     fn handle_event(&mut self, index: usize, event: ProcessEvent) -> Option<ProcessEvent> {
         match event {
-            ProcessEvent::Status(merged_view) => {
-                self.views[index] = Some(*merged_view);
-                self.merged_view()
+            ProcessEvent::Status(view) => {
+                self.views[index] = Some(*view);
+                self.build_merged_view()
                     .filter(|_| self.exits.is_empty())
-                    .map(|merged_view| ProcessEvent::Status(Box::new(merged_view)))
+                    .map(|view| ProcessEvent::Status(Box::new(view)))
             }
             ProcessEvent::Exited(exits) => {
                 self.exits.push((index, exits));
@@ -68,14 +69,14 @@ impl GroupState {
                         self.exits.iter().map(|(_, exits)| exits.clone()).collect();
                     return Some(ProcessEvent::Exited(self::merge_exits(&all)));
                 }
-                self.stop_others();
+                self.stop_remaining_engines();
                 None
             }
         }
     }
 
     /// Returns the merged view, or `None` until every engine has reported.
-    fn merged_view(&mut self) -> Option<EngineView> {
+    fn build_merged_view(&mut self) -> Option<EngineView> {
         let all: Vec<EngineView> = self.views.iter().cloned().collect::<Option<_>>()?;
         self.version += 1;
         let merged_view = merge_views(&all, &self.names)?;
@@ -86,16 +87,16 @@ impl GroupState {
     }
 
     /// Stops the other engines if one exited before all were registered.
-    fn stop_others_if_any_exited(&self) {
+    fn stop_remaining_if_any_exited(&self) {
         if !self.exits.is_empty() {
-            self.stop_others();
+            self.stop_remaining_engines();
         }
     }
 
     /// Stops the remaining engines after one has exited. They are terminated cleanly if it shut
     /// down cleanly. Otherwise they are killed, because an application that is still running would
     /// block their shutdown.
-    fn stop_others(&self) {
+    fn stop_remaining_engines(&self) {
         let others: Vec<Engine> = self
             .members
             .iter()
@@ -129,9 +130,9 @@ impl GroupState {
 fn kill_after_timeout(others: &[Engine]) {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     for other in others {
-        if !other.wait(deadline.saturating_duration_since(Instant::now())) {
+        if !other.wait_for_exit(deadline.saturating_duration_since(Instant::now())) {
             tracing::warn!(
-                engine = other.module(),
+                engine = other.name(),
                 "the engine did not exit with the rest of its module; killing it"
             );
             other.kill();
@@ -140,7 +141,7 @@ fn kill_after_timeout(others: &[Engine]) {
 }
 
 /// Returns the event callback for the engine at `index`.
-fn event_handler(
+fn build_event_handler(
     group_state: &Arc<Mutex<GroupState>>,
     index: usize,
     on_event: &Arc<dyn Fn(ProcessEvent) + Send + Sync>,
@@ -159,7 +160,7 @@ impl EngineGroup {
     /// Starts one engine for each of `specs`. `names` are the names of their directories.
     /// `on_event` receives the merged events.
     pub fn start(
-        home: &EnginePaths,
+        paths: &EnginePaths,
         specs: &[EngineSpec],
         names: Vec<String>,
         on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
@@ -168,13 +169,13 @@ impl EngineGroup {
         let group_state = Arc::new(Mutex::new(GroupState::new(names)));
         let mut members: Vec<Engine> = Vec::new();
         let memory = WriteOrder::create_memory(specs.len())
-            .map_err(|err| super::process::start_failure(&specs[0].module, err))?;
+            .map_err(|err| super::process::build_start_error(&specs[0].module, err))?;
         for (index, spec) in specs.iter().enumerate() {
             match Engine::start(
-                home,
+                paths,
                 spec,
                 &memory,
-                event_handler(&group_state, index, &on_event),
+                build_event_handler(&group_state, index, &on_event),
             ) {
                 Ok(engine) => {
                     group_state.lock().members.push(engine.clone());
@@ -183,16 +184,16 @@ impl EngineGroup {
                 Err(failure) => {
                     for member in &members {
                         member.kill();
-                        member.wait(EXIT_TIMEOUT);
+                        member.wait_for_exit(EXIT_TIMEOUT);
                     }
                     return Err(failure);
                 }
             }
         }
         let group_state = group_state.lock();
-        group_state.stop_others_if_any_exited();
+        group_state.stop_remaining_if_any_exited();
         Ok(EngineGroup {
-            run: home.run.clone(),
+            run: paths.run.clone(),
             members,
             stop_requested: group_state.stop_requested.clone(),
         })
@@ -200,8 +201,8 @@ impl EngineGroup {
 
     /// Reattaches to the engines that an earlier daemon started. If any of them is no longer
     /// running, kills the rest and returns `None`.
-    pub fn find(
-        home: &EnginePaths,
+    pub fn reattach(
+        paths: &EnginePaths,
         engines: &[String],
         names: Vec<String>,
         on_event: impl Fn(ProcessEvent) + Send + Sync + 'static,
@@ -211,8 +212,12 @@ impl EngineGroup {
         let mut found = Vec::new();
         for (index, engine) in engines.iter().enumerate() {
             found.extend(
-                Engine::find(home, engine, event_handler(&group_state, index, &on_event))
-                    .map(|found| (index, found)),
+                Engine::reattach(
+                    paths,
+                    engine,
+                    build_event_handler(&group_state, index, &on_event),
+                )
+                .map(|found| (index, found)),
             );
         }
         let members: Vec<Engine> = found
@@ -222,11 +227,11 @@ impl EngineGroup {
         if members.len() < engines.len() {
             for engine in &members {
                 tracing::warn!(
-                    engine = engine.module(),
+                    engine = engine.name(),
                     "another engine of the module has exited; killing this one"
                 );
                 engine.kill();
-                engine.wait(EXIT_TIMEOUT);
+                engine.wait_for_exit(EXIT_TIMEOUT);
             }
             return None;
         }
@@ -235,11 +240,11 @@ impl EngineGroup {
         for (index, (_, view)) in found {
             group_state.views[index].get_or_insert(view);
         }
-        group_state.stop_others_if_any_exited();
-        let view = group_state.merged_view()?;
+        group_state.stop_remaining_if_any_exited();
+        let view = group_state.build_merged_view()?;
         Some((
             EngineGroup {
-                run: home.run.clone(),
+                run: paths.run.clone(),
                 members,
                 stop_requested: group_state.stop_requested.clone(),
             },
@@ -258,11 +263,11 @@ impl EngineGroup {
     }
 
     /// Sends the request to every engine, even if some fail. Returns the first failure.
-    pub fn call_all(&self, request: &Request) -> Result<(), Failure> {
+    pub fn send_to_all_engines(&self, request: &Request) -> Result<(), Failure> {
         let responses: Vec<_> = self
             .members
             .iter()
-            .map(|member| super::call::<Confirmed>(&self.run, member.module(), request))
+            .map(|member| super::call_engine::<Confirmed>(&self.run, member.name(), request))
             .collect();
         responses
             .into_iter()
@@ -285,11 +290,12 @@ impl EngineGroup {
     ///
     /// This does not send a second SIGTERM, which would make a primary cut off the processes that
     /// still use its directory.
-    pub fn wait(&self, timeout: Duration) -> bool {
+    pub fn wait_or_kill(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         // All engines share one deadline.
-        let late =
-            |member: &&Engine| !member.wait(deadline.saturating_duration_since(Instant::now()));
+        let late = |member: &&Engine| {
+            !member.wait_for_exit(deadline.saturating_duration_since(Instant::now()))
+        };
         let late: Vec<&Engine> = self.members.iter().filter(late).collect();
         late.iter().for_each(|member| member.kill_and_wait());
         late.is_empty()
@@ -311,7 +317,7 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
             ..first.clone()
         });
     }
-    let index = representative_index(views);
+    let index = select_representative_engine(views);
     let representative = &views[index];
     let suspension = views
         .iter()
@@ -326,9 +332,9 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
         data: views
             .iter()
             .map(|view| view.data)
-            .max_by_key(|data| data_severity(*data))
+            .max_by_key(|data| rank_data_state(*data))
             .unwrap_or(first.data),
-        reason: merged_reason(views, names, index),
+        reason: format_merged_reason(views, names, index),
         reason_code: representative.reason_code.clone(),
         cause: representative.cause,
         since: representative.since.clone(),
@@ -347,7 +353,7 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
         flush_failed: views.iter().any(|view| view.flush_failed),
         verifying: views.iter().any(|view| view.verifying),
         resync_blocked: views.iter().find_map(|view| view.resync_blocked.clone()),
-        resync: Resync::sum(views.iter().map(|view| &view.resync)),
+        resync: Resync::combine(views.iter().map(|view| &view.resync)),
         notices: views.iter().flat_map(|view| view.notices.clone()).collect(),
         kept: views.iter().flat_map(|view| view.kept.clone()).collect(),
         identity: first.identity.clone(),
@@ -355,7 +361,7 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
         directories: views
             .iter()
             .zip(names)
-            .map(|(view, name)| directory_status(view, name))
+            .map(|(view, name)| build_directory_status(view, name))
             .collect(),
     })
 }
@@ -364,7 +370,7 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
 ///
 /// An engine that must stop or has refused its primary comes first, then one that is waiting, then
 /// one that is degraded. A clean shutdown of the primary counts only when all engines report it.
-fn representative_index(views: &[EngineView]) -> usize {
+fn select_representative_engine(views: &[EngineView]) -> usize {
     let all_left = views.iter().all(|view| view.reason_code == PRIMARY_LEFT);
     let weight = |view: &EngineView| {
         let state = match view.state {
@@ -388,7 +394,7 @@ fn representative_index(views: &[EngineView]) -> usize {
 
 /// Returns the reason of the engine at `index`, with its directory name if the engines' states
 /// differ.
-fn merged_reason(views: &[EngineView], names: &[String], index: usize) -> String {
+fn format_merged_reason(views: &[EngineView], names: &[String], index: usize) -> String {
     let representative = &views[index];
     if views.iter().all(|view| {
         view.reason_code == representative.reason_code && view.state == representative.state
@@ -402,7 +408,7 @@ fn merged_reason(views: &[EngineView], names: &[String], index: usize) -> String
     )
 }
 
-fn data_severity(data: DataState) -> u8 {
+fn rank_data_state(data: DataState) -> u8 {
     match data {
         DataState::Uptodate => 0,
         DataState::Outdated => 1,
@@ -410,7 +416,7 @@ fn data_severity(data: DataState) -> u8 {
     }
 }
 
-fn directory_status(view: &EngineView, name: &str) -> Directory {
+fn build_directory_status(view: &EngineView, name: &str) -> Directory {
     Directory {
         name: name.to_owned(),
         state: view.state,
@@ -445,13 +451,13 @@ mod tests {
         ProcessEvent::Status(Box::new(serde_json::from_value(view).unwrap()))
     }
 
-    fn two_engine_state() -> GroupState {
+    fn new_two_engine_group_state() -> GroupState {
         GroupState::new(vec!["data".into(), "wal".into()])
     }
 
     #[test]
     fn no_view_until_all_engines_report() {
-        let mut group_state = two_engine_state();
+        let mut group_state = new_two_engine_group_state();
         assert!(
             group_state
                 .handle_event(1, status_event(State::Prim))
@@ -473,7 +479,7 @@ mod tests {
 
     #[test]
     fn exit_is_reported_once_after_all_engines_exit() {
-        let mut group_state = two_engine_state();
+        let mut group_state = new_two_engine_group_state();
         group_state.handle_event(0, status_event(State::Prim));
         group_state.handle_event(1, status_event(State::Prim));
         assert!(
@@ -498,11 +504,11 @@ mod tests {
         assert_eq!(ended, EngineExit::Failed(Cause::Failed, "killed".into()));
     }
 
-    fn names() -> Vec<String> {
+    fn sample_directory_names() -> Vec<String> {
         vec!["data".into(), "wal".into()]
     }
 
-    fn view(role: &str, state: State, code: &str) -> EngineView {
+    fn build_view(role: &str, state: State, code: &str) -> EngineView {
         let mirrored = matches!(state, State::Prim | State::Second);
         EngineView {
             version: 7,
@@ -519,20 +525,20 @@ mod tests {
         }
     }
 
-    fn prim() -> EngineView {
-        view("primary", State::Prim, "in_sync")
+    fn in_sync_primary_view() -> EngineView {
+        build_view("primary", State::Prim, "in_sync")
     }
 
-    fn alone() -> EngineView {
-        view("primary", State::Alone, "peer_silent")
+    fn degraded_primary_view() -> EngineView {
+        build_view("primary", State::Alone, "peer_silent")
     }
 
-    fn second() -> EngineView {
-        view("secondary", State::Second, "in_sync")
+    fn in_sync_secondary_view() -> EngineView {
+        build_view("secondary", State::Second, "in_sync")
     }
 
-    fn merge_pair(one: EngineView, other: EngineView) -> EngineView {
-        merge_views(&[one, other], &names()).unwrap()
+    fn merge_two_views(one: EngineView, other: EngineView) -> EngineView {
+        merge_views(&[one, other], &sample_directory_names()).unwrap()
     }
 
     /// Asserts that the merged view satisfies `predicate` for both orders of the engines.
@@ -542,14 +548,14 @@ mod tests {
         predicate: impl Fn(&EngineView) -> bool,
     ) {
         assert!(
-            predicate(&merge_pair(one.clone(), other.clone())),
+            predicate(&merge_two_views(one.clone(), other.clone())),
             "{:?}",
-            merge_pair(one.clone(), other.clone())
+            merge_two_views(one.clone(), other.clone())
         );
         assert!(
-            predicate(&merge_pair(other.clone(), one.clone())),
+            predicate(&merge_two_views(other.clone(), one.clone())),
             "{:?}",
-            merge_pair(other, one)
+            merge_two_views(other, one)
         );
     }
 
@@ -560,8 +566,9 @@ mod tests {
 
     #[test]
     fn single_engine_view_is_passed_through() {
-        let one = prim();
-        let merged = merge_views(std::slice::from_ref(&one), &names()[..1]).unwrap();
+        let one = in_sync_primary_view();
+        let merged =
+            merge_views(std::slice::from_ref(&one), &sample_directory_names()[..1]).unwrap();
         assert_eq!(
             merged,
             EngineView {
@@ -573,7 +580,7 @@ mod tests {
 
     #[test]
     fn group_is_in_sync_if_all_are() {
-        let merged = merge_pair(prim(), prim());
+        let merged = merge_two_views(in_sync_primary_view(), in_sync_primary_view());
         assert!(
             merged.in_sync
                 && merged.session
@@ -581,16 +588,16 @@ mod tests {
                 && merged.state == State::Prim
                 && merged.reason == "in sync"
         );
-        assert!(merge_pair(second(), second()).in_sync);
+        assert!(merge_two_views(in_sync_secondary_view(), in_sync_secondary_view()).in_sync);
     }
 
     #[test]
     fn group_is_degraded_if_any_is() {
-        assert_in_both_orders(prim(), alone(), |merged| {
+        assert_in_both_orders(in_sync_primary_view(), degraded_primary_view(), |merged| {
             merged.state == State::Alone && !merged.in_sync && !merged.session
         });
         assert_eq!(
-            merge_pair(prim(), alone()).reason,
+            merge_two_views(in_sync_primary_view(), degraded_primary_view()).reason,
             "peer silent (directory wal)"
         );
     }
@@ -603,20 +610,22 @@ mod tests {
                 reason: "silent".into(),
             }),
             in_sync: false,
-            ..prim()
+            ..in_sync_primary_view()
         };
-        assert_in_both_orders(prim(), holding.clone(), |merged| {
+        assert_in_both_orders(in_sync_primary_view(), holding.clone(), |merged| {
             merged.suspension.is_some() && merged.state == State::Prim && !merged.in_sync
         });
         // One engine has continued degraded while the other is still suspended. The module must be
         // reported as suspended.
-        assert_in_both_orders(alone(), holding, |merged| merged.suspension.is_some());
+        assert_in_both_orders(degraded_primary_view(), holding, |merged| {
+            merged.suspension.is_some()
+        });
     }
 
     #[test]
     fn group_has_no_session_if_any_lacks_one() {
-        let cut = view("secondary", State::Wait, "peer_silent");
-        assert_in_both_orders(second(), cut, |merged| {
+        let cut = build_view("secondary", State::Wait, "peer_silent");
+        assert_in_both_orders(in_sync_secondary_view(), cut, |merged| {
             merged.state == State::Wait
                 && !merged.session
                 && !merged.in_sync
@@ -625,26 +634,29 @@ mod tests {
     }
 
     #[test]
-    fn primary_left_requires_all_engines() {
-        let left = view("secondary", State::Wait, PRIMARY_LEFT);
-        assert_in_both_orders(left.clone(), second(), |merged| {
+    fn primary_shutdown_is_reported_only_if_all_engines_report_it() {
+        let left = build_view("secondary", State::Wait, PRIMARY_LEFT);
+        assert_in_both_orders(left.clone(), in_sync_secondary_view(), |merged| {
             merged.reason_code != PRIMARY_LEFT && !merged.session
         });
         assert_in_both_orders(
             left.clone(),
-            view("secondary", State::Wait, "peer_silent"),
+            build_view("secondary", State::Wait, "peer_silent"),
             |merged| merged.reason_code == "peer_silent",
         );
-        assert_eq!(merge_pair(left.clone(), left).reason_code, PRIMARY_LEFT);
+        assert_eq!(
+            merge_two_views(left.clone(), left).reason_code,
+            PRIMARY_LEFT
+        );
     }
 
     #[test]
     fn group_serves_only_if_all_serve() {
         assert_in_both_orders(
-            prim(),
+            in_sync_primary_view(),
             EngineView {
                 serving: false,
-                ..alone()
+                ..degraded_primary_view()
             },
             |merged| !merged.serving,
         );
@@ -654,17 +666,17 @@ mod tests {
     fn group_is_superseded_if_any_is() {
         let refused = EngineView {
             cause: Some(Cause::Superseded),
-            ..view("primary", State::Wait, "failed")
+            ..build_view("primary", State::Wait, "failed")
         };
         let ends = |view: &EngineView| view.exit_cause() == Some(Cause::Superseded);
-        assert_in_both_orders(alone(), refused.clone(), ends);
+        assert_in_both_orders(degraded_primary_view(), refused.clone(), ends);
         assert_in_both_orders(
             EngineView {
                 suspension: Some(Suspension {
                     seconds: 9.0,
                     reason: String::new(),
                 }),
-                ..prim()
+                ..in_sync_primary_view()
             },
             refused,
             ends,
@@ -675,23 +687,27 @@ mod tests {
     fn group_refuses_primary_if_any_does() {
         let refused = EngineView {
             cause: Some(Cause::PrimaryRefused),
-            ..view("secondary", State::Wait, "newer")
+            ..build_view("secondary", State::Wait, "newer")
         };
-        assert_in_both_orders(second(), refused.clone(), EngineView::has_refused_primary);
         assert_in_both_orders(
-            view("secondary", State::Wait, "peer_silent"),
+            in_sync_secondary_view(),
+            refused.clone(),
+            EngineView::has_refused_primary,
+        );
+        assert_in_both_orders(
+            build_view("secondary", State::Wait, "peer_silent"),
             refused,
             EngineView::has_refused_primary,
         );
     }
 
     #[test]
-    fn group_is_finished_if_any_is() {
+    fn group_is_retired_if_any_engine_is() {
         assert_in_both_orders(
-            prim(),
+            in_sync_primary_view(),
             EngineView {
                 is_retired: true,
-                ..prim()
+                ..in_sync_primary_view()
             },
             |merged| merged.is_retired,
         );
@@ -700,21 +716,21 @@ mod tests {
     #[test]
     fn worst_data_state_wins() {
         assert_in_both_orders(
-            second(),
+            in_sync_secondary_view(),
             EngineView {
                 data: DataState::Inconsistent,
-                ..second()
+                ..in_sync_secondary_view()
             },
             |merged| merged.data == DataState::Inconsistent,
         );
         assert_in_both_orders(
             EngineView {
                 data: DataState::Outdated,
-                ..second()
+                ..in_sync_secondary_view()
             },
             EngineView {
                 data: DataState::Inconsistent,
-                ..second()
+                ..in_sync_secondary_view()
             },
             |merged| merged.data == DataState::Inconsistent,
         );

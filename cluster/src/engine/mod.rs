@@ -33,21 +33,21 @@ use std::time::Duration;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Sends a request to the engine of `module` and returns its response.
-pub fn call<A: DeserializeOwned>(
+pub fn call_engine<A: DeserializeOwned>(
     run: &Path,
     module: &str,
     request: &Request,
 ) -> Result<A, Failure> {
-    fsrepl::node::control::call(run, module, request, REQUEST_TIMEOUT)
+    fsrepl::node::control::call_engine(run, module, request, REQUEST_TIMEOUT)
 }
 
 /// Makes the engine record a change of its replica state. The change is durable when this returns.
-pub fn record_change(
+pub fn record_identity_change(
     run: &Path,
     module: &str,
     change: &fsrepl::node::change::IdentityChange,
 ) -> Result<(), Failure> {
-    call::<RecordResponse>(
+    call_engine::<RecordResponse>(
         run,
         module,
         &Request::Record {

@@ -110,7 +110,7 @@ impl EnginePaths {
         }
         spec.quorum = quorum.clone();
         spec.fence = fence.cloned();
-        crate::durable::replace(&path, &serde_json::to_vec_pretty(&spec)?)
+        crate::durable::replace_file(&path, &serde_json::to_vec_pretty(&spec)?)
     }
 
     /// Returns the path of the file that receives the engine's stderr.
@@ -121,7 +121,7 @@ impl EnginePaths {
 
 /// Returns the current status of the engine of `module`, or `None` if it does not respond.
 fn query_status(paths: &EnginePaths, module: &str) -> Option<EngineView> {
-    control::call(
+    control::call_engine(
         &paths.run,
         module,
         &Request::Watch {
@@ -133,7 +133,7 @@ fn query_status(paths: &EnginePaths, module: &str) -> Option<EngineView> {
     .ok()
 }
 
-pub(super) fn start_failure(module: &str, err: impl std::fmt::Display) -> Failure {
+pub(super) fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("failed to start the engine of {module}"),
@@ -151,12 +151,14 @@ impl Engine {
         on_event: impl Fn(ProcessEvent) + Send + 'static,
     ) -> Result<Engine, Failure> {
         let module = spec.name().to_owned();
-        fs::create_dir_all(&paths.run).map_err(|err| start_failure(&module, err))?;
-        let text = serde_json::to_vec_pretty(spec).map_err(|err| start_failure(&module, err))?;
+        fs::create_dir_all(&paths.run).map_err(|err| build_start_error(&module, err))?;
+        let text =
+            serde_json::to_vec_pretty(spec).map_err(|err| build_start_error(&module, err))?;
         remove_exit_record(&paths.run, &module);
         let (path, stdin) = write_spec(&paths.spec_file(&module), &text)
-            .map_err(|err| start_failure(&module, err))?;
-        let log = open_log(&paths.log_file(&module)).map_err(|err| start_failure(&module, err))?;
+            .map_err(|err| build_start_error(&module, err))?;
+        let log =
+            open_log(&paths.log_file(&module)).map_err(|err| build_start_error(&module, err))?;
         let mut command = Command::new(&paths.program);
         command
             .arg("--state")
@@ -168,7 +170,7 @@ impl Engine {
         let stdout = if spec.write_order {
             memory
                 .try_clone()
-                .map_err(|err| start_failure(&module, err))?
+                .map_err(|err| build_start_error(&module, err))?
                 .into()
         } else {
             Stdio::null()
@@ -181,7 +183,9 @@ impl Engine {
         // Use a separate process group, so that signals for the daemon's terminal or group do not
         // reach the engine.
         command.process_group(0);
-        let child = command.spawn().map_err(|err| start_failure(&module, err))?;
+        let child = command
+            .spawn()
+            .map_err(|err| build_start_error(&module, err))?;
         let engine = Engine {
             run: paths.run.clone(),
             module,
@@ -190,12 +194,12 @@ impl Engine {
         };
         engine
             .spawn_watcher(Some(child), on_event)
-            .map_err(|err| start_failure(spec.name(), err))?;
+            .map_err(|err| build_start_error(spec.name(), err))?;
         Ok(engine)
     }
 
     /// Reattaches to the engine of `module` that an earlier daemon started, if it is still running.
-    pub fn find(
+    pub fn reattach(
         paths: &EnginePaths,
         module: &str,
         on_event: impl Fn(ProcessEvent) + Send + 'static,
@@ -227,7 +231,7 @@ impl Engine {
     }
 
     /// Returns the engine's name.
-    pub fn module(&self) -> &str {
+    pub fn name(&self) -> &str {
         &self.module
     }
 
@@ -240,14 +244,18 @@ impl Engine {
         std::thread::Builder::new()
             .name("engine".into())
             .spawn(move || {
-                let exit = engine.watch(child, &on_event);
+                let exit = engine.watch_until_exit(child, &on_event);
                 engine.exited.store(true, SeqCst);
                 on_event(ProcessEvent::Exited(exit));
             })?;
         Ok(())
     }
 
-    fn watch(&self, mut child: Option<Child>, on_event: &impl Fn(ProcessEvent)) -> EngineExit {
+    fn watch_until_exit(
+        &self,
+        mut child: Option<Child>,
+        on_event: &impl Fn(ProcessEvent),
+    ) -> EngineExit {
         let (mut seen_version, mut silent_since) = (0, None);
         loop {
             if let Some(exit) = self.poll_exit(&mut child) {
@@ -257,7 +265,7 @@ impl Engine {
                 seen: seen_version,
                 wait_ms: LONG_POLL.as_millis() as u64,
             };
-            let view: Option<EngineView> = control::call(
+            let view: Option<EngineView> = control::call_engine(
                 &self.run,
                 &self.module,
                 &request,
@@ -305,15 +313,15 @@ impl Engine {
 
     /// Requests a clean shutdown with SIGTERM.
     pub fn terminate(&self) {
-        self.signal(Signal::TERM);
+        self.send_signal(Signal::TERM);
     }
 
     /// Kills the engine with SIGKILL.
     pub fn kill(&self) {
-        self.signal(Signal::KILL);
+        self.send_signal(Signal::KILL);
     }
 
-    fn signal(&self, signal: Signal) {
+    fn send_signal(&self, signal: Signal) {
         if !self.has_exited()
             && let Some(pid) = pid(self.pid)
         {
@@ -324,11 +332,11 @@ impl Engine {
     /// Kills the engine and waits up to `KILL_TIMEOUT` for it to exit.
     pub fn kill_and_wait(&self) {
         self.kill();
-        self.wait(KILL_TIMEOUT);
+        self.wait_for_exit(KILL_TIMEOUT);
     }
 
     /// Waits up to `timeout` for the engine to exit. Returns true if it did.
-    pub fn wait(&self, timeout: Duration) -> bool {
+    pub fn wait_for_exit(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
             if Instant::now() >= deadline {
@@ -411,7 +419,8 @@ pub fn rotate_stderr_log() {
         Ok(rustix::stdio::dup2_stderr(rotate_log(&path)?)?)
     });
     if rotated.is_err() {
-        // Truncating the log is better than letting it fill the memory.
+        // Rotation failed. Truncating the log is better than letting it fill the run directory,
+        // which is in memory.
         let _ = rustix::fs::ftruncate(&stderr, 0);
     }
 }

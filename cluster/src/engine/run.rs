@@ -26,13 +26,13 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     fsrepl::sys::set_timer_slack(std::time::Duration::from_micros(50));
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
-    serve(&spec, dirs, report)
+    run_in_specified_role(&spec, dirs, report)
         .inspect_err(|failure| super::process::write_exit_record(&run, spec.name(), failure))
 }
 
-fn serve(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
-    let write_order =
-        join_write_order(spec).map_err(|err| super::process::start_failure(spec.name(), err))?;
+fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
+    let write_order = attach_write_order_memory(spec)
+        .map_err(|err| super::process::build_start_error(spec.name(), err))?;
     let keys = load_key_ring(&spec.key_file)?;
     let auth = Auth::Keys(keys.clone());
     match &spec.role {
@@ -43,27 +43,27 @@ fn serve(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult
                 accepted: begin.accepted,
             };
             primary::run(
-                primary_options(spec, keys, dirs, begin, write_order)?,
+                build_primary_options(spec, keys, dirs, begin, write_order)?,
                 report,
             )
         }
         RoleSpec::Secondary { discard } => receive::run(
-            secondary_options(spec, auth, dirs, *discard, write_order),
+            build_secondary_options(spec, auth, dirs, *discard, write_order),
             report,
         ),
     }
 }
 
-fn join_write_order(spec: &EngineSpec) -> io::Result<WriteOrder> {
+fn attach_write_order_memory(spec: &EngineSpec) -> io::Result<WriteOrder> {
     if !spec.write_order {
         return Ok(WriteOrder::default());
     }
-    let order = WriteOrder::join(rustix::stdio::stdout(), &spec.engines, spec.index)?;
+    let order = WriteOrder::map_shared_memory(rustix::stdio::stdout(), &spec.engines, spec.index)?;
     rustix::stdio::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?;
     Ok(order)
 }
 
-fn spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
+fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Usage,
         format!("cannot use the specification {}", path.display()),
@@ -73,10 +73,11 @@ fn spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
 }
 
 fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
-    let text = std::fs::read(path).map_err(|err| spec_error(path, err))?;
-    let spec: EngineSpec = serde_json::from_slice(&text).map_err(|err| spec_error(path, err))?;
+    let text = std::fs::read(path).map_err(|err| build_spec_error(path, err))?;
+    let spec: EngineSpec =
+        serde_json::from_slice(&text).map_err(|err| build_spec_error(path, err))?;
     if spec.schema != SCHEMA {
-        return Err(spec_error(
+        return Err(build_spec_error(
             path,
             format!("its schema is {}, expected {SCHEMA}", spec.schema),
         ));
@@ -86,10 +87,10 @@ fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
 
 /// Loads the keys from a key file.
 pub fn load_key_ring(file: &Path) -> Result<KeyRing, Failure> {
-    KeyRing::load(file).map_err(key_error)
+    KeyRing::load(file).map_err(convert_key_error)
 }
 
-fn key_error(err: KeyError) -> Failure {
+fn convert_key_error(err: KeyError) -> Failure {
     let hint = "create one with `understudy keygen FILE` and copy the same file to all nodes";
     Failure::new(
         FailureKind::Usage,
@@ -104,8 +105,8 @@ fn build_arbiter(
     keys: KeyRing,
     dirs: &RuntimeDirs,
 ) -> Result<ClusterArbiter, Failure> {
-    let quorum =
-        QuorumClient::from_config(&spec.quorum, &spec.cluster, &dirs.state).map_err(key_error)?;
+    let quorum = QuorumClient::from_config(&spec.quorum, &spec.cluster, &dirs.state)
+        .map_err(convert_key_error)?;
     let peer = (spec.peer, spec.peer_name.as_str());
     let fencer = spec
         .fence
@@ -132,7 +133,7 @@ fn build_arbiter(
 ///
 /// Without this, only one node would query a witness that was added to a running pair, and both
 /// nodes could become primary.
-fn arbiter_reloader(
+fn build_arbiter_reloader(
     spec: EngineSpec,
     keys: KeyRing,
     dirs: RuntimeDirs,
@@ -160,7 +161,7 @@ fn arbiter_reloader(
     })
 }
 
-fn primary_options(
+fn build_primary_options(
     spec: &EngineSpec,
     keys: KeyRing,
     dirs: RuntimeDirs,
@@ -169,7 +170,7 @@ fn primary_options(
 ) -> Result<MountOptions, Failure> {
     let arbiter = EngineArbiter {
         arbiter: build_arbiter(spec, keys.clone(), &dirs)?,
-        updated_arbiter: arbiter_reloader(spec.clone(), keys.clone(), dirs.clone()),
+        updated_arbiter: build_arbiter_reloader(spec.clone(), keys.clone(), dirs.clone()),
         local_node: spec.me,
         durable: spec.durable,
         group: ConsistencyGroup::for_engine(&dirs.run, &spec.engines, spec.index),
@@ -207,7 +208,7 @@ fn primary_options(
     })
 }
 
-fn secondary_options(
+fn build_secondary_options(
     spec: &EngineSpec,
     auth: Auth,
     dirs: RuntimeDirs,
@@ -244,7 +245,7 @@ impl Dial for PeerDialer {
         crate::net::connect_replication(&self.addresses, &self.engine)
     }
 
-    fn peer(&self) -> String {
+    fn peer_label(&self) -> String {
         self.peer.clone()
     }
 }

@@ -42,7 +42,8 @@ pub enum Event {
     Suspended(String),
     /// Permission was granted, and the engine continues degraded.
     Degraded,
-    /// The request of the engine or of this node was refused, because another history has won.
+    /// The engine's request to continue degraded, or this node's promotion request, was refused
+    /// because the peer's generation has won.
     Refused(String),
     /// I/O has been suspended for longer than the application should be blocked.
     SuspendTimeout,
@@ -76,8 +77,8 @@ pub enum Event {
     Replaced(String),
     /// The peer's server was replaced, so the state that the previous one advertised is obsolete.
     PeerReplaced,
-    /// Whether the peer would run the application with a configuration that differs from the one
-    /// desired here.
+    /// Whether the peer would run the application with a module configuration that differs from
+    /// this node's desired one.
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
@@ -260,7 +261,7 @@ pub enum Action {
     Quiesce,
     /// Record the promotion intent and request the grant. Results in `Granted` or `Refused`.
     RequestPromotion,
-    /// Cancel the promotion request. The intent stays on disk.
+    /// Cancel the promotion request. The promotion intent stays on disk.
     CancelPromotionRequest,
     /// Run the fence agent, if one is configured and the promotion request has not already run it.
     FencePeer,
@@ -291,7 +292,8 @@ pub enum Action {
     FailRequests,
     /// Notify the peer that it may take over. The advertised state also contains the offer.
     Offer,
-    /// Refuse the operator's command with the row's reason.
+    /// Refuse the operator's command, with the reason from the matching row of the transition
+    /// table.
     Refuse,
     /// Record a failure of the application.
     RecordFailure,

@@ -42,7 +42,7 @@ impl Step {
     }
 
     /// Returns a human-readable list of the step's actions.
-    pub fn consequence(&self) -> String {
+    pub fn describe_actions(&self) -> String {
         self.actions
             .iter()
             .map(|action| action.label())
@@ -65,7 +65,13 @@ pub struct Machine {
 impl Machine {
     /// Creates the machine for a stopped module. `peer_name` is used in messages.
     pub fn new(node: NodeId, peer_name: &str, policy: Policy, now: Moment) -> Machine {
-        Machine::with_rows(table::rows().into(), node, peer_name, policy, now)
+        Machine::with_rows(
+            table::collect_all_rows().into(),
+            node,
+            peer_name,
+            policy,
+            now,
+        )
     }
 
     /// Like `new`, with a custom table. Tests use it to run tables with known defects.
@@ -89,7 +95,13 @@ impl Machine {
 
     /// Restores the state of a module whose engine and application kept running while the daemon
     /// restarted.
-    pub fn restore(&mut self, phase: Phase, in_sync: bool, reason: &str, code: &'static str) {
+    pub fn restore_after_daemon_restart(
+        &mut self,
+        phase: Phase,
+        in_sync: bool,
+        reason: &str,
+        code: &'static str,
+    ) {
         self.view.phase = phase;
         self.view.in_sync = in_sync;
         self.view.replication = in_sync || phase == Phase::Joining;
@@ -134,7 +146,7 @@ impl Machine {
         self.view.now = now;
         let mut steps = Vec::new();
         if let Some(trigger) = self.apply_event(event) {
-            self.fire(trigger, &mut steps);
+            self.take_matching_transition(trigger, &mut steps);
         }
         if self.deadline.is_some_and(|deadline| now >= deadline) {
             self.deadline = None;
@@ -144,11 +156,11 @@ impl Machine {
                     reason: "the application did not start in time".into(),
                 });
             }
-            self.fire(Trigger::Timeout, &mut steps);
+            self.take_matching_transition(Trigger::Timeout, &mut steps);
         }
         while steps.len() < MAX_STEPS {
             let phase = self.view.phase;
-            self.fire(Trigger::Evaluate, &mut steps);
+            self.take_matching_transition(Trigger::Evaluate, &mut steps);
             if self.view.phase == phase {
                 break;
             }
@@ -206,17 +218,17 @@ impl Machine {
                 view.in_sync = false;
                 Some(Trigger::Degraded)
             }
-            Event::Refused(reason) => self.trigger_with_reason(reason, Trigger::Refused),
+            Event::Refused(reason) => self.store_reason_for_trigger(reason, Trigger::Refused),
             Event::SuspendTimeout => Some(Trigger::SuspendTimeout),
-            Event::FenceFailed(err) => self.trigger_with_reason(err, Trigger::FenceFailed),
+            Event::FenceFailed(err) => self.store_reason_for_trigger(err, Trigger::FenceFailed),
             Event::EngineUp => Some(Trigger::EngineUp),
             Event::EngineDied(reason) => {
                 view.replication = false;
                 view.was_in_sync = false;
-                self.trigger_with_reason(reason, Trigger::EngineDied)
+                self.store_reason_for_trigger(reason, Trigger::EngineDied)
             }
             Event::SessionRefused(reason) => {
-                self.trigger_with_reason(reason, Trigger::SessionRefused)
+                self.store_reason_for_trigger(reason, Trigger::SessionRefused)
             }
             Event::Quiesced => {
                 view.replication = false;
@@ -226,7 +238,7 @@ impl Machine {
             Event::Consented => Some(Trigger::Consented),
             Event::PeerClean => Some(Trigger::PeerClean),
             Event::AppStarted => Some(Trigger::AppStarted),
-            Event::AppFailed(reason) => self.trigger_with_reason(reason, Trigger::AppFailed),
+            Event::AppFailed(reason) => self.store_reason_for_trigger(reason, Trigger::AppFailed),
             Event::AppStopped => Some(Trigger::AppStopped),
             Event::CheckFailed(name, on_failure) => {
                 let trigger = match on_failure {
@@ -237,7 +249,7 @@ impl Machine {
                 if on_failure == OnFailure::Wait {
                     view.blocking_check = Some(name.clone());
                 }
-                self.trigger_with_reason(name, trigger)
+                self.store_reason_for_trigger(name, trigger)
             }
             Event::ChecksPassed => {
                 view.blocking_check = None;
@@ -268,9 +280,9 @@ impl Machine {
     fn track_last_failure(&mut self, event: &Event) {
         let is_departing = self.view.phase.is_departing();
         let last_failure = &mut self.view.last_failure;
-        let trouble = |culprit: FailedComponent, reason: &str| {
+        let trouble = |component: FailedComponent, reason: &str| {
             Some(LastFailure {
-                component: culprit,
+                component,
                 reason: reason.to_owned(),
             })
         };
@@ -316,7 +328,7 @@ impl Machine {
         }
     }
 
-    fn trigger_with_reason(&mut self, reason: String, trigger: Trigger) -> Option<Trigger> {
+    fn store_reason_for_trigger(&mut self, reason: String, trigger: Trigger) -> Option<Trigger> {
         self.view.last_reason = reason;
         Some(trigger)
     }
@@ -339,8 +351,8 @@ impl Machine {
                 view.accept = accept;
                 Some(Trigger::Promote)
             }
-            Command::Failover(handle_event) => {
-                view.policy.failover = handle_event;
+            Command::Failover(enabled) => {
+                view.policy.failover = enabled;
                 None
             }
             Command::Restart => Some(Trigger::Restart),
@@ -351,7 +363,7 @@ impl Machine {
         }
     }
 
-    fn fire(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
+    fn take_matching_transition(&mut self, trigger: Trigger, steps: &mut Vec<Step>) {
         let matches_row = |row: &&Row| {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };
@@ -464,7 +476,7 @@ impl Machine {
             )
             .replace("{why}", &view.last_reason)
             .replace("{accepted}", accept_name(view.accept))
-            .replace("{required}", accept_name(view.required_accept()))
+            .replace("{required}", accept_name(view.required_accept_override()))
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())

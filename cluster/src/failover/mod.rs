@@ -15,7 +15,7 @@ mod view;
 
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use machine::{Machine, Step};
-pub use table::{Row, document};
+pub use table::{Row, render_document};
 pub use view::{FailedComponent, Guard, LastFailure, View};
 
 use crate::heartbeat::Profile;
@@ -284,7 +284,8 @@ impl Policy {
             Timer::Stop => self.stop_timeout,
             // The last writes must reach both disks. A disk that takes longer is considered failed.
             Timer::Quiesce => Duration::from_secs(30),
-            // The peer is reachable and ready, so it needs only a few round trips.
+            // When the primary role is offered, the peer is reachable and ready, so it needs only a
+            // few round trips to accept.
             Timer::Offer => self.profile.promote * 2,
             Timer::Settle => self.profile.settle,
             Timer::RestartDelay => Duration::ZERO,

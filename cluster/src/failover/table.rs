@@ -212,9 +212,9 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 /// Rows for a switchover and for a clean shutdown. A switchover can be aborted until the peer has
 /// recorded that it takes over and this node has recorded that it yields.
 const HANDOVER_ROWS: &[Row] = rows_of![
-    // Only the peer can run the application, but it cannot take it back until it is in sync. This
-    // node has then failed too often to receive it again, so each switchover is reversed at most
-    // once.
+    // Only the peer can run the application, but it cannot take the primary role back until it is
+    // in sync. By then, the application has failed too often on this node to move here again, so
+    // each switchover is reversed at most once.
     &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", "returning";
     &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", "handing_back";
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
@@ -245,7 +245,8 @@ const HANDOVER_ROWS: &[Row] = rows_of![
 const SECONDARY_ROWS: &[Row] = rows_of![
     &[Joining], InSync, ALWAYS => Some(Second), [], "in sync with {peer}", "in_sync";
     &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the replication session with {peer} has ended", "replication_lost";
-    // The engine has closed that session permanently. A new engine is needed to replicate again.
+    // After consenting, the secondary's engine has closed its replication session permanently. A
+    // new engine is needed to replicate again.
     SECONDARY_PHASES, Consented, ALWAYS => Some(Waiting), [StopEngine], "yielded to {peer}, which continues as primary", "gave_way";
     SECONDARY_PHASES, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Backoff], "the engine died: {why}", "engine_died";
     SECONDARY_PHASES, Quiesced, ALWAYS => Some(Waiting), [StopEngine], "the engine has exited", "engine_ended";
@@ -298,7 +299,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     // A timeout does not mean that the peer has won, so the data is not recorded as outdated.
     &[Asking], SuspendTimeout, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "{quorum} is unreachable; retrying shortly", "not_asked";
     &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
-    // Recording the intent reads the identity again, which can reveal that the page cache was lost.
+    // Recording the promotion intent rereads the replica's identity file, which can reveal that the
+    // page cache was lost.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
     &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data is stopped or has given up", "peer_unwilling";
     &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", "peer_lost";
@@ -312,7 +314,7 @@ const WAIT_ROWS: &[Row] = rows_of![
 ];
 
 /// Returns all rows, in order.
-pub fn rows() -> Vec<Row> {
+pub fn collect_all_rows() -> Vec<Row> {
     [
         REPLACED_ROWS,
         COMMAND_ROWS,
@@ -325,7 +327,7 @@ pub fn rows() -> Vec<Row> {
 }
 
 /// Renders `docs/failover.md`. A test checks that the file is up to date.
-pub fn document(rows: &[Row]) -> String {
+pub fn render_document(rows: &[Row]) -> String {
     let mut text = String::from(DOCUMENT_HEADER);
     text.push_str("## Phases\n\n| phase | state |\n|---|---|\n");
     for phase in Phase::ALL {

@@ -7,21 +7,21 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use uuid::Uuid;
 
-fn at(ms: u64) -> Moment {
+fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
-fn pair() -> (Replica, Replica) {
-    let mut primary = Replica::first(Uuid::from_u128(1));
+fn make_in_sync_replicas() -> (Replica, Replica) {
+    let mut primary = Replica::first_primary(Uuid::from_u128(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
-    secondary.adopt(&primary);
+    secondary.sync_from(&primary);
     primary.lease_holder = LeaseHolder::Quorum;
     secondary.lease_holder = LeaseHolder::Quorum;
     (primary, secondary)
 }
 
-fn advertised(node: u16, replica: &Replica, state: State) -> AdvertisedState {
+fn make_advertised_state(node: u16, replica: &Replica, state: State) -> AdvertisedState {
     let serving = matches!(state, State::Alone | State::Prim);
     let candidate = Candidate {
         node: NodeId(node),
@@ -38,46 +38,65 @@ fn advertised(node: u16, replica: &Replica, state: State) -> AdvertisedState {
 }
 
 /// Returns node 2 as a secondary that is in sync with node 1.
-fn secondary(kind: QuorumKind) -> Machine {
-    let (primary, local) = pair();
-    let mut machine = Machine::new(NodeId(2), "node1", Policy::new(kind, Profile::LAN), at(0));
-    machine.handle_event(at(0), Event::Replica(local));
-    machine.handle_event(at(0), Event::Presence(Presence::Reachable));
-    machine.handle_event(at(0), Event::Peer(advertised(1, &primary, State::Prim)));
-    machine.handle_event(at(0), Event::Command(Command::Start));
+fn make_secondary_machine(kind: QuorumKind) -> Machine {
+    let (primary, local) = make_in_sync_replicas();
+    let mut machine = Machine::new(
+        NodeId(2),
+        "node1",
+        Policy::new(kind, Profile::LAN),
+        moment_at_ms(0),
+    );
+    machine.handle_event(moment_at_ms(0), Event::Replica(local));
+    machine.handle_event(moment_at_ms(0), Event::Presence(Presence::Reachable));
+    machine.handle_event(
+        moment_at_ms(0),
+        Event::Peer(make_advertised_state(1, &primary, State::Prim)),
+    );
+    machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
     assert_eq!(machine.phase(), Phase::Joining);
-    machine.handle_event(at(10), Event::InSync);
+    machine.handle_event(moment_at_ms(10), Event::InSync);
     assert_eq!(machine.phase(), Phase::Second);
     machine
 }
 
 /// Returns node 1 as a primary that is in sync with node 2.
-fn primary(kind: QuorumKind) -> Machine {
-    let (local, second) = pair();
-    let mut machine = Machine::new(NodeId(1), "node2", Policy::new(kind, Profile::LAN), at(0));
-    machine.handle_event(at(0), Event::Replica(local));
-    machine.handle_event(at(0), Event::Presence(Presence::Reachable));
-    machine.handle_event(at(0), Event::Peer(advertised(2, &second, State::Wait)));
-    machine.handle_event(at(0), Event::Command(Command::Start));
+fn make_primary_machine(kind: QuorumKind) -> Machine {
+    let (local, second) = make_in_sync_replicas();
+    let mut machine = Machine::new(
+        NodeId(1),
+        "node2",
+        Policy::new(kind, Profile::LAN),
+        moment_at_ms(0),
+    );
+    machine.handle_event(moment_at_ms(0), Event::Replica(local));
+    machine.handle_event(moment_at_ms(0), Event::Presence(Presence::Reachable));
+    machine.handle_event(
+        moment_at_ms(0),
+        Event::Peer(make_advertised_state(2, &second, State::Wait)),
+    );
+    machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
     assert_eq!(machine.phase(), Phase::Asking);
-    machine.handle_event(at(10), Event::Granted);
-    machine.handle_event(at(20), Event::EngineUp);
-    machine.handle_event(at(30), Event::AppStarted);
+    machine.handle_event(moment_at_ms(10), Event::Granted);
+    machine.handle_event(moment_at_ms(20), Event::EngineUp);
+    machine.handle_event(moment_at_ms(30), Event::AppStarted);
     assert_eq!(machine.phase(), Phase::Alone);
-    machine.handle_event(at(40), Event::InSync);
-    machine.handle_event(at(50), Event::Peer(advertised(2, &second, State::Second)));
+    machine.handle_event(moment_at_ms(40), Event::InSync);
+    machine.handle_event(
+        moment_at_ms(50),
+        Event::Peer(make_advertised_state(2, &second, State::Second)),
+    );
     assert_eq!(machine.phase(), Phase::Prim);
     machine
 }
 
-fn actions(steps: &[Step]) -> Vec<Action> {
+fn collect_actions(steps: &[Step]) -> Vec<Action> {
     steps.iter().flat_map(|step| step.actions.clone()).collect()
 }
 
 #[test]
-fn document_is_current() {
+fn failover_document_matches_the_transition_table() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/failover.md");
-    let current = document(&table::rows());
+    let current = render_document(&table::collect_all_rows());
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         std::fs::write(path, &current).unwrap();
     }
@@ -89,8 +108,8 @@ fn document_is_current() {
 }
 
 #[test]
-fn rows_are_unique_and_every_phase_is_connected() {
-    let rows = table::rows();
+fn rows_are_unique_and_every_phase_is_entered_and_left() {
+    let rows = table::collect_all_rows();
     let mut seen = BTreeSet::new();
     for row in &rows {
         assert!(!row.because.is_empty() && !row.code.is_empty());
@@ -118,7 +137,7 @@ fn rows_are_unique_and_every_phase_is_connected() {
 
 #[test]
 fn unconditional_rows_shadow_no_later_rows() {
-    let rows = table::rows();
+    let rows = table::collect_all_rows();
     for (at, row) in rows
         .iter()
         .enumerate()
@@ -142,7 +161,7 @@ fn unconditional_rows_shadow_no_later_rows() {
 
 #[test]
 fn only_a_grant_or_an_operator_promotes() {
-    for row in table::rows()
+    for row in table::collect_all_rows()
         .iter()
         .filter(|row| row.to == Some(Phase::Promoting))
     {
@@ -154,7 +173,7 @@ fn only_a_grant_or_an_operator_promotes() {
             row.code
         );
     }
-    for row in table::rows()
+    for row in table::collect_all_rows()
         .iter()
         .filter(|row| row.actions.contains(&Action::RequestPromotion))
     {
@@ -178,7 +197,7 @@ fn fencing_actions_are_in_the_required_order() {
         Action::StopEngine => 6,
         _ => 0,
     };
-    for row in table::rows()
+    for row in table::collect_all_rows()
         .iter()
         .filter(|row| row.to == Some(Phase::Fencing))
     {
@@ -193,12 +212,13 @@ fn fencing_actions_are_in_the_required_order() {
     }
 }
 
-/// Found by the simulator: a node that had yielded to a primary whose disk was then rolled back
-/// waited forever to replicate, and refused every `--accept` override.
+/// Regression test from the simulator: a node had consented to the promotion of its peer, whose
+/// disk was then rolled back. The node waited forever to replicate, and refused every `--accept`
+/// override.
 #[test]
 fn secondary_of_idle_peer_waits_and_can_be_promoted() {
-    let mut machine = secondary(QuorumKind::None);
-    let (mut stale, _) = pair();
+    let mut machine = make_secondary_machine(QuorumKind::None);
+    let (mut stale, _) = make_in_sync_replicas();
     stale.current = Some(Uuid::from_u128(0));
     let mut local = machine.view().replica.clone();
     local.history = vec![crate::replica::PastGeneration {
@@ -206,15 +226,18 @@ fn secondary_of_idle_peer_waits_and_can_be_promoted() {
         was_primary: false,
     }];
     local.yield_to(Uuid::from_u128(2));
-    machine.handle_event(at(100), Event::Replica(local));
-    machine.handle_event(at(110), Event::Replication(false));
-    machine.handle_event(at(120), Event::Peer(advertised(1, &stale, State::Wait)));
+    machine.handle_event(moment_at_ms(100), Event::Replica(local));
+    machine.handle_event(moment_at_ms(110), Event::Replication(false));
+    machine.handle_event(
+        moment_at_ms(120),
+        Event::Peer(make_advertised_state(1, &stale, State::Wait)),
+    );
     assert_eq!(
         (machine.phase(), machine.reason().1),
         (Phase::Waiting, "unusable")
     );
     machine.handle_event(
-        at(200),
+        moment_at_ms(200),
         Event::Command(Command::Promote(Some(Accept::Outdated))),
     );
     assert_eq!(machine.phase(), Phase::Promoting);
@@ -224,36 +247,39 @@ fn secondary_of_idle_peer_waits_and_can_be_promoted() {
 /// reporting it.
 #[test]
 fn two_primaries_report_split_brain() {
-    let mut machine = primary(QuorumKind::Witness);
-    let (mut local, mut other) = pair();
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let (mut local, mut other) = make_in_sync_replicas();
     local.begin_generation(Uuid::from_u128(2), &[]);
     other.begin_generation(Uuid::from_u128(3), &[]);
-    machine.handle_event(at(100), Event::Suspended("silent".into()));
-    machine.handle_event(at(110), Event::Replica(local));
-    machine.handle_event(at(110), Event::Degraded);
-    machine.handle_event(at(120), Event::Peer(advertised(2, &other, State::Alone)));
+    machine.handle_event(moment_at_ms(100), Event::Suspended("silent".into()));
+    machine.handle_event(moment_at_ms(110), Event::Replica(local));
+    machine.handle_event(moment_at_ms(110), Event::Degraded);
+    machine.handle_event(
+        moment_at_ms(120),
+        Event::Peer(make_advertised_state(2, &other, State::Alone)),
+    );
     assert_eq!(
         (machine.phase(), machine.reason().1),
         (Phase::Alone, "split_serving")
     );
     let steps = machine.handle_event(
-        at(200),
+        moment_at_ms(200),
         Event::Command(Command::Promote(Some(Accept::Split))),
     );
-    assert_eq!(actions(&steps), [Action::OverrideQuorum]);
+    assert_eq!(collect_actions(&steps), [Action::OverrideQuorum]);
 }
 
 /// Found by the simulator: a stopping primary that lost its secondary and was refused degraded mode
 /// waited forever.
 #[test]
-fn refusal_during_shutdown_stops_the_module() {
-    let mut machine = primary(QuorumKind::Witness);
-    machine.handle_event(at(100), Event::Command(Command::StopAll));
-    machine.handle_event(at(110), Event::AppStopped);
+fn degraded_mode_refused_during_shutdown_stops_the_module() {
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    machine.handle_event(moment_at_ms(100), Event::Command(Command::StopAll));
+    machine.handle_event(moment_at_ms(110), Event::AppStopped);
     assert_eq!(machine.phase(), Phase::StopSeal);
-    let steps = machine.handle_event(at(200), Event::Refused("newer data".into()));
+    let steps = machine.handle_event(moment_at_ms(200), Event::Refused("newer data".into()));
     assert_eq!(
-        (machine.phase(), actions(&steps)),
+        (machine.phase(), collect_actions(&steps)),
         (
             Phase::Stopped,
             vec![Action::RecordOutdated, Action::StopEngine]
@@ -266,38 +292,41 @@ fn refusal_during_shutdown_stops_the_module() {
 #[test]
 fn old_primary_does_not_request_promotion_after_handover() {
     let next = Uuid::from_u128(2);
-    let mut machine = primary(QuorumKind::Witness);
-    let (_, mut other) = pair();
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let (_, mut other) = make_in_sync_replicas();
     other.record_intent(next);
-    machine.handle_event(at(100), Event::Command(Command::Swap));
-    machine.handle_event(at(110), Event::AppStopped);
-    machine.handle_event(at(120), Event::Quiesced);
+    machine.handle_event(moment_at_ms(100), Event::Command(Command::Swap));
+    machine.handle_event(moment_at_ms(110), Event::AppStopped);
+    machine.handle_event(moment_at_ms(120), Event::Quiesced);
     let mut local = machine.view().replica.clone();
     local.yield_to(next);
-    machine.handle_event(at(130), Event::Replica(local.clone()));
-    machine.handle_event(at(130), Event::Consented);
-    machine.handle_event(at(140), Event::Peer(advertised(2, &other, State::Wait)));
+    machine.handle_event(moment_at_ms(130), Event::Replica(local.clone()));
+    machine.handle_event(moment_at_ms(130), Event::Consented);
+    machine.handle_event(
+        moment_at_ms(140),
+        Event::Peer(make_advertised_state(2, &other, State::Wait)),
+    );
     assert_eq!(machine.phase(), Phase::Waiting);
 
-    let mut successor = secondary(QuorumKind::Witness);
-    successor.handle_event(at(120), Event::Replication(false));
-    let (mut old_primary, _) = pair();
+    let mut successor = make_secondary_machine(QuorumKind::Witness);
+    successor.handle_event(moment_at_ms(120), Event::Replication(false));
+    let (mut old_primary, _) = make_in_sync_replicas();
     successor.handle_event(
-        at(120),
+        moment_at_ms(120),
         Event::Peer(AdvertisedState {
             offers: true,
-            ..advertised(1, &old_primary, State::Wait)
+            ..make_advertised_state(1, &old_primary, State::Wait)
         }),
     );
-    successor.handle_event(at(121), Event::Presence(Presence::Lost));
-    successor.handle_event(at(121), Event::Replica(other));
+    successor.handle_event(moment_at_ms(121), Event::Presence(Presence::Lost));
+    successor.handle_event(moment_at_ms(121), Event::Replica(other));
     assert_eq!(successor.phase(), Phase::Asking);
     old_primary.yield_to(next);
     successor.handle_event(
-        at(130),
-        Event::Peer(advertised(1, &old_primary, State::Wait)),
+        moment_at_ms(130),
+        Event::Peer(make_advertised_state(1, &old_primary, State::Wait)),
     );
-    successor.handle_event(at(131), Event::Presence(Presence::Reachable));
+    successor.handle_event(moment_at_ms(131), Event::Presence(Presence::Reachable));
     assert_eq!(
         successor.phase(),
         Phase::Asking,
@@ -309,31 +338,34 @@ fn old_primary_does_not_request_promotion_after_handover() {
 /// could never be killed.
 #[test]
 fn fencing_fails_pending_io_before_killing_the_application() {
-    let mut machine = primary(QuorumKind::Witness);
-    machine.handle_event(at(100), Event::Suspended("silent".into()));
-    machine.handle_event(at(110), Event::CheckFailed("sql".into(), OnFailure::Wait));
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    machine.handle_event(moment_at_ms(100), Event::Suspended("silent".into()));
+    machine.handle_event(
+        moment_at_ms(110),
+        Event::CheckFailed("sql".into(), OnFailure::Wait),
+    );
     assert_eq!(machine.phase(), Phase::Fencing);
-    let steps = machine.handle_event(at(61_000), Event::Tick);
+    let steps = machine.handle_event(moment_at_ms(61_000), Event::Tick);
     assert_eq!(
-        actions(&steps),
+        collect_actions(&steps),
         [Action::FailRequests, Action::KillApplication]
     );
 }
 
 #[test]
 fn promotion_needs_the_loss_of_replication_and_of_all_heartbeats() {
-    let mut machine = secondary(QuorumKind::Witness);
-    machine.handle_event(at(1000), Event::Replication(false));
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    machine.handle_event(moment_at_ms(1000), Event::Replication(false));
     assert_eq!(
         machine.phase(),
         Phase::Joining,
         "no promotion while the peer is reachable"
     );
-    machine.handle_event(at(1500), Event::Presence(Presence::Lost));
+    machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
     assert_eq!(machine.phase(), Phase::Asking);
 
-    let mut machine = secondary(QuorumKind::Witness);
-    machine.handle_event(at(1500), Event::Presence(Presence::Lost));
+    let mut machine = make_secondary_machine(QuorumKind::Witness);
+    machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
     assert_eq!(
         machine.phase(),
         Phase::Second,
@@ -343,60 +375,63 @@ fn promotion_needs_the_loss_of_replication_and_of_all_heartbeats() {
 
 #[test]
 fn secondary_that_consented_never_requests_promotion() {
-    let mut machine = secondary(QuorumKind::None);
+    let mut machine = make_secondary_machine(QuorumKind::None);
     let mut local = machine.view().replica.clone();
     local.yield_to(Uuid::from_u128(2));
     assert_eq!(local.data, DataState::Outdated);
-    machine.handle_event(at(900), Event::Replica(local));
-    machine.handle_event(at(1000), Event::Replication(false));
-    machine.handle_event(at(1500), Event::Presence(Presence::Lost));
+    machine.handle_event(moment_at_ms(900), Event::Replica(local));
+    machine.handle_event(moment_at_ms(1000), Event::Replication(false));
+    machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
     assert_eq!(machine.phase(), Phase::Waiting);
     assert_eq!(machine.reason().1, "outdated");
 }
 
 #[test]
 fn switchover_proceeds_in_steps_and_can_be_aborted() {
-    let mut machine = primary(QuorumKind::Witness);
-    let steps = machine.handle_event(at(100), Event::Command(Command::Swap));
-    assert_eq!(actions(&steps), [Action::StopApplication]);
-    let steps = machine.handle_event(at(200), Event::AppStopped);
-    assert_eq!(actions(&steps), [Action::RemoveAddresses, Action::Quiesce]);
-    machine.handle_event(at(300), Event::Quiesced);
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let steps = machine.handle_event(moment_at_ms(100), Event::Command(Command::Swap));
+    assert_eq!(collect_actions(&steps), [Action::StopApplication]);
+    let steps = machine.handle_event(moment_at_ms(200), Event::AppStopped);
+    assert_eq!(
+        collect_actions(&steps),
+        [Action::RemoveAddresses, Action::Quiesce]
+    );
+    machine.handle_event(moment_at_ms(300), Event::Quiesced);
     assert!(machine.advertised_state().offers && !machine.advertised_state().candidate.willing);
     let mut given_up = machine.clone();
     let mut local = machine.view().replica.clone();
     local.yield_to(Uuid::from_u128(2));
-    machine.handle_event(at(310), Event::Replica(local));
-    machine.handle_event(at(310), Event::Consented);
+    machine.handle_event(moment_at_ms(310), Event::Replica(local));
+    machine.handle_event(moment_at_ms(310), Event::Consented);
     assert_eq!(machine.phase(), Phase::Waiting);
-    given_up.handle_event(at(10_000), Event::Tick);
+    given_up.handle_event(moment_at_ms(10_000), Event::Tick);
     assert_eq!(
         given_up.phase(),
         Phase::Asking,
         "the offer expired, so the node requests promotion again"
     );
-    let refused = given_up.handle_event(at(10_010), Event::Command(Command::Swap));
+    let refused = given_up.handle_event(moment_at_ms(10_010), Event::Command(Command::Swap));
     assert!(refused[0].is_refusal() && refused[0].reason_code == "swap_not_ready");
 }
 
 /// Returns node 2 just after node 1 has handed over to it, while the application starts.
-fn new_primary(policy: Policy) -> Machine {
-    let mut machine = secondary(policy.kind);
-    let (old_primary, _) = pair();
+fn make_primary_after_switchover(policy: Policy) -> Machine {
+    let mut machine = make_secondary_machine(policy.kind);
+    let (old_primary, _) = make_in_sync_replicas();
     machine.view_mut().policy = policy;
     let mut offer = AdvertisedState {
         offers: true,
-        ..advertised(1, &old_primary, State::Wait)
+        ..make_advertised_state(1, &old_primary, State::Wait)
     };
     offer.candidate.willing = false;
-    machine.handle_event(at(100), Event::Peer(offer));
-    machine.handle_event(at(110), Event::Replication(false));
+    machine.handle_event(moment_at_ms(100), Event::Peer(offer));
+    machine.handle_event(moment_at_ms(110), Event::Replication(false));
     assert_eq!(machine.phase(), Phase::Asking);
-    machine.handle_event(at(120), Event::Granted);
-    machine.handle_event(at(130), Event::EngineUp);
+    machine.handle_event(moment_at_ms(120), Event::Granted);
+    machine.handle_event(moment_at_ms(130), Event::EngineUp);
     machine.handle_event(
-        at(140),
-        Event::Peer(advertised(1, &old_primary, State::Wait)),
+        moment_at_ms(140),
+        Event::Peer(make_advertised_state(1, &old_primary, State::Wait)),
     );
     assert_eq!(machine.phase(), Phase::Starting);
     machine
@@ -408,15 +443,15 @@ fn failed_switchover_returns_once_old_primary_is_in_sync() {
         max_restarts: 0,
         ..Policy::new(QuorumKind::Witness, Profile::LAN)
     };
-    let mut machine = new_primary(policy);
-    let steps = machine.handle_event(at(200), Event::AppFailed("exit 1".into()));
+    let mut machine = make_primary_after_switchover(policy);
+    let steps = machine.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
-        (machine.phase(), actions(&steps)),
+        (machine.phase(), collect_actions(&steps)),
         (Phase::HandStop, vec![Action::StopApplication])
     );
-    let steps = machine.handle_event(at(210), Event::AppStopped);
+    let steps = machine.handle_event(moment_at_ms(210), Event::AppStopped);
     assert_eq!(
-        (machine.phase(), actions(&steps)),
+        (machine.phase(), collect_actions(&steps)),
         (Phase::Returning, vec![Action::RemoveAddresses])
     );
     assert_eq!(
@@ -431,26 +466,32 @@ fn failed_switchover_returns_once_old_primary_is_in_sync() {
     );
     let mut restarted = machine.clone();
     assert_eq!(
-        actions(&restarted.handle_event(at(300), Event::Command(Command::Restart))),
+        collect_actions(
+            &restarted.handle_event(moment_at_ms(300), Event::Command(Command::Restart))
+        ),
         [Action::StartApplication]
     );
     let mut stopped = machine.clone();
-    stopped.handle_event(at(300), Event::Command(Command::Stop));
+    stopped.handle_event(moment_at_ms(300), Event::Command(Command::Stop));
     assert_eq!(stopped.phase(), Phase::StopSeal);
-    // Losing the peer does not abort the return, because only the peer can run the application.
-    machine.handle_event(at(300), Event::Presence(Presence::Lost));
-    machine.handle_event(at(400), Event::Presence(Presence::Reachable));
+    // Losing the peer does not abort the handover back to it, because the application has failed on
+    // this node.
+    machine.handle_event(moment_at_ms(300), Event::Presence(Presence::Lost));
+    machine.handle_event(moment_at_ms(400), Event::Presence(Presence::Reachable));
     assert_eq!(machine.phase(), Phase::Returning);
-    let (first, _) = pair();
-    machine.handle_event(at(500), Event::Peer(advertised(1, &first, State::Second)));
+    let (first, _) = make_in_sync_replicas();
+    machine.handle_event(
+        moment_at_ms(500),
+        Event::Peer(make_advertised_state(1, &first, State::Second)),
+    );
     assert_eq!(
         machine.phase(),
         Phase::Returning,
         "the peer is replicating but not yet in sync"
     );
-    let steps = machine.handle_event(at(600), Event::InSync);
+    let steps = machine.handle_event(moment_at_ms(600), Event::InSync);
     assert_eq!(
-        (machine.phase(), actions(&steps)),
+        (machine.phase(), collect_actions(&steps)),
         (Phase::HandSeal, vec![Action::Quiesce])
     );
 }
@@ -461,30 +502,30 @@ fn only_a_switchover_returns_to_a_willing_peer() {
         max_restarts: 0,
         ..Policy::new(QuorumKind::Witness, Profile::LAN)
     };
-    let mut unwilling = new_primary(policy);
-    let (old_primary, _) = pair();
-    let mut given_up = advertised(1, &old_primary, State::Wait);
+    let mut unwilling = make_primary_after_switchover(policy);
+    let (old_primary, _) = make_in_sync_replicas();
+    let mut given_up = make_advertised_state(1, &old_primary, State::Wait);
     given_up.candidate.willing = false;
-    unwilling.handle_event(at(150), Event::Peer(given_up));
-    unwilling.handle_event(at(200), Event::AppFailed("exit 1".into()));
+    unwilling.handle_event(moment_at_ms(150), Event::Peer(given_up));
+    unwilling.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (unwilling.phase(), unwilling.reason().1),
         (Phase::StopApp, "exhausted")
     );
 
-    let mut off = new_primary(policy);
-    off.handle_event(at(150), Event::Command(Command::Failover(false)));
-    off.handle_event(at(200), Event::AppFailed("exit 1".into()));
+    let mut off = make_primary_after_switchover(policy);
+    off.handle_event(moment_at_ms(150), Event::Command(Command::Failover(false)));
+    off.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(off.phase(), Phase::StopApp);
 
-    let mut taken = secondary(QuorumKind::Witness);
+    let mut taken = make_secondary_machine(QuorumKind::Witness);
     taken.view_mut().policy = policy;
-    taken.handle_event(at(100), Event::Replication(false));
-    taken.handle_event(at(100), Event::Presence(Presence::Lost));
-    taken.handle_event(at(120), Event::Granted);
-    taken.handle_event(at(130), Event::EngineUp);
-    taken.handle_event(at(140), Event::Presence(Presence::Reachable));
-    taken.handle_event(at(200), Event::AppFailed("exit 1".into()));
+    taken.handle_event(moment_at_ms(100), Event::Replication(false));
+    taken.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
+    taken.handle_event(moment_at_ms(120), Event::Granted);
+    taken.handle_event(moment_at_ms(130), Event::EngineUp);
+    taken.handle_event(moment_at_ms(140), Event::Presence(Presence::Reachable));
+    taken.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
         taken.phase(),
         Phase::StopApp,
@@ -495,20 +536,23 @@ fn only_a_switchover_returns_to_a_willing_peer() {
 #[test]
 fn replaced_server_stops_serving_and_refuses_promotion() {
     let replaced = || Event::Replaced("this server was replaced".into());
-    let mut primary_node = primary(QuorumKind::None);
-    let steps = primary_node.handle_event(at(100), replaced());
+    let mut primary_node = make_primary_machine(QuorumKind::None);
+    let steps = primary_node.handle_event(moment_at_ms(100), replaced());
     assert_eq!(
         (primary_node.phase(), primary_node.reason().0),
         (Phase::Fencing, "this server was replaced")
     );
-    assert_eq!(actions(&steps).first(), Some(&Action::StopAcknowledging));
-    primary_node.handle_event(at(110), Event::AppStopped);
+    assert_eq!(
+        collect_actions(&steps).first(),
+        Some(&Action::StopAcknowledging)
+    );
+    primary_node.handle_event(moment_at_ms(110), Event::AppStopped);
     assert_eq!(
         (primary_node.phase(), primary_node.reason()),
         (Phase::Waiting, ("this server was replaced", "replaced"))
     );
     for wait in [200, 5_000, 100_000] {
-        primary_node.handle_event(at(wait), Event::Presence(Presence::Lost));
+        primary_node.handle_event(moment_at_ms(wait), Event::Presence(Presence::Lost));
         assert_eq!(
             (primary_node.phase(), primary_node.reason().1),
             (Phase::Waiting, "replaced"),
@@ -516,24 +560,24 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
         );
     }
     let steps = primary_node.handle_event(
-        at(100_001),
+        moment_at_ms(100_001),
         Event::Command(Command::Promote(Some(Accept::Outdated))),
     );
     assert!(steps[0].is_refusal() && steps[0].reason_code == "replaced");
     assert!(!primary_node.advertised_state().candidate.willing);
-    let mut secondary_node = secondary(QuorumKind::Witness);
-    let steps = secondary_node.handle_event(at(100), replaced());
+    let mut secondary_node = make_secondary_machine(QuorumKind::Witness);
+    let steps = secondary_node.handle_event(moment_at_ms(100), replaced());
     assert_eq!(
-        (secondary_node.phase(), actions(&steps)),
+        (secondary_node.phase(), collect_actions(&steps)),
         (
             Phase::Waiting,
             vec![Action::StopEngine, Action::RecordOutdated]
         )
     );
-    let mut requesting_node = secondary(QuorumKind::Witness);
-    requesting_node.handle_event(at(100), Event::Replication(false));
-    requesting_node.handle_event(at(100), Event::Presence(Presence::Lost));
-    requesting_node.handle_event(at(110), replaced());
+    let mut requesting_node = make_secondary_machine(QuorumKind::Witness);
+    requesting_node.handle_event(moment_at_ms(100), Event::Replication(false));
+    requesting_node.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
+    requesting_node.handle_event(moment_at_ms(110), replaced());
     assert_eq!(
         (requesting_node.phase(), requesting_node.reason().1),
         (Phase::Waiting, "replaced")
@@ -542,32 +586,35 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
 
 #[test]
 fn failures_escalate_from_restart_to_failover_to_stop() {
-    let mut machine = primary(QuorumKind::Witness);
+    let mut machine = make_primary_machine(QuorumKind::Witness);
     for round in 0..3 {
-        machine.handle_event(at(round * 60_000 + 100), Event::AppFailed("exit 1".into()));
+        machine.handle_event(
+            moment_at_ms(round * 60_000 + 100),
+            Event::AppFailed("exit 1".into()),
+        );
         assert_eq!(machine.phase(), Phase::Restarting);
-        machine.handle_event(at(round * 60_000 + 110), Event::AppStopped);
-        machine.handle_event(at(round * 60_000 + 30_000), Event::Tick);
-        machine.handle_event(at(round * 60_000 + 30_100), Event::AppStarted);
+        machine.handle_event(moment_at_ms(round * 60_000 + 110), Event::AppStopped);
+        machine.handle_event(moment_at_ms(round * 60_000 + 30_000), Event::Tick);
+        machine.handle_event(moment_at_ms(round * 60_000 + 30_100), Event::AppStarted);
         assert_eq!(machine.phase(), Phase::Prim);
     }
     let mut alone = machine.clone();
-    machine.handle_event(at(180_000), Event::AppFailed("exit 1".into()));
+    machine.handle_event(moment_at_ms(180_000), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (machine.phase(), machine.reason().1),
         (Phase::HandStop, "application_failed")
     );
-    alone.handle_event(at(180_000), Event::Suspended("silent".into()));
-    alone.handle_event(at(180_010), Event::Degraded);
-    alone.handle_event(at(180_020), Event::AppFailed("exit 1".into()));
+    alone.handle_event(moment_at_ms(180_000), Event::Suspended("silent".into()));
+    alone.handle_event(moment_at_ms(180_010), Event::Degraded);
+    alone.handle_event(moment_at_ms(180_020), Event::AppFailed("exit 1".into()));
     assert_eq!(
         (alone.phase(), alone.reason().1),
         (Phase::StopApp, "exhausted")
     );
-    let mut later = primary(QuorumKind::Witness);
+    let mut later = make_primary_machine(QuorumKind::Witness);
     for day in 0..10 {
         later.handle_event(
-            at(day * 86_400_000 + 100),
+            moment_at_ms(day * 86_400_000 + 100),
             Event::AppFailed("exit 1".into()),
         );
         assert_eq!(
@@ -575,8 +622,8 @@ fn failures_escalate_from_restart_to_failover_to_stop() {
             Phase::Restarting,
             "old failures expire from the window"
         );
-        later.handle_event(at(day * 86_400_000 + 110), Event::AppStopped);
-        later.handle_event(at(day * 86_400_000 + 120), Event::AppStarted);
+        later.handle_event(moment_at_ms(day * 86_400_000 + 110), Event::AppStopped);
+        later.handle_event(moment_at_ms(day * 86_400_000 + 120), Event::AppStarted);
     }
 }
 
@@ -584,13 +631,13 @@ fn failures_escalate_from_restart_to_failover_to_stop() {
 /// caused a failover.
 #[test]
 fn restart_backoff_outlasts_a_transient_failure() {
-    let mut machine = primary(QuorumKind::Witness);
-    let busy_until = at(5_100);
-    let (mut now, mut starts) = (at(100), Vec::new());
+    let mut machine = make_primary_machine(QuorumKind::Witness);
+    let busy_until = moment_at_ms(5_100);
+    let (mut now, mut starts) = (moment_at_ms(100), Vec::new());
     machine.handle_event(now, Event::AppFailed("the port is taken".into()));
     while machine.phase() != Phase::Prim {
-        assert!(now < at(60_000), "{:?}", machine.reason());
-        now += at(10);
+        assert!(now < moment_at_ms(60_000), "{:?}", machine.reason());
+        now += moment_at_ms(10);
         let event = match machine.phase() {
             Phase::Restarting => Event::AppStopped,
             Phase::Starting if now < busy_until => Event::AppFailed("the port is taken".into()),
@@ -598,7 +645,7 @@ fn restart_backoff_outlasts_a_transient_failure() {
             _ => Event::Tick,
         };
         let steps = machine.handle_event(now, event);
-        if actions(&steps).contains(&Action::StartApplication) {
+        if collect_actions(&steps).contains(&Action::StartApplication) {
             starts.push(now.as_millis() as u64);
         }
         if machine.phase() == Phase::Pausing {
@@ -617,10 +664,10 @@ fn restart_backoff_outlasts_a_transient_failure() {
 #[test]
 fn commands_interrupt_the_restart_backoff() {
     let pausing = || {
-        let mut machine = primary(QuorumKind::Witness);
+        let mut machine = make_primary_machine(QuorumKind::Witness);
         for now in [100, 200] {
-            machine.handle_event(at(now), Event::AppFailed("exit 1".into()));
-            machine.handle_event(at(now + 10), Event::AppStopped);
+            machine.handle_event(moment_at_ms(now), Event::AppFailed("exit 1".into()));
+            machine.handle_event(moment_at_ms(now + 10), Event::AppStopped);
         }
         assert_eq!(
             (machine.phase(), machine.reason().1),
@@ -634,7 +681,7 @@ fn commands_interrupt_the_restart_backoff() {
         (Command::StopAll, Phase::StopApp),
     ] {
         let mut machine = pausing();
-        let steps = machine.handle_event(at(300), Event::Command(command));
+        let steps = machine.handle_event(moment_at_ms(300), Event::Command(command));
         assert_eq!((machine.phase(), steps[0].is_refusal()), (next, false));
     }
 }
@@ -643,22 +690,22 @@ fn commands_interrupt_the_restart_backoff() {
 /// in-sync secondary, sent no LEAVE.
 #[test]
 fn joining_secondary_stops_promptly_once_the_session_ends() {
-    let (primary, _) = pair();
+    let (primary, _) = make_in_sync_replicas();
     for command in [Command::Stop, Command::StopAll] {
         for end in [
-            Event::Peer(advertised(1, &primary, State::Alone)),
-            Event::Peer(advertised(1, &primary, State::Stop)),
+            Event::Peer(make_advertised_state(1, &primary, State::Alone)),
+            Event::Peer(make_advertised_state(1, &primary, State::Stop)),
             Event::Presence(Presence::Lost),
         ] {
-            let mut machine = secondary(QuorumKind::Witness);
-            machine.handle_event(at(20), Event::Replication(false));
+            let mut machine = make_secondary_machine(QuorumKind::Witness);
+            machine.handle_event(moment_at_ms(20), Event::Replication(false));
             assert_eq!(machine.phase(), Phase::Joining);
-            machine.handle_event(at(30), Event::Replication(true));
-            machine.handle_event(at(40), Event::Command(command));
+            machine.handle_event(moment_at_ms(30), Event::Replication(true));
+            machine.handle_event(moment_at_ms(40), Event::Command(command));
             assert_eq!(machine.phase(), Phase::Leaving);
-            machine.handle_event(at(50), end.clone());
+            machine.handle_event(moment_at_ms(50), end.clone());
             assert_eq!(machine.phase(), Phase::Leaving, "the session is still open");
-            machine.handle_event(at(60), Event::Replication(false));
+            machine.handle_event(moment_at_ms(60), Event::Replication(false));
             assert_eq!(machine.phase(), Phase::Stopped, "{command:?}, {end:?}");
         }
     }
@@ -670,16 +717,17 @@ fn promotion_requires_the_matching_accept_value() {
         NodeId(2),
         "node1",
         Policy::new(QuorumKind::None, Profile::LAN),
-        at(0),
+        moment_at_ms(0),
     );
-    let (_, mut local) = pair();
-    local.reboot(false);
-    machine.handle_event(at(0), Event::Replica(local));
-    machine.handle_event(at(0), Event::Command(Command::Start));
-    machine.handle_event(at(5000), Event::Presence(Presence::Lost));
+    let (_, mut local) = make_in_sync_replicas();
+    local.simulate_reboot(false);
+    machine.handle_event(moment_at_ms(0), Event::Replica(local));
+    machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
+    machine.handle_event(moment_at_ms(5000), Event::Presence(Presence::Lost));
     assert_eq!(machine.reason().1, "power_cut");
     for wrong in [None, Some(Accept::First), Some(Accept::Split)] {
-        let steps = machine.handle_event(at(6000), Event::Command(Command::Promote(wrong)));
+        let steps =
+            machine.handle_event(moment_at_ms(6000), Event::Command(Command::Promote(wrong)));
         assert!(steps[0].is_refusal(), "{wrong:?}");
         let reason = &steps[0].reason;
         assert!(
@@ -688,7 +736,7 @@ fn promotion_requires_the_matching_accept_value() {
         );
     }
     let steps = machine.handle_event(
-        at(6000),
+        moment_at_ms(6000),
         Event::Command(Command::Promote(Some(Accept::Outdated))),
     );
     assert_eq!(
@@ -706,21 +754,21 @@ fn the_first_start_waits_for_the_operator_on_both_sides() {
         NodeId(1),
         "node2",
         Policy::new(QuorumKind::Witness, Profile::LAN),
-        at(0),
+        moment_at_ms(0),
     );
-    machine.handle_event(at(0), Event::Command(Command::Start));
-    machine.handle_event(at(10), Event::Presence(Presence::Reachable));
+    machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
+    machine.handle_event(moment_at_ms(10), Event::Presence(Presence::Reachable));
     machine.handle_event(
-        at(10),
-        Event::Peer(advertised(2, &Replica::default(), State::Wait)),
+        moment_at_ms(10),
+        Event::Peer(make_advertised_state(2, &Replica::default(), State::Wait)),
     );
     assert_eq!(machine.reason().1, "first_start");
     let steps = machine.handle_event(
-        at(20),
+        moment_at_ms(20),
         Event::Command(Command::Promote(Some(Accept::First))),
     );
     assert_eq!(
-        actions(&steps),
+        collect_actions(&steps),
         [Action::CreateSet, Action::FencePeer, Action::PromoteEngine]
     );
 }

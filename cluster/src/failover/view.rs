@@ -5,10 +5,10 @@ use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
-use crate::quorum::fence::{Requirement, requirement};
+use crate::quorum::fence::{Requirement, requirement_to_continue_alone};
 use crate::replica::{
-    Candidate, DataState, Election, LeaseHolder, NoWinnerReason, Relation, Replica, Role, elect,
-    relation,
+    Candidate, DataState, Election, LeaseHolder, NoWinnerReason, Relation, Replica, Role,
+    compare_histories, elect_primary,
 };
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
@@ -73,7 +73,7 @@ pub struct View {
     pub blocking_check: Option<String>,
     /// The operator's `--accept` override, while a promotion is being evaluated.
     pub accept: Option<Accept>,
-    /// The reason given by the last event.
+    /// The reason text of the last event, for status messages.
     pub last_reason: String,
     /// The last unresolved failure.
     pub last_failure: Option<LastFailure>,
@@ -92,7 +92,8 @@ pub struct View {
     pub stops_all: bool,
     /// Set to the explanation if this server has been replaced by another one.
     pub replaced: Option<String>,
-    /// The end of the current backoff. Nothing is attempted before then.
+    /// The end of the current retry backoff. The node attempts neither promotion nor replication
+    /// before then.
     pub backoff_until: Moment,
 }
 
@@ -127,21 +128,22 @@ impl View {
         }
     }
 
-    /// Returns true if a request made now counts as late ([`crate::quorum::LeadRequest::new`]). The
-    /// peer was not lost just now, so it may have continued alone long ago.
-    pub fn is_request_late(&self) -> bool {
+    /// Returns true if a promotion request made now counts as late
+    /// ([`crate::quorum::LeadRequest::new`]): the peer was not lost within the last five heartbeat
+    /// intervals, so it may have entered degraded mode long ago.
+    pub fn is_promotion_request_late(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
         })
     }
 
     /// Returns this node as a candidate for the primary role.
-    pub fn candidate(&self) -> Candidate {
+    pub fn to_candidate(&self) -> Candidate {
         Candidate {
             node: self.node,
             replica: self.policy.adjust_for_comparison(self.replica.clone()),
             willing: !self.phase.is_departing()
-                && !self.is_exhausted()
+                && !self.has_exhausted_restarts()
                 && self.blocking_check.is_none()
                 && self.replaced.is_none(),
             serving: self.phase.is_primary(),
@@ -151,7 +153,7 @@ impl View {
     /// Returns the state that this node advertises to its peer.
     pub fn advertised_state(&self) -> AdvertisedState {
         AdvertisedState {
-            candidate: self.candidate(),
+            candidate: self.to_candidate(),
             state: self.phase.state(self.in_sync),
             offers: self.phase == Phase::HandOffer,
             stops_all: self.stops_all && self.phase.is_departing(),
@@ -172,16 +174,16 @@ impl View {
     }
 
     /// Compares this node's data with the peer's. Returns `None` if the peer is unreachable.
-    pub fn relation(&self) -> Option<Relation> {
+    pub fn compare_with_peer(&self) -> Option<Relation> {
         self.reachable_peer()
-            .map(|peer_state| relation(&self.replica, &peer_state.candidate.replica))
+            .map(|peer_state| compare_histories(&self.replica, &peer_state.candidate.replica))
     }
 
     /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
-    pub fn leader(&self) -> Option<Election> {
+    pub fn elect_primary(&self) -> Option<Election> {
         self.reachable_peer().map(|peer_state| {
-            elect(
-                &self.candidate(),
+            elect_primary(
+                &self.to_candidate(),
                 &peer_state.candidate,
                 self.policy.resolves_split_brain(),
             )
@@ -189,12 +191,12 @@ impl View {
     }
 
     /// Returns true if the election has no winner for this reason.
-    pub fn has_no_leader(&self, reason: NoWinnerReason) -> bool {
-        self.leader() == Some(Election::NoWinner(reason))
+    pub fn has_no_election_winner(&self, reason: NoWinnerReason) -> bool {
+        self.elect_primary() == Some(Election::NoWinner(reason))
     }
 
     /// Returns true if the application has failed too often on this node.
-    pub fn is_exhausted(&self) -> bool {
+    pub fn has_exhausted_restarts(&self) -> bool {
         self.restart_budget
             .failures_within(self.now, self.policy.restart_window)
             > self.policy.max_restarts
@@ -222,10 +224,10 @@ impl View {
 
     /// Returns true if both nodes are primary in a split brain that automatic resolution decides
     /// for the peer, because it was the primary of the last common generation.
-    pub fn peer_wins_split(&self) -> bool {
+    pub fn peer_wins_split_brain(&self) -> bool {
         let rule = self.policy.resolves_split_brain() && self.serving_peer().is_some();
-        rule && matches!(self.relation(), Some(Relation::Diverged { .. }))
-            && self.leader() == Some(Election::Peer)
+        rule && matches!(self.compare_with_peer(), Some(Relation::Diverged { .. }))
+            && self.elect_primary() == Some(Election::Peer)
     }
 
     /// Returns true if this node may request promotion while the peer is lost.
@@ -251,7 +253,9 @@ impl View {
             {
                 Some(PromotionBlocker::PowerCut)
             }
-            DataState::Uptodate if self.needs_consent() => Some(PromotionBlocker::ConsentNeeded),
+            DataState::Uptodate if self.needs_peer_consent() => {
+                Some(PromotionBlocker::ConsentNeeded)
+            }
             DataState::Uptodate if secondary && !self.policy.failover && self.policy.is_async => {
                 Some(PromotionBlocker::MayLag)
             }
@@ -270,18 +274,19 @@ impl View {
     }
 
     /// Returns true if fencing arbitrates, but this node may not fence its peer.
-    pub fn needs_consent(&self) -> bool {
-        self.policy.arbitrates_by_fencing && requirement(&self.replica) == Requirement::Consent
+    pub fn needs_peer_consent(&self) -> bool {
+        self.policy.arbitrates_by_fencing
+            && requirement_to_continue_alone(&self.replica) == Requirement::Consent
     }
 
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
     /// none.
-    pub fn required_accept(&self) -> Option<Accept> {
-        match (self.reachable_peer(), self.relation()) {
+    pub fn required_accept_override(&self) -> Option<Accept> {
+        match (self.reachable_peer(), self.compare_with_peer()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
             _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
             (Some(_), Some(Relation::Diverged { .. } | Relation::Unrelated)) => Some(Accept::Split),
-            (Some(_), _) if self.leader() == Some(Election::Local) => None,
+            (Some(_), _) if self.elect_primary() == Some(Election::Local) => None,
             (Some(_), _) => Some(Accept::Outdated),
             (None, _) => match self.promotion_blocker() {
                 None | Some(PromotionBlocker::FailoverOff) => None,
@@ -337,9 +342,9 @@ macro_rules! guards {
     };
 }
 
-fn can_follow_peer(view: &View) -> bool {
+fn can_replicate_from_peer(view: &View) -> bool {
     matches!(
-        view.relation(),
+        view.compare_with_peer(),
         Some(Relation::Behind | Relation::Same | Relation::Empty)
     )
 }
@@ -348,7 +353,7 @@ fn is_peer_lost(view: &View) -> bool {
     view.presence == Presence::Lost
 }
 
-fn is_blocked_by(view: &View, blocker: PromotionBlocker) -> bool {
+fn is_promotion_blocked_by(view: &View, blocker: PromotionBlocker) -> bool {
     is_peer_lost(view) && view.promotion_blocker() == Some(blocker)
 }
 
@@ -359,7 +364,7 @@ fn has_restarts_left(view: &View) -> bool {
 }
 
 /// Returns true if the peer will neither send more data nor request this node's consent.
-fn is_peer_done(view: &View) -> bool {
+fn has_peer_finished_replicating(view: &View) -> bool {
     let done = view
         .reachable_peer()
         .is_some_and(|peer_state| matches!(peer_state.state, State::Alone | State::Stop));
@@ -375,84 +380,84 @@ guards! {
     REPLACED "this server has been replaced" |view| view.replaced.is_some();
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
-    EXHAUSTED "failed too often" View::is_exhausted;
-    PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_follow_peer(view);
+    EXHAUSTED "failed too often" View::has_exhausted_restarts;
+    PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_replicate_from_peer(view);
     PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
-        view.serving_peer().is_some() && view.policy.resolves_split_brain() && matches!(view.relation(), Some(Relation::Diverged { .. }))
+        view.serving_peer().is_some() && view.policy.resolves_split_brain() && matches!(view.compare_with_peer(), Some(Relation::Diverged { .. }))
     };
-    PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_follow_peer(view);
-    LOCAL_ELECTED "peer reachable, this node is elected" |view| view.leader() == Some(Election::Local);
-    PEER_ELECTED "peer reachable and elected" |view| view.leader() == Some(Election::Peer);
+    PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_replicate_from_peer(view);
+    LOCAL_ELECTED "peer reachable, this node is elected" |view| view.elect_primary() == Some(Election::Local);
+    PEER_ELECTED "peer reachable and elected" |view| view.elect_primary() == Some(Election::Peer);
     PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not yielded" |view| {
         let yielded_to = view.reachable_peer().and_then(|peer_state| peer_state.candidate.replica.yielded_to);
-        view.leader() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
+        view.elect_primary() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
     NO_LEADER_FIRST "no data on either node" |view| {
-        view.has_no_leader(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
+        view.has_no_election_winner(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
     };
-    NO_LEADER_SPLIT "split brain" |view| view.has_no_leader(NoWinnerReason::SplitBrain);
-    NO_LEADER_UNRELATED "unrelated data" |view| view.has_no_leader(NoWinnerReason::Unrelated);
-    NO_LEADER_UNWILLING "the node with the most complete data is unwilling" |view| view.has_no_leader(NoWinnerReason::Unwilling);
-    NO_LEADER_UNUSABLE "no usable data" |view| view.has_no_leader(NoWinnerReason::Unusable);
+    NO_LEADER_SPLIT "split brain" |view| view.has_no_election_winner(NoWinnerReason::SplitBrain);
+    NO_LEADER_UNRELATED "unrelated data" |view| view.has_no_election_winner(NoWinnerReason::Unrelated);
+    NO_LEADER_UNWILLING "the node with the most complete data is unwilling" |view| view.has_no_election_winner(NoWinnerReason::Unwilling);
+    NO_LEADER_UNUSABLE "no usable data" |view| view.has_no_election_winner(NoWinnerReason::Unusable);
     PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
-    LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_blocked_by(view, PromotionBlocker::Inconsistent);
-    LOST_OUTDATED "peer lost, data outdated" |view| is_blocked_by(view, PromotionBlocker::Outdated);
-    LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_blocked_by(view, PromotionBlocker::LeaseAtPeer);
-    LOST_POWER_CUT "peer lost, local page cache lost" |view| is_blocked_by(view, PromotionBlocker::PowerCut);
-    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.needs_consent();
-    LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_blocked_by(view, PromotionBlocker::MayLag);
-    LOST_FAILOVER_OFF "peer lost, failover off" |view| is_blocked_by(view, PromotionBlocker::FailoverOff);
-    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_blocked_by(view, PromotionBlocker::SecondaryWaits);
+    LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);
+    LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);
+    LOST_LEASE_AT_PEER "peer lost, it holds the failover lease" |view| is_promotion_blocked_by(view, PromotionBlocker::LeaseAtPeer);
+    LOST_POWER_CUT "peer lost, local page cache lost" |view| is_promotion_blocked_by(view, PromotionBlocker::PowerCut);
+    LOST_CONSENT_NEEDED "peer lost, this node may not fence it" |view| is_peer_lost(view) && view.needs_peer_consent();
+    LOST_MAY_LAG "peer lost, replication was asynchronous" |view| is_promotion_blocked_by(view, PromotionBlocker::MayLag);
+    LOST_FAILOVER_OFF "peer lost, failover off" |view| is_promotion_blocked_by(view, PromotionBlocker::FailoverOff);
+    LOST_SECONDARY "peer lost, restarted secondary without a quorum record" |view| is_promotion_blocked_by(view, PromotionBlocker::SecondaryWaits);
     LOST_MAY_PROMOTE "peer lost, this node may be promoted" |view| is_peer_lost(view) && view.may_promote_without_peer();
     ALL_LOST "replication and all heartbeats lost" |view| is_peer_lost(view) && !view.replication;
     ALL_LOST_MAY_PROMOTE "replication and all heartbeats lost, this node may be promoted" |view| is_peer_lost(view) && !view.replication && view.may_promote_without_peer();
     IDLE_LOCAL_ELECTED "no session, peer is not primary, this node is elected" |view| {
-        !view.replication && view.serving_peer().is_none() && view.leader() == Some(Election::Local)
+        !view.replication && view.serving_peer().is_none() && view.elect_primary() == Some(Election::Local)
     };
     IDLE "no session, peer is reachable but not primary" |view| {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
-    SUPERSEDED "peer has newer data" |view| view.relation() == Some(Relation::Behind);
-    LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split;
+    SUPERSEDED "peer has newer data" |view| view.compare_with_peer() == Some(Relation::Behind);
+    LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {
-        let has_diverged = matches!(view.relation(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        let has_diverged = matches!(view.compare_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
         has_diverged && view.serving_peer().is_some() && !view.policy.resolves_split_brain()
     };
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
     PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.next_start_at();
-    PEER_DONE "no session; peer is degraded, stopped or lost" is_peer_done;
+    PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_finished_replicating;
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
-    EXHAUSTED_HERE "failed too often, no stop requested" |view| view.is_exhausted() && !view.stop_requested;
+    EXHAUSTED_HERE "failed too often, no stop requested" |view| view.has_exhausted_restarts() && !view.stop_requested;
     MAY_RETURN "the peer handed over, has not been in sync since, and would take the module back" |view| {
         view.was_handed_over && !view.stop_requested && view.can_return_to_peer()
     };
     RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would \
          take the module back" |view| {
-        view.is_exhausted() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_return_to_peer()
+        view.has_exhausted_restarts() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_return_to_peer()
     };
     FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
-    STOP_DUE "stop requested, or failed too often" |view| view.stop_requested || view.is_exhausted();
+    STOP_DUE "stop requested, or failed too often" |view| view.stop_requested || view.has_exhausted_restarts();
     HANDOVER_ABORTED "secondary not ready, no stop requested" |view| !is_secondary_ready(view) && !view.stop_requested;
     PREFERRED_READY "preferred node ready and stable, with the same configuration; no verify is running" |view| {
         let preferred = view.policy.preferred.is_some_and(|node| node != view.node);
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
     };
     ACCEPT_FIRST "--accept first; no data on either node, peer is not primary" |view| {
-        let nothing = view.relation().is_none_or(|relation| relation == Relation::Empty);
+        let nothing = view.compare_with_peer().is_none_or(|relation| relation == Relation::Empty);
         view.accept == Some(Accept::First) && view.replica.current.is_none() && view.serving_peer().is_none() && nothing
     };
     ACCEPT_SPLIT_SERVING "--accept split; both are primary" |view| {
-        let has_diverged = matches!(view.relation(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        let has_diverged = matches!(view.compare_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
         has_diverged && view.accept == Some(Accept::Split)
     };
     PEER_IS_PRIMARY "peer is primary" |view| view.serving_peer().is_some();
     ACCEPT_MATCHES "--accept matches the possible loss" |view| {
-        let needed = view.required_accept();
+        let needed = view.required_accept_override();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
-    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept().is_none();
+    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept_override().is_none();
 }

@@ -37,7 +37,7 @@ impl Incident {
     }
 
     /// Returns a one-line title, as used for the subject of a mail.
-    pub fn title(self, module: &str, code: &str) -> String {
+    pub fn format_title(self, module: &str, code: &str) -> String {
         match self {
             Incident::Down if code == "both_serve" => {
                 format!("split brain: {module} is running on both nodes")

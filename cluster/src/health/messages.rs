@@ -51,7 +51,7 @@ cases! {
     PeerDaemonGone
     DaemonGone
     BothServe
-    // Reported without a daemon.
+    // The module's engine is running, but the local daemon is not.
     Unsupervised
     SecondaryUnsupervised
     // The module is not being served.
@@ -89,7 +89,7 @@ pub type MessageTemplate = (
 );
 
 /// Returns the message templates of a case.
-pub fn template_for(case: Case) -> MessageTemplate {
+pub fn message_template_for(case: Case) -> MessageTemplate {
     match case {
         Case::InSync => (
             Ok,
@@ -341,9 +341,9 @@ pub fn template_for(case: Case) -> MessageTemplate {
             "first_start",
             "{module} cannot start, because no reachable node has a replica of it.",
             "",
-            "If {module} has run before, bring back the node that has its data. If it is new, run \
-             `understudy promote {module} --accept first` on the node that has the correct data; \
-             the other node's directory becomes a copy of it.",
+            "If {module} has run before, bring back the node that has its data. If it is new, \
+             run `understudy promote {module} --accept first` on the node that has the correct \
+             data; the other node's directory becomes a copy of it.",
         ),
         Case::Outdated => (
             Critical,

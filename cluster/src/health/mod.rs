@@ -19,7 +19,11 @@ use std::collections::BTreeSet;
 use std::time::SystemTime;
 
 /// Returns the health summary of a module.
-pub fn evaluate(module: &ModuleStatus, quorum: &QuorumStatus, now: SystemTime) -> HealthSummary {
+pub fn evaluate_module_health(
+    module: &ModuleStatus,
+    quorum: &QuorumStatus,
+    now: SystemTime,
+) -> HealthSummary {
     let (case, node, peer) = if module.is_mirror() {
         classify_mirror(module)
     } else {
@@ -37,7 +41,7 @@ pub fn evaluate(module: &ModuleStatus, quorum: &QuorumStatus, now: SystemTime) -
 
 /// Returns the health summary for a node whose daemon is not running while the module's engine
 /// still is.
-pub fn evaluate_without_daemon(module: &str, is_serving: bool) -> HealthSummary {
+pub fn evaluate_health_without_daemon(module: &str, is_serving: bool) -> HealthSummary {
     let module = ModuleStatus {
         name: module.to_owned(),
         ..ModuleStatus::default()
@@ -60,26 +64,38 @@ pub fn evaluate_without_daemon(module: &str, is_serving: bool) -> HealthSummary 
 type Classification<'a> = (Case, Option<&'a ModuleOnNode>, Option<&'a ModuleOnNode>);
 
 fn classify_mirror(module: &ModuleStatus) -> Classification<'_> {
-    let is_blocked = |on: &&ModuleOnNode| on.reachable && on.reason_code == "fence_failed";
+    let is_blocked = |node_status: &&ModuleOnNode| {
+        node_status.reachable && node_status.reason_code == "fence_failed"
+    };
     if let Some(node) = module.nodes.iter().find(is_blocked) {
         return (Case::FenceFailed, Some(node), module.other_node(&node.node));
     }
-    let serving: Vec<&ModuleOnNode> = module.nodes.iter().filter(|on| on.is_serving()).collect();
+    let serving: Vec<&ModuleOnNode> = module
+        .nodes
+        .iter()
+        .filter(|node_status| node_status.is_serving())
+        .collect();
     match serving.as_slice() {
         [node] => {
             let peer = module.other_node(&node.node);
             (
-                peer.map_or(Case::PeerWaits, |peer| classify_served(module, node, peer)),
+                peer.map_or(Case::PeerWaits, |peer| {
+                    classify_running_mirror(module, node, peer)
+                }),
                 Some(node),
                 peer,
             )
         }
         [node, peer, ..] => (Case::BothServe, Some(node), Some(peer)),
-        [] => classify_unserved(module),
+        [] => classify_unavailable_mirror(module),
     }
 }
 
-fn classify_served(module: &ModuleStatus, node: &ModuleOnNode, peer: &ModuleOnNode) -> Case {
+fn classify_running_mirror(
+    module: &ModuleStatus,
+    node: &ModuleOnNode,
+    peer: &ModuleOnNode,
+) -> Case {
     let failover = &module.can_fail_over;
     match peer.state.as_str() {
         // A connected engine proves that the peer's host is alive.
@@ -113,43 +129,48 @@ fn classify_served(module: &ModuleStatus, node: &ModuleOnNode, peer: &ModuleOnNo
     }
 }
 
-fn classify_unserved(module: &ModuleStatus) -> Classification<'_> {
+fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
     let pair = |case: Case, node: &'_ ModuleOnNode| -> Option<(Case, String)> {
         Some((case, node.node.clone()))
     };
     let found = module
         .nodes
         .iter()
-        .filter(|on| on.reachable)
-        .filter_map(|on| {
-            let other = module.other_node(&on.node);
+        .filter(|node_status| node_status.reachable)
+        .filter_map(|node_status| {
+            let other = module.other_node(&node_status.node);
             let unreachable = other.is_none_or(|other| !other.reachable);
             let stopped = other.is_some_and(|other| other.reachable && other.state == "STOP");
-            match on.reason_code.as_str() {
+            match node_status.reason_code.as_str() {
                 // This node still receives the peer's writes, so the peer is serving although its
                 // daemon does not respond.
-                _ if unreachable && on.state == "SECOND" && on.session == Some(true) => {
+                _ if unreachable
+                    && node_status.state == "SECOND"
+                    && node_status.session == Some(true) =>
+                {
                     pair(Case::DaemonGone, other?)
                 }
-                _ if on.has_given_up() => pair(Case::GaveUp, on),
-                _ if on.state == "STOP" => None,
-                _ if on.is_in_transition() && on.state != "SECOND" => pair(Case::Moving, on),
-                "exhausted" => pair(Case::Exhausted, on),
-                "check_waits" => pair(Case::CheckWaits, on),
-                "first_start" => pair(Case::FirstStart, on),
-                "split" | "unrelated" => pair(Case::Split, on),
-                "outdated" | "refused" if unreachable => pair(Case::Outdated, on),
+                _ if node_status.has_given_up() => pair(Case::GaveUp, node_status),
+                _ if node_status.state == "STOP" => None,
+                _ if node_status.is_in_transition() && node_status.state != "SECOND" => {
+                    pair(Case::Moving, node_status)
+                }
+                "exhausted" => pair(Case::Exhausted, node_status),
+                "check_waits" => pair(Case::CheckWaits, node_status),
+                "first_start" => pair(Case::FirstStart, node_status),
+                "split" | "unrelated" => pair(Case::Split, node_status),
+                "outdated" | "refused" if unreachable => pair(Case::Outdated, node_status),
                 "right_at_peer" | "power_cut" | "secondary_waits" | "may_lag"
                 | "consent_needed"
                     if unreachable =>
                 {
-                    pair(Case::MayBeOutdated, on)
+                    pair(Case::MayBeOutdated, node_status)
                 }
-                "inconsistent" | "unusable" => pair(Case::Incomplete, on),
-                "failover_off" => pair(Case::PromotionWaits, on),
-                "peer_unwilling" if stopped => pair(Case::NewestStopped, on),
-                _ if on.trouble.is_some() => pair(Case::CannotStart, on),
-                _ => pair(Case::Waits, on),
+                "inconsistent" | "unusable" => pair(Case::Incomplete, node_status),
+                "failover_off" => pair(Case::PromotionWaits, node_status),
+                "peer_unwilling" if stopped => pair(Case::NewestStopped, node_status),
+                _ if node_status.trouble.is_some() => pair(Case::CannotStart, node_status),
+                _ => pair(Case::Waits, node_status),
             }
         });
     // Report conditions that need an operator before those that resolve themselves, and causes
@@ -163,10 +184,19 @@ fn classify_unserved(module: &ModuleStatus) -> Classification<'_> {
         _ => 4,
     };
     match found.min_by_key(|(case, _)| rank(*case)) {
-        Some((case, name)) => (case, module.on_node(&name), module.other_node(&name)),
-        None if module.nodes.iter().all(|on| on.state == "STOP") => (Case::Stopped, None, None),
+        Some((case, name)) => (case, module.state_on_node(&name), module.other_node(&name)),
+        None if module
+            .nodes
+            .iter()
+            .all(|node_status| node_status.state == "STOP") =>
+        {
+            (Case::Stopped, None, None)
+        }
         None => {
-            let unreachable = module.nodes.iter().find(|on| !on.reachable);
+            let unreachable = module
+                .nodes
+                .iter()
+                .find(|node_status| !node_status.reachable);
             (
                 Case::StoppedAndUnreachable,
                 unreachable.and_then(|unreachable| module.other_node(&unreachable.node)),
@@ -177,12 +207,12 @@ fn classify_unserved(module: &ModuleStatus) -> Classification<'_> {
 }
 
 fn classify_unreplicated(module: &ModuleStatus) -> Classification<'_> {
-    let is_drained = |on: &&ModuleOnNode| on.reason_code == "drained";
+    let is_drained = |node_status: &&ModuleOnNode| node_status.reason_code == "drained";
     let drained = module.nodes.iter().find(is_drained);
     let idle = module
         .nodes
         .iter()
-        .find(|on| !on.is_serving() && !is_drained(on));
+        .find(|node_status| !node_status.is_serving() && !is_drained(node_status));
     match (module.nodes.iter().any(ModuleOnNode::is_serving), idle) {
         (false, _) if drained.is_some() => (Case::AllDrained, drained, None),
         (true, None) if drained.is_some() => (Case::Drained, drained, None),
@@ -192,7 +222,7 @@ fn classify_unreplicated(module: &ModuleStatus) -> Classification<'_> {
             if module
                 .nodes
                 .iter()
-                .all(|on| on.state == "STOP" && !on.has_given_up()) =>
+                .all(|node_status| node_status.state == "STOP" && !node_status.has_given_up()) =>
         {
             (Case::Stopped, None, None)
         }
@@ -211,9 +241,9 @@ struct MessageRenderer<'a> {
 
 impl MessageRenderer<'_> {
     fn render(&self, case: Case) -> HealthSummary {
-        let (level, code, situation, lost, next_step) = messages::template_for(case);
+        let (level, code, situation, lost, next_step) = messages::message_template_for(case);
         let [situation, lost, next_step] =
-            [situation, lost, next_step].map(|text| self.expand(text, case));
+            [situation, lost, next_step].map(|text| self.expand_placeholders(text, case));
         HealthSummary {
             level,
             code: code.to_owned(),
@@ -223,14 +253,15 @@ impl MessageRenderer<'_> {
         }
     }
 
-    fn expand(&self, text: &str, case: Case) -> String {
-        let name = |on: Option<&ModuleOnNode>| {
-            on.map_or("the other node", |on| on.node.as_str())
+    fn expand_placeholders(&self, text: &str, case: Case) -> String {
+        let name = |node_status: Option<&ModuleOnNode>| {
+            node_status
+                .map_or("the other node", |node_status| node_status.node.as_str())
                 .to_owned()
         };
         let service = self
             .node
-            .and_then(|on| on.service.clone())
+            .and_then(|node_status| node_status.service.clone())
             .unwrap_or_default();
         // Split brain is ruled out if the peer is reachable, or if a witness allows only one node
         // to continue.
@@ -240,15 +271,20 @@ impl MessageRenderer<'_> {
             || self.peer.is_none_or(|peer| peer.reachable);
         let all = &self.module.nodes;
         // Acknowledged but unflushed writes are lost if both nodes lose power.
-        let is_intact = |on: &ModuleOnNode| on.reachable && on.reason_code != "power_cut";
+        let is_intact = |node_status: &ModuleOnNode| {
+            node_status.reachable && node_status.reason_code != "power_cut"
+        };
         let complete = all.iter().all(is_intact)
-            && all.iter().any(|on| on.data.as_deref() == Some("uptodate"));
+            && all
+                .iter()
+                .any(|node_status| node_status.data.as_deref() == Some("uptodate"));
         let quorum = if self.quorum.description.is_empty() {
             "the quorum"
         } else {
             &self.quorum.description
         };
-        // A peer that became unreachable only afterwards did not cause the outage.
+        // A peer that became unreachable only after the service had started again did not cause the
+        // outage.
         let since = |text: &str| humantime::parse_rfc3339(text).ok();
         let silent = self
             .peer
@@ -311,15 +347,15 @@ impl MessageRenderer<'_> {
             .replace("{module}", &self.module.name)
             .replace("{node}", &name(self.node))
             .replace("{peer}", &name(self.peer));
-        // Substitute this last, because text from other sources may contain braces.
+        // Substitute `{why}` last, because the failure reason may itself contain braces.
         if text.contains("{why}") {
-            text = text.replace("{why}", &self.failure_reason(case));
+            text = text.replace("{why}", &self.describe_failure_reason(case));
         }
         text
     }
 
     /// Returns the reason reported by the affected node.
-    fn failure_reason(&self, case: Case) -> String {
+    fn describe_failure_reason(&self, case: Case) -> String {
         let about_peer = matches!(
             case,
             Case::PeerGaveUp
@@ -330,10 +366,10 @@ impl MessageRenderer<'_> {
         )
         .then_some(self.peer)
         .flatten();
-        let Some(on) = about_peer.or(self.node) else {
+        let Some(node_status) = about_peer.or(self.node) else {
             return "the other node has no copy".into();
         };
-        let failure = match &on.trouble {
+        let failure = match &node_status.trouble {
             _ if matches!(case, Case::Settling | Case::PeerCannotReachQuorum) => {
                 return self.module.can_fail_over.reason.clone();
             }
@@ -345,10 +381,10 @@ impl MessageRenderer<'_> {
             {
                 failure
             }
-            _ => return on.reason.clone(),
+            _ => return node_status.reason.clone(),
         };
         // The application's output is irrelevant to a failure of the replica.
-        let output = on.application_output.as_deref().filter(|output| {
+        let output = node_status.application_output.as_deref().filter(|output| {
             failure.component != FailedComponent::Copy && !failure.reason.contains(output)
         });
         match output {
@@ -362,16 +398,24 @@ impl MessageRenderer<'_> {
     }
 
     fn describe_idle_nodes(&self) -> String {
-        let idle = self.module.nodes.iter().filter(|on| !on.is_serving());
-        idle.map(|on| format!("{}: {}", on.node, on.reason))
+        let idle = self
+            .module
+            .nodes
+            .iter()
+            .filter(|node_status| !node_status.is_serving());
+        idle.map(|node_status| format!("{}: {}", node_status.node, node_status.reason))
             .collect::<Vec<_>>()
             .join("; ")
     }
 
     fn list_serving_nodes(&self) -> String {
-        let serving = self.module.nodes.iter().filter(|on| on.is_serving());
+        let serving = self
+            .module
+            .nodes
+            .iter()
+            .filter(|node_status| node_status.is_serving());
         serving
-            .map(|on| on.node.as_str())
+            .map(|node_status| node_status.node.as_str())
             .collect::<Vec<_>>()
             .join(", ")
     }
@@ -440,7 +484,7 @@ struct Findings {
 }
 
 impl Findings {
-    fn warn(&mut self, code: &str, text: String) {
+    fn add_warning(&mut self, code: &str, text: String) {
         self.found.push(Finding {
             level: Level::Warning,
             code: code.to_owned(),
@@ -451,22 +495,22 @@ impl Findings {
 }
 
 /// Returns all findings for the cluster.
-pub fn findings(status: &ClusterStatus) -> Vec<Finding> {
+pub fn collect_findings(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
         found.module.clone_from(&module.name);
-        check_module(module, &mut found);
+        add_module_findings(module, &mut found);
     }
     found.module.clear();
     check_quorum_configured(status, &mut found);
     status.warnings.iter().for_each(|warning| {
-        found.warn(&warning.code, format!("{}: {}", status.node, warning.text))
+        found.add_warning(&warning.code, format!("{}: {}", status.node, warning.text))
     });
-    check_nodes(status, &mut found);
+    add_node_findings(status, &mut found);
     found.found
 }
 
-fn check_module(module: &ModuleStatus, found: &mut Findings) {
+fn add_module_findings(module: &ModuleStatus, found: &mut Findings) {
     let name = &module.name;
     check_config_digests(module, found);
     check_engine_versions(module, found);
@@ -494,7 +538,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
             "{name} has conflict copies{location}: {count}, {size}; `understudy kept {name}` \
              shows how to use or remove them"
         );
-        found.warn("kept", text);
+        found.add_warning("kept", text);
     }
     // If no node is serving, the health summary reports that, and the remaining findings would only
     // be its consequences.
@@ -502,7 +546,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         return;
     }
     if !module.checks_on {
-        found.warn(
+        found.add_warning(
             "checks_off",
             format!(
                 "the checks of {name} are disabled: enable them with `understudy checks on {name}`"
@@ -515,7 +559,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
             .as_ref()
             .map(|node| format!(" on {node}"))
             .unwrap_or_default();
-        found.warn(
+        found.add_warning(
             "check_fails",
             format!(
                 "check {} of {name} is failing{location}: {}",
@@ -524,14 +568,19 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
             ),
         );
     }
-    for on in module.nodes.iter().filter(|on| on.reachable) {
-        for cause in &on.unreached {
+    for node_status in module
+        .nodes
+        .iter()
+        .filter(|node_status| node_status.reachable)
+    {
+        for cause in &node_status.unreached {
             let text = format!(
                 "{name} is running, but {} cannot reach it as a client would: {cause}. Check the \
                  addresses on which the application listens, and the firewalls",
-                on.node
+                node_status.node
             );
-            // The primary cannot reach the application at that address either.
+            // If a check on the primary fails too, the application is probably unreachable for all
+            // clients.
             let fails_locally_too = module.checks.iter().any(|check| check.ok == Some(false));
             let level = if fails_locally_too {
                 Level::Critical
@@ -551,7 +600,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         .iter()
         .filter(|address| address.node.is_none())
     {
-        found.warn(
+        found.add_warning(
             "address_nowhere",
             format!(
                 "virtual address {} of {name} is not assigned to any node",
@@ -559,18 +608,26 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
             ),
         );
     }
-    if let Some(primary) = module.nodes.iter().find(|on| on.flush_failed) {
-        found.warn(
+    if let Some(primary) = module
+        .nodes
+        .iter()
+        .find(|node_status| node_status.flush_failed)
+    {
+        found.add_warning(
             "flush_failed",
             format!(
-                "a flush of {name} has failed on {}, so its disk may lack acknowledged writes; run \
-                 `understudy swap {name}`, then check that disk",
+                "a flush of {name} has failed on {}, so its disk may lack acknowledged writes; \
+                 run `understudy swap {name}`, then check that disk",
                 primary.node
             ),
         );
     }
-    if let Some(count) = module.nodes.iter().find_map(|on| on.unrepaired_differences) {
-        found.warn(
+    if let Some(count) = module
+        .nodes
+        .iter()
+        .find_map(|node_status| node_status.unrepaired_differences)
+    {
+        found.add_warning(
             "copies_differ",
             format!(
                 "the copies of {name} differ (differences found by the last verify: {count}), \
@@ -584,7 +641,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         .into_iter()
         .find_map(|snapshot| snapshot.as_ref()?.reason.as_ref())
     {
-        found.warn(
+        found.add_warning(
             "state_given_up",
             format!(
                 "the secondary of {name} has no pre-resync snapshot: {reason}. Until the resync \
@@ -593,7 +650,7 @@ fn check_module(module: &ModuleStatus, found: &mut Findings) {
         );
     }
     if let Some(failure) = module.farm.as_ref().and_then(|farm| farm.trouble.as_ref()) {
-        found.warn(
+        found.add_warning(
             "farm_trouble",
             format!("farm {name} reports a problem: {failure}"),
         );
@@ -605,7 +662,7 @@ fn check_drift(module: &ModuleStatus, found: &mut Findings) {
     let known: Vec<&ModuleOnNode> = module
         .nodes
         .iter()
-        .filter(|on| on.reachable && !on.drift_digests.is_empty())
+        .filter(|node_status| node_status.reachable && !node_status.drift_digests.is_empty())
         .collect();
     let [one, other] = known.as_slice() else {
         return;
@@ -634,7 +691,7 @@ fn check_drift(module: &ModuleStatus, found: &mut Findings) {
             other.node,
             differ[..differ.len().min(MAX_LISTED_NAMES)].join(", ")
         );
-        found.warn("not_alike", text);
+        found.add_warning("not_alike", text);
     }
 }
 
@@ -647,18 +704,18 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
     let outdated = module
         .nodes
         .iter()
-        .filter(|on| on.reachable && on.engine_outdated);
+        .filter(|node_status| node_status.reachable && node_status.engine_outdated);
     let outdated: Vec<String> = outdated
-        .map(|on| {
-            let engine = if on.engine_version.is_empty() {
+        .map(|node_status| {
+            let engine = if node_status.engine_version.is_empty() {
                 "an older version"
             } else {
-                &on.engine_version
+                &node_status.engine_version
             };
             format!(
                 "on {} (engine: {engine}, daemon: {})",
-                on.node,
-                on.version.as_deref().unwrap_or("unknown")
+                node_status.node,
+                node_status.version.as_deref().unwrap_or("unknown")
             )
         })
         .collect();
@@ -668,11 +725,11 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
             "the engine of {name} is still running the version from before the upgrade {nodes}: \
              run `understudy swap {name}` to complete the upgrade"
         );
-        found.warn("engine_outdated", text);
+        found.add_warning("engine_outdated", text);
     }
 }
 
-/// Points out the risk of split brain without a quorum, until the operator configures that
+/// Warns that a cluster without a quorum risks split brain, unless `kind = "none"` is set
 /// explicitly.
 fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
     let mirrors = status.modules.iter().any(ModuleStatus::is_mirror);
@@ -692,14 +749,15 @@ fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
 }
 
 fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
-    let mut known = module.nodes.iter().filter_map(|on| {
-        on.config_digest
+    let mut known = module.nodes.iter().filter_map(|node_status| {
+        node_status
+            .config_digest
             .as_deref()
             .filter(|digest| !digest.is_empty())
     });
     let Some(first) = known.next() else { return };
     if known.any(|digest| digest != first) {
-        found.warn(
+        found.add_warning(
             "files_differ",
             format!(
                 "the configuration of {} differs between the nodes: compare it with `understudy \
@@ -711,11 +769,11 @@ fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
     }
 }
 
-fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
+fn add_node_findings(status: &ClusterStatus, found: &mut Findings) {
     for node in status.nodes.iter().filter(|node| node.node != status.node) {
         let name = &node.node;
         if !node.reachable {
-            found.warn("node_silent", format!("{name} is unreachable"));
+            found.add_warning("node_silent", format!("{name} is unreachable"));
             continue;
         }
         for network in node.networks.iter().filter(|network| network.state != "up") {
@@ -727,7 +785,7 @@ fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
                     network.silence_seconds
                 ),
             };
-            found.warn(
+            found.add_warning(
                 "network",
                 format!("network {} to {name} {situation}", network.network + 1),
             );
@@ -737,7 +795,7 @@ fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
             .as_ref()
             .is_some_and(|version| *version != status.version)
         {
-            found.warn(
+            found.add_warning(
                 "version",
                 format!(
                     "{name} runs version {}, {} runs {}",
@@ -752,7 +810,7 @@ fn check_nodes(status: &ClusterStatus, found: &mut Findings) {
             .as_ref()
             .is_some_and(|digest| *digest != status.config_digest)
         {
-            found.warn(
+            found.add_warning(
                 "cluster_file_differs",
                 format!(
                     "cluster.toml differs between {} and {name}: run `understudy config diff`, \

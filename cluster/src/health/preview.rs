@@ -7,7 +7,7 @@ use crate::api::{NodeOutcome, Request};
 
 /// Returns the predicted steps as sentences, or an empty list if the nodes' own responses cover
 /// everything. `failback_node` is the node to which the module returns automatically.
-pub fn predict_steps(
+pub fn predict_command_steps(
     module: &ModuleStatus,
     request: &Request,
     first_steps: &[NodeOutcome],
@@ -48,18 +48,18 @@ pub fn predict_steps(
             address("acquires")
         )
     };
-    let resync_step = |node: &str, leader: &str| {
-        format!("{node} becomes the secondary of {leader} and is resynchronised.")
+    let resync_step = |node: &str, primary: &str| {
+        format!("{node} becomes the secondary of {primary} and is resynchronised.")
     };
-    let overwrite_step = |node: &str, leader: &str| {
+    let overwrite_step = |node: &str, primary: &str| {
         format!(
-            "{node} receives the data of {leader}; the data that this replaces is saved as a \
+            "{node} receives the data of {primary}; the data that this replaces is saved as a \
              conflict copy."
         )
     };
-    let degraded_step = |node: &str, leader: &str| {
+    let degraded_step = |node: &str, primary: &str| {
         format!(
-            "{leader} serves without a second copy until {node} is back and the module is \
+            "{primary} serves without a second copy until {node} is back and the module is \
              started there."
         )
     };
@@ -169,11 +169,11 @@ pub fn describe_last_outage(module: &ModuleStatus, first_steps: &[NodeOutcome]) 
             "swap" | "handing_over" | "stopping"
         )
     })?;
-    let leader = module.on_node(&ending.node)?;
-    let seconds = leader.service.as_ref()?.downtime_seconds?;
+    let primary = module.state_on_node(&ending.node)?;
+    let seconds = primary.service.as_ref()?.downtime_seconds?;
     let prefix = format!(
         "Before it last started on {}, the service was unavailable for",
-        leader.node
+        primary.node
     );
     Some(if seconds < 10.0 {
         format!("{prefix} {seconds:.1} s.")

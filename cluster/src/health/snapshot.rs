@@ -6,9 +6,9 @@ use fsrepl::node::api::ConflictCopies;
 pub const CRASH_CONSISTENT: &str =
     "crash-consistent (writes that were not flushed before the crash may be missing)";
 
-/// Returns what an operator must know, beyond the age of the data, before promoting the node that
-/// reported `kept`.
-pub fn promotion_note(module: &str, kept: &ConflictCopies) -> Option<String> {
+/// Returns a warning about crash consistency or an unrestored pre-resync snapshot, to show before
+/// promoting the node that reported `kept`.
+pub fn build_promotion_warning(module: &str, kept: &ConflictCopies) -> Option<String> {
     if kept.crash_consistent {
         return Some(format!("this copy is {CRASH_CONSISTENT}"));
     }

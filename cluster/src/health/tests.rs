@@ -3,12 +3,12 @@
 use super::*;
 use serde_json::{Value, json};
 
-fn now() -> SystemTime {
+fn fixed_test_time() -> SystemTime {
     humantime::parse_rfc3339("2026-11-23T18:00:00Z").unwrap()
 }
 
 /// Returns a status in which `node1` is primary and in sync with `node2`.
-fn healthy() -> Value {
+fn make_healthy_status() -> Value {
     json!({
         "name": "pg", "kind": "mirror", "failover": true, "checks_on": true,
         "nodes": [
@@ -21,20 +21,20 @@ fn healthy() -> Value {
     })
 }
 
-fn witness() -> QuorumStatus {
+fn make_witness_status() -> QuorumStatus {
     serde_json::from_value(json!({ "kind": "Witness", "words": "the witness" })).unwrap()
 }
 
-fn health_of(module: &Value) -> HealthSummary {
-    evaluate(
+fn evaluate_status_json(module: &Value) -> HealthSummary {
+    evaluate_module_health(
         &serde_json::from_value(module.clone()).unwrap(),
-        &witness(),
-        now(),
+        &make_witness_status(),
+        fixed_test_time(),
     )
 }
 
 /// Returns `module` with the fields of `change` applied to the node at `index`.
-fn with_node(mut module: Value, index: usize, change: &Value) -> Value {
+fn with_node_fields(mut module: Value, index: usize, change: &Value) -> Value {
     for (key, value) in change.as_object().unwrap() {
         module["nodes"][index][key] = value.clone();
     }
@@ -44,28 +44,28 @@ fn with_node(mut module: Value, index: usize, change: &Value) -> Value {
 /// Review the snapshot as prose: would an on-call operator know what to do?
 #[test]
 fn all_messages_match_the_snapshot() {
-    let mut module = healthy();
+    let mut module = make_healthy_status();
     module["served_until"] = json!("2026-11-23T17:43:50Z");
     module["can_fail_over"]["reason"] = json!("the secondary is not ready");
     let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
                           "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
-    let module = with_node(with_node(module, 0, &trouble), 1, &trouble);
-    let mut module = with_node(
+    let module = with_node_fields(with_node_fields(module, 0, &trouble), 1, &trouble);
+    let mut module = with_node_fields(
         module,
         1,
         &json!({ "silent_since": "2026-11-23T17:43:50Z" }),
     );
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
     let module: ModuleStatus = serde_json::from_value(module).unwrap();
-    let quorum = witness();
+    let quorum = make_witness_status();
     let mut text = String::new();
     for &case in messages::ALL {
         let health = MessageRenderer {
             module: &module,
             quorum: &quorum,
-            node: module.on_node("node1"),
-            peer: module.on_node("node2"),
-            now: now(),
+            node: module.state_on_node("node1"),
+            peer: module.state_on_node("node2"),
+            now: fixed_test_time(),
         }
         .render(case);
         assert!(!health.to_string().contains(['{', '}']), "{health}");
@@ -85,8 +85,8 @@ fn all_messages_match_the_snapshot() {
 
 #[test]
 fn unreachable_peer_is_reported_with_the_outage() {
-    let mut module = with_node(
-        healthy(),
+    let mut module = with_node_fields(
+        make_healthy_status(),
         1,
         &json!({ "reachable": false, "silent_since": "2026-11-23T17:43:50Z", "readiness": "not_ready" }),
     );
@@ -94,14 +94,14 @@ fn unreachable_peer_is_reported_with_the_outage() {
     module["nodes"][0]["state"] = json!("ALONE");
     module["nodes"][0]["service"]["away_seconds"] = json!(10.2);
     assert_eq!(
-        health_of(&module).to_string(),
+        evaluate_status_json(&module).to_string(),
         "pg is running on node1 (since 17:44:00 UTC). node2 has been unreachable since 17:43:50 \
          UTC; the service was unavailable for 10 s. No acknowledged writes were lost. There is \
          no second copy: check node2. It resynchronises automatically when it is back."
     );
     module["nodes"][0]["service"]["whole"] = Value::Null;
     assert_eq!(
-        health_of(&module).lost,
+        evaluate_status_json(&module).lost,
         "",
         "unknown data loss is not mentioned"
     );
@@ -111,20 +111,20 @@ fn unreachable_peer_is_reported_with_the_outage() {
 /// no acknowledged writes were lost.
 #[test]
 fn conflict_copy_replaces_the_no_loss_message() {
-    let mut module = healthy();
+    let mut module = make_healthy_status();
     module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
     assert_eq!(
-        health_of(&module).lost,
+        evaluate_status_json(&module).lost,
         "No acknowledged writes were lost.",
         "a conflict copy from before the service started is ignored"
     );
     module["kept"][0]["time"] = json!("2026-11-23T17:44:01Z");
     assert!(
-        health_of(&module)
+        evaluate_status_json(&module)
             .lost
             .ends_with("a conflict copy: `understudy kept pg` shows where, and how to use it."),
         "{}",
-        health_of(&module)
+        evaluate_status_json(&module)
     );
 }
 
@@ -132,14 +132,14 @@ fn conflict_copy_replaces_the_no_loss_message() {
 /// node 2, the summary was only a warning about an operator's stop.
 #[test]
 fn a_module_that_gave_up_is_down() {
-    let stopped = with_node(
-        healthy(),
+    let stopped = with_node_fields(
+        make_healthy_status(),
         0,
         &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped", "service": null }),
     );
     let trouble = json!({ "of": "application", "why": "the start script exited with status 1" });
     let change = json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "gave_up", "trouble": trouble, "said": "FATAL: no space" });
-    let health = health_of(&with_node(stopped.clone(), 1, &change));
+    let health = evaluate_status_json(&with_node_fields(stopped.clone(), 1, &change));
     assert_eq!(
         (health.level, health.code.as_str()),
         (Level::Critical, "gave_up")
@@ -156,13 +156,16 @@ fn a_module_that_gave_up_is_down() {
             .contains("`understudy reset pg` and `understudy start pg --node node2`"),
         "{health}"
     );
-    let both = with_node(
+    let both = with_node_fields(
         stopped,
         1,
         &json!({ "state": "STOP", "readiness": "not_ready", "reason_code": "stopped" }),
     );
     assert_eq!(
-        (health_of(&both).level, health_of(&both).code.as_str()),
+        (
+            evaluate_status_json(&both).level,
+            evaluate_status_json(&both).code.as_str()
+        ),
         (Level::Warning, "stopped")
     );
 }
@@ -171,13 +174,13 @@ fn a_module_that_gave_up_is_down() {
 #[test]
 fn exhausted_secondary_is_reported() {
     let trouble = json!({ "of": "application", "why": "exit 1" });
-    let mut module = with_node(
-        healthy(),
+    let mut module = with_node_fields(
+        make_healthy_status(),
         1,
         &json!({ "readiness": "not_ready", "reason_code": "exhausted", "trouble": trouble }),
     );
     module["can_fail_over"] = json!({ "now": false, "reason_code": "secondary_not_ready" });
-    let health = health_of(&module);
+    let health = evaluate_status_json(&module);
     assert_eq!(health.code, "failed_there");
     assert!(
         health
@@ -192,7 +195,7 @@ fn exhausted_secondary_is_reported() {
 #[test]
 fn connected_engine_proves_the_node_is_alive() {
     let gone = json!({ "reachable": false, "readiness": "not_ready" });
-    let leader = health_of(&with_node(healthy(), 0, &gone));
+    let leader = evaluate_status_json(&with_node_fields(make_healthy_status(), 0, &gone));
     assert_eq!(
         (leader.level, leader.code.as_str()),
         (Level::Warning, "daemon_gone")
@@ -204,15 +207,15 @@ fn connected_engine_proves_the_node_is_alive() {
         "{leader}"
     );
     assert_eq!(
-        health_of(&with_node(healthy(), 1, &gone)).code,
+        evaluate_status_json(&with_node_fields(make_healthy_status(), 1, &gone)).code,
         "peer_daemon_gone"
     );
 }
 
 #[test]
 fn each_failover_blocker_has_its_own_code() {
-    let code = |module: &Value| health_of(module).code;
-    assert_eq!(code(&healthy()), "in_sync");
+    let code = |module: &Value| evaluate_status_json(module).code;
+    assert_eq!(code(&make_healthy_status()), "in_sync");
     for blocker in [
         "other_configuration",
         "quorum_away",
@@ -220,7 +223,7 @@ fn each_failover_blocker_has_its_own_code() {
         "failover_off",
         "may_lag",
     ] {
-        let mut module = healthy();
+        let mut module = make_healthy_status();
         module["can_fail_over"] = json!({ "now": false, "reason_code": blocker });
         assert_eq!(
             code(&module),
@@ -232,12 +235,12 @@ fn each_failover_blocker_has_its_own_code() {
         );
     }
     let waits = |reason: &str, silent: bool| {
-        let lost = with_node(
-            healthy(),
+        let lost = with_node_fields(
+            make_healthy_status(),
             0,
             &json!({ "reachable": !silent, "state": "STOP", "reason_code": "stopped", "readiness": "not_ready" }),
         );
-        with_node(
+        with_node_fields(
             lost,
             1,
             &json!({ "state": "WAIT", "readiness": "not_ready", "reason_code": reason, "session": false }),
@@ -255,7 +258,10 @@ fn each_failover_blocker_has_its_own_code() {
     ];
     for (reason, silent, expected) in known {
         assert_eq!(code(&waits(reason, silent)), expected, "{reason}");
-        assert_eq!(health_of(&waits(reason, silent)).level, Level::Critical);
+        assert_eq!(
+            evaluate_status_json(&waits(reason, silent)).level,
+            Level::Critical
+        );
     }
     assert_eq!(
         code(&json!({ "name": "x", "kind": "mirror" })),
@@ -267,12 +273,13 @@ fn each_failover_blocker_has_its_own_code() {
 #[test]
 fn a_missing_snapshot_is_a_warning_on_both_nodes() {
     for key in ["consistent", "peer_consistent"] {
-        let mut module = healthy();
+        let mut module = make_healthy_status();
         module[key] = json!({
             "state": "given_up", "reason": "the file system is full", "budget_bytes": 0,
             "generation": uuid::Uuid::nil(), "since": "2026-11-23T17:44:00Z",
         });
-        let found = findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+        let found =
+            collect_findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
         assert_eq!(found[0].code, "state_given_up", "{key}");
     }
 }
@@ -283,8 +290,8 @@ fn a_missing_snapshot_is_a_warning_on_both_nodes() {
 fn outdated_engines_are_reported() {
     let outdated =
         json!({ "engine_outdated": true, "engine_version": "0.1.0", "version": "0.2.0" });
-    let status = json!({ "modules": [with_node(healthy(), 1, &outdated)] });
-    let found = super::findings(&serde_json::from_value(status).unwrap());
+    let status = json!({ "modules": [with_node_fields(make_healthy_status(), 1, &outdated)] });
+    let found = super::collect_findings(&serde_json::from_value(status).unwrap());
     assert_eq!(
         found[0].text,
         "the engine of pg is still running the version from before the upgrade on node2 (engine: \
@@ -298,17 +305,18 @@ fn outdated_engines_are_reported() {
 fn drift_and_unreachable_service_are_reported() {
     let with_lines =
         |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
-    let module = with_node(
-        with_node(healthy(), 0, &with_lines("one")),
+    let module = with_node_fields(
+        with_node_fields(make_healthy_status(), 0, &with_lines("one")),
         1,
         &with_lines("other"),
     );
-    let module = with_node(
+    let module = with_node_fields(
         module,
         1,
         &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }),
     );
-    let found = super::findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+    let found =
+        super::collect_findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
     let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
     assert_eq!(codes, ["not_alike", "unreached"]);
     assert!(
@@ -331,15 +339,15 @@ fn drift_and_unreachable_service_are_reported() {
 fn a_drained_server_hides_no_failed_one() {
     let up = json!({ "state": "UP" });
     let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
-    let mut farm = with_node(with_node(healthy(), 0, &drained), 1, &up);
+    let mut farm = with_node_fields(with_node_fields(make_healthy_status(), 0, &drained), 1, &up);
     farm["kind"] = json!("farm");
     assert!(
-        health_of(&farm)
+        evaluate_status_json(&farm)
             .next_step
             .contains("`understudy undrain pg --node node1`")
     );
     assert_eq!(
-        health_of(&with_node(farm.clone(), 1, &drained)).code,
+        evaluate_status_json(&with_node_fields(farm.clone(), 1, &drained)).code,
         "all_drained"
     );
     farm["nodes"]
@@ -347,7 +355,7 @@ fn a_drained_server_hides_no_failed_one() {
         .unwrap()
         .push(json!({ "node": "node3" }));
     assert!(
-        health_of(&farm)
+        evaluate_status_json(&farm)
             .next_step
             .contains("`understudy log pg --node node3`")
     );
@@ -356,7 +364,7 @@ fn a_drained_server_hides_no_failed_one() {
 #[test]
 fn promotion_preview_names_the_node_that_is_overwritten() {
     use crate::api::{ModuleCommand, NodeOutcome, Request};
-    let module = serde_json::from_value(healthy()).unwrap();
+    let module = serde_json::from_value(make_healthy_status()).unwrap();
     for (code, begins) in [
         ("split_accepted", "node1 stops the application"),
         ("accepted", "node2 starts the application"),
@@ -366,7 +374,7 @@ fn promotion_preview_names_the_node_that_is_overwritten() {
             effect: String::new(),
             reason_code: code.into(),
         };
-        let steps = preview::predict_steps(
+        let steps = preview::predict_command_steps(
             &module,
             &Request::Promote(ModuleCommand::default()),
             &[first],

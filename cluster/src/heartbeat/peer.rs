@@ -19,7 +19,7 @@ pub enum Presence {
     Unknown,
     /// Heartbeats arrive on at least one network.
     Reachable,
-    /// No heartbeat has arrived on any network for `promote`.
+    /// No heartbeat has arrived on any network for the profile's `promote` timeout.
     Lost,
 }
 
@@ -112,7 +112,7 @@ impl PeerMonitor {
     }
 
     /// Returns the number, state and measured silence of each network.
-    pub fn links(&self) -> impl Iterator<Item = (u8, LinkState, Duration)> {
+    pub fn link_statuses(&self) -> impl Iterator<Item = (u8, LinkState, Duration)> {
         self.links
             .iter()
             .zip(&self.states)
@@ -138,7 +138,7 @@ impl PeerMonitor {
         let echoes = self
             .links
             .iter()
-            .filter_map(|link| link.echo(is_reachable))
+            .filter_map(|link| link.select_heartbeat_to_echo(is_reachable))
             .collect();
         let seq = self.links.get_mut(usize::from(network))?.next_seq();
         Some(Heartbeat {
@@ -162,7 +162,7 @@ impl PeerMonitor {
     }
 
     /// Processes an authenticated heartbeat that arrived on the network that it names.
-    pub fn receive(&mut self, heartbeat: &Heartbeat, now: Moment) -> Vec<PeerChange> {
+    pub fn handle_heartbeat(&mut self, heartbeat: &Heartbeat, now: Moment) -> Vec<PeerChange> {
         let mut changes = Vec::new();
         if heartbeat.from != self.node {
             return changes;
@@ -171,19 +171,19 @@ impl PeerMonitor {
         if network >= self.links.len() {
             return changes;
         }
-        let heard = self
+        let last_accepted = self
             .current
             .filter(|_| self.presence == Presence::Reachable);
-        let is_in_sequence = heard.is_some_and(|(epoch, seq)| {
+        let is_in_sequence = last_accepted.is_some_and(|(epoch, seq)| {
             heartbeat.epoch == epoch && heartbeat.seq.saturating_add(MAX_NETWORK_LAG) > seq
         });
         if !is_in_sequence && !self.is_fresh(heartbeat) {
-            self.links[network].unproven(heartbeat);
+            self.links[network].record_possible_replay(heartbeat);
             return changes;
         }
         // A restored or replaced disk has a lower epoch. Accept that only once the daemon with the
         // higher epoch is no longer reachable.
-        if heard.is_some_and(|(epoch, _)| heartbeat.epoch < epoch) {
+        if last_accepted.is_some_and(|(epoch, _)| heartbeat.epoch < epoch) {
             return changes;
         }
         let before = self.current.filter(|&(epoch, _)| epoch != heartbeat.epoch);
@@ -192,7 +192,7 @@ impl PeerMonitor {
             self.reset_peer_identity();
             self.peer_boot = boot;
         }
-        if !self.links[network].receive(heartbeat, self.local_epoch, now) {
+        if !self.links[network].handle_heartbeat(heartbeat, self.local_epoch, now) {
             return changes;
         }
         self.current = Some((
@@ -216,15 +216,15 @@ impl PeerMonitor {
         }
         if self.presence != Presence::Reachable {
             self.presence = Presence::Reachable;
-            self.damper.returned_at(now);
+            self.damper.record_return(now);
             changes.push(PeerChange::Presence(Presence::Reachable));
         }
         self.update_link_states(&mut changes);
         changes
     }
 
-    /// Returns true if `heartbeat` echoes one that this node sent within the last `promote`. A peer
-    /// that was lost before then cannot have seen any of those.
+    /// Returns true if `heartbeat` echoes one that this node sent within the last `promote`
+    /// timeout, which proves that it is not a replay.
     fn is_fresh(&self, heartbeat: &Heartbeat) -> bool {
         let window =
             self.profile.promote.as_nanos() / self.profile.heartbeat_interval.as_nanos().max(1);
@@ -239,13 +239,13 @@ impl PeerMonitor {
     pub fn tick(&mut self, now: Moment) -> (Vec<PeerChange>, Option<Stall>) {
         let passed = now.saturating_sub(self.last_tick);
         self.last_tick = now;
-        let pulse = self.profile.heartbeat_interval;
-        let listened = passed.min(pulse * 2);
-        let late = passed.saturating_sub(pulse);
+        let heartbeat_interval = self.profile.heartbeat_interval;
+        let listened = passed.min(heartbeat_interval * 2);
+        let late = passed.saturating_sub(heartbeat_interval);
         // Heartbeats sent during a local pause have not been read yet. A lost peer stays lost, and
         // a reachable one gets the full timeout again, so a pause neither revives the peer nor
         // causes a promotion.
-        let stall = (late >= pulse * 3).then_some(Stall {
+        let stall = (late >= heartbeat_interval * 3).then_some(Stall {
             late,
             suspect: passed >= self.profile.degrade,
         });
@@ -308,14 +308,15 @@ pub struct Link {
     sent: u64,
     /// The last accepted heartbeat from the peer.
     last_received: Option<HeartbeatId>,
-    /// The newest heartbeat since the last tick that was not proven fresh.
+    /// The newest heartbeat since the last tick that may be a replay, because it echoes no recent
+    /// local heartbeat.
     unproven: Option<HeartbeatId>,
     /// The unproven heartbeat from before the last tick. It is echoed, so that its sender can prove
     /// freshness with its next heartbeat.
     challenge: Option<HeartbeatId>,
     /// The time at which the last accepted heartbeat arrived.
     received_at: Moment,
-    /// The running time without a heartbeat.
+    /// The time without a heartbeat, excluding pauses of this process.
     silence: Duration,
     /// The running time since the peer last echoed a newer local heartbeat.
     unechoed: Duration,
@@ -363,7 +364,7 @@ impl Link {
     }
 
     /// Records a heartbeat that may be a replay.
-    pub fn unproven(&mut self, heartbeat: &Heartbeat) {
+    pub fn record_possible_replay(&mut self, heartbeat: &Heartbeat) {
         let unproven = HeartbeatId {
             network: self.network,
             epoch: heartbeat.epoch,
@@ -379,7 +380,7 @@ impl Link {
 
     /// Returns the heartbeat to echo for this network. While the peer `is_reachable`, only a later
     /// epoch is challenged to prove its freshness.
-    pub fn echo(&self, is_reachable: bool) -> Option<HeartbeatId> {
+    pub fn select_heartbeat_to_echo(&self, is_reachable: bool) -> Option<HeartbeatId> {
         let later = |unproven: &HeartbeatId| {
             !is_reachable
                 || self
@@ -389,14 +390,19 @@ impl Link {
         self.challenge.filter(later).or(self.last_received)
     }
 
-    /// Returns the running time without a heartbeat.
+    /// Returns the time without a heartbeat, excluding pauses of this process.
     pub fn silence(&self) -> Duration {
         self.silence
     }
 
     /// Processes a heartbeat of the accepted epoch. Returns false if it is not newer than the last
     /// one.
-    pub fn receive(&mut self, heartbeat: &Heartbeat, local_epoch: u64, now: Moment) -> bool {
+    pub fn handle_heartbeat(
+        &mut self,
+        heartbeat: &Heartbeat,
+        local_epoch: u64,
+        now: Moment,
+    ) -> bool {
         if self
             .last_received
             .is_some_and(|last| heartbeat.seq <= last.seq)
@@ -423,7 +429,8 @@ impl Link {
         true
     }
 
-    /// Accounts for `listened` of running time up to `now`.
+    /// Advances the silence timers to `now`. `listened` is the time since the last tick, excluding
+    /// pauses of this process.
     pub fn tick(&mut self, now: Moment, listened: Duration) {
         self.challenge = self.unproven.take();
         self.silence += listened.min(now.saturating_sub(self.received_at));
@@ -477,7 +484,7 @@ impl Damper {
         }
     }
 
-    /// Records a loss.
+    /// Records that the peer was lost.
     pub fn record_loss(&mut self, now: Moment) {
         self.losses = (self.losses + 1).min(MAX_DOUBLINGS + 1);
         self.last = now;
@@ -485,7 +492,7 @@ impl Damper {
     }
 
     /// Records that the peer is reachable again.
-    pub fn returned_at(&mut self, now: Moment) {
+    pub fn record_return(&mut self, now: Moment) {
         self.returned_at = Some(now);
     }
 

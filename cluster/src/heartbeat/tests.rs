@@ -9,7 +9,7 @@ fn ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
-fn peer(node: u16, epoch: u64) -> PeerMonitor {
+fn new_peer_monitor(node: u16, epoch: u64) -> PeerMonitor {
     PeerMonitor::new(
         NodeId(node),
         2,
@@ -31,26 +31,27 @@ struct Pair {
 impl Pair {
     fn new() -> Pair {
         Pair {
-            one: peer(2, 1),
-            two: peer(1, 1),
+            one: new_peer_monitor(2, 1),
+            two: new_peer_monitor(1, 1),
             now: 0,
             changes: Vec::new(),
         }
     }
 
-    /// Runs `rounds` heartbeat intervals. `delivers(network, to_one)` selects the links that
+    /// Runs `heartbeats` heartbeat intervals. `delivers(network, to_one)` selects the links that
     /// deliver.
-    fn run(&mut self, heartbeats: u64, delivers: impl Fn(u8, bool) -> bool) {
+    fn exchange_heartbeats(&mut self, heartbeats: u64, delivers: impl Fn(u8, bool) -> bool) {
         for _ in 0..heartbeats {
             self.now += 100;
             for network in 0..2 {
-                let theirs = self.two.next_heartbeat(NodeId(2), network, 0).unwrap();
-                let ours = self.one.next_heartbeat(NodeId(1), network, 0).unwrap();
+                let from_two = self.two.next_heartbeat(NodeId(2), network, 0).unwrap();
+                let from_one = self.one.next_heartbeat(NodeId(1), network, 0).unwrap();
                 if delivers(network, true) {
-                    self.changes.extend(self.one.receive(&theirs, ms(self.now)));
+                    self.changes
+                        .extend(self.one.handle_heartbeat(&from_two, ms(self.now)));
                 }
                 if delivers(network, false) {
-                    self.two.receive(&ours, ms(self.now));
+                    self.two.handle_heartbeat(&from_one, ms(self.now));
                 }
             }
             self.changes.extend(self.one.tick(ms(self.now)).0);
@@ -58,7 +59,7 @@ impl Pair {
         }
     }
 
-    fn take(&mut self) -> Vec<PeerChange> {
+    fn take_changes(&mut self) -> Vec<PeerChange> {
         std::mem::take(&mut self.changes)
     }
 }
@@ -89,35 +90,35 @@ fn profiles_are_valid_and_match_documented_timings() {
 #[test]
 fn one_network_suffices_and_link_loss_is_reported() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
+    pair.exchange_heartbeats(20, |_, _| true);
     assert_eq!(pair.one.presence(), Presence::Reachable);
-    pair.take();
-    pair.run(50, |network, _| network == 1);
+    pair.take_changes();
+    pair.exchange_heartbeats(50, |network, _| network == 1);
     assert_eq!(pair.one.presence(), Presence::Reachable);
-    assert_eq!(pair.take(), [PeerChange::Link(0, LinkState::Down)]);
-    pair.run(14, |_, _| false);
+    assert_eq!(pair.take_changes(), [PeerChange::Link(0, LinkState::Down)]);
+    pair.exchange_heartbeats(14, |_, _| false);
     assert_eq!(
         pair.one.presence(),
         Presence::Reachable,
         "not lost before the promote timeout"
     );
-    pair.run(1, |_, _| false);
+    pair.exchange_heartbeats(1, |_, _| false);
     assert_eq!(pair.one.presence(), Presence::Lost);
 }
 
 #[test]
 fn receiving_side_detects_a_one_way_link() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
-    pair.take();
-    pair.run(30, |_, to_one| to_one);
+    pair.exchange_heartbeats(20, |_, _| true);
+    pair.take_changes();
+    pair.exchange_heartbeats(30, |_, to_one| to_one);
     assert_eq!(
         pair.one.presence(),
         Presence::Reachable,
         "a peer whose heartbeats arrive is alive"
     );
     assert_eq!(
-        pair.take(),
+        pair.take_changes(),
         [
             PeerChange::Link(0, LinkState::Deaf),
             PeerChange::Link(1, LinkState::Deaf)
@@ -129,8 +130,8 @@ fn receiving_side_detects_a_one_way_link() {
 #[test]
 fn local_pause_does_not_change_peer_reachability() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
-    pair.run(10, |_, _| false);
+    pair.exchange_heartbeats(20, |_, _| true);
+    pair.exchange_heartbeats(10, |_, _| false);
     pair.now += 60_000;
     let (changes, stall) = pair.one.tick(ms(pair.now));
     assert_eq!(
@@ -145,13 +146,13 @@ fn local_pause_does_not_change_peer_reachability() {
             suspect: true
         })
     );
-    pair.run(14, |_, _| false);
+    pair.exchange_heartbeats(14, |_, _| false);
     assert_eq!(
         pair.one.presence(),
         Presence::Reachable,
         "the timeout restarts after a local pause"
     );
-    pair.run(1, |_, _| false);
+    pair.exchange_heartbeats(1, |_, _| false);
     assert_eq!(pair.one.presence(), Presence::Lost);
     pair.now += 60_000;
     pair.one.tick(ms(pair.now));
@@ -165,7 +166,7 @@ fn local_pause_does_not_change_peer_reachability() {
 #[test]
 fn many_short_pauses_do_not_hide_a_loss() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
+    pair.exchange_heartbeats(20, |_, _| true);
     for _ in 0..8 {
         pair.now += 250;
         pair.one.tick(ms(pair.now));
@@ -176,20 +177,20 @@ fn many_short_pauses_do_not_hide_a_loss() {
 #[test]
 fn replayed_and_old_epoch_heartbeats_are_ignored() {
     let mut pair = Pair::new();
-    pair.two = peer(1, 7);
-    pair.run(5, |_, _| true);
+    pair.two = new_peer_monitor(1, 7);
+    pair.exchange_heartbeats(5, |_, _| true);
     assert_eq!(pair.one.epoch(), Some(7));
     let recorded: Vec<Heartbeat> = (0..2)
         .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
         .collect();
     recorded
         .iter()
-        .for_each(|heartbeat| drop(pair.one.receive(heartbeat, ms(pair.now))));
+        .for_each(|heartbeat| drop(pair.one.handle_heartbeat(heartbeat, ms(pair.now))));
     for _ in 0..15 {
         pair.now += 100;
         recorded
             .iter()
-            .for_each(|heartbeat| drop(pair.one.receive(heartbeat, ms(pair.now))));
+            .for_each(|heartbeat| drop(pair.one.handle_heartbeat(heartbeat, ms(pair.now))));
         pair.one.tick(ms(pair.now));
     }
     assert_eq!(
@@ -197,22 +198,23 @@ fn replayed_and_old_epoch_heartbeats_are_ignored() {
         (Presence::Lost, None),
         "replayed heartbeats count as silence"
     );
-    pair.take();
+    pair.take_changes();
     pair.two = PeerMonitor::new(NodeId(1), 2, LAN, 8, Uuid::from_u128(9), ms(0));
-    pair.run(3, |_, _| true);
-    let changes = pair.take();
+    pair.exchange_heartbeats(3, |_, _| true);
+    let changes = pair.take_changes();
     assert!(
         changes.contains(&PeerChange::Restarted) && changes.contains(&PeerChange::Rebooted),
         "{changes:?}"
     );
-    let mut old = peer(1, 7);
+    let mut old = new_peer_monitor(1, 7);
     let old: Vec<Heartbeat> = (0..50)
         .map(|_| old.next_heartbeat(NodeId(2), 0, 0).unwrap())
         .collect();
-    assert!(
-        old.iter()
-            .all(|heartbeat| pair.one.receive(heartbeat, ms(pair.now)).is_empty())
-    );
+    assert!(old.iter().all(|heartbeat| {
+        pair.one
+            .handle_heartbeat(heartbeat, ms(pair.now))
+            .is_empty()
+    }));
 }
 
 /// Regression test: replaying heartbeats recorded before this daemon started made a dead node
@@ -220,19 +222,19 @@ fn replayed_and_old_epoch_heartbeats_are_ignored() {
 #[test]
 fn heartbeats_recorded_before_local_restart_are_ignored() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
+    pair.exchange_heartbeats(20, |_, _| true);
     let mut recorded = Vec::new();
     for _ in 0..60 {
-        pair.run(1, |_, to_one| !to_one);
+        pair.exchange_heartbeats(1, |_, to_one| !to_one);
         recorded
             .extend((0..2).map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap()));
     }
     // The other node is dead, and this node's daemon has restarted.
-    let mut one = peer(2, 2);
+    let mut one = new_peer_monitor(2, 2);
     for (at, heartbeats) in (1..=60).zip(recorded.chunks(2)) {
         heartbeats
             .iter()
-            .for_each(|heartbeat| assert_eq!(one.receive(heartbeat, ms(at * 100)), []));
+            .for_each(|heartbeat| assert_eq!(one.handle_heartbeat(heartbeat, ms(at * 100)), []));
         one.tick(ms(at * 100));
         (0..2).for_each(|network| drop(one.next_heartbeat(NodeId(1), network, 0)));
     }
@@ -244,16 +246,16 @@ fn heartbeats_recorded_before_local_restart_are_ignored() {
 #[test]
 fn replay_from_disconnected_network_does_not_hide_loss() {
     let mut pair = Pair::new();
-    pair.run(20, |_, _| true);
+    pair.exchange_heartbeats(20, |_, _| true);
     let mut recorded = Vec::new();
     for _ in 0..60 {
-        pair.run(1, |network, _| network == 0);
+        pair.exchange_heartbeats(1, |network, _| network == 0);
         recorded.push(pair.two.next_heartbeat(NodeId(2), 1, 0).unwrap());
         pair.two.next_heartbeat(NodeId(2), 0, 0).unwrap();
     }
     for heartbeat in recorded {
         pair.now += 100;
-        pair.one.receive(&heartbeat, ms(pair.now));
+        pair.one.handle_heartbeat(&heartbeat, ms(pair.now));
         (0..2).for_each(|network| drop(pair.one.next_heartbeat(NodeId(1), network, 0)));
         pair.one.tick(ms(pair.now));
     }
@@ -263,14 +265,14 @@ fn replay_from_disconnected_network_does_not_hide_loss() {
 #[test]
 fn restarted_daemon_is_reachable_after_one_round_trip() {
     let mut pair = Pair::new();
-    pair.run(2, |_, _| true);
+    pair.exchange_heartbeats(2, |_, _| true);
     assert_eq!(
         (pair.one.presence(), pair.two.presence()),
         (Presence::Reachable, Presence::Reachable)
     );
     for epoch in 2..5 {
-        pair.two = peer(1, epoch);
-        pair.run(2, |_, _| true);
+        pair.two = new_peer_monitor(1, epoch);
+        pair.exchange_heartbeats(2, |_, _| true);
         assert_eq!((pair.one.epoch(), pair.two.epoch()), (Some(epoch), Some(1)));
     }
 }
@@ -280,29 +282,29 @@ fn restarted_daemon_is_reachable_after_one_round_trip() {
 #[test]
 fn lower_epoch_is_accepted_once_proven_fresh() {
     let mut pair = Pair::new();
-    pair.two = peer(1, 7);
-    pair.run(20, |_, _| true);
+    pair.two = new_peer_monitor(1, 7);
+    pair.exchange_heartbeats(20, |_, _| true);
     let recorded: Vec<Heartbeat> = (0..2)
         .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
         .collect();
-    pair.two = peer(1, 3);
-    pair.run(5, |_, _| true);
+    pair.two = new_peer_monitor(1, 3);
+    pair.exchange_heartbeats(5, |_, _| true);
     assert!(
-        !pair.take().contains(&PeerChange::Restarted),
+        !pair.take_changes().contains(&PeerChange::Restarted),
         "the daemon with the higher epoch may still be alive"
     );
-    pair.run(20, |_, to_one| !to_one);
+    pair.exchange_heartbeats(20, |_, to_one| !to_one);
     assert_eq!(pair.one.presence(), Presence::Lost);
-    pair.run(2, |_, _| true);
-    assert!(pair.take().contains(&PeerChange::Restarted));
+    pair.exchange_heartbeats(2, |_, _| true);
+    assert!(pair.take_changes().contains(&PeerChange::Restarted));
     assert_eq!(pair.one.presence(), Presence::Reachable);
-    pair.run(20, |_, to_one| !to_one);
-    pair.two = peer(1, 9);
-    pair.run(2, |_, _| true);
-    pair.run(20, |_, to_one| !to_one);
+    pair.exchange_heartbeats(20, |_, to_one| !to_one);
+    pair.two = new_peer_monitor(1, 9);
+    pair.exchange_heartbeats(2, |_, _| true);
+    pair.exchange_heartbeats(20, |_, to_one| !to_one);
     for heartbeat in &recorded {
         assert_eq!(
-            pair.one.receive(heartbeat, ms(pair.now)),
+            pair.one.handle_heartbeat(heartbeat, ms(pair.now)),
             [],
             "recorded heartbeats echo only old ones"
         );
@@ -311,7 +313,7 @@ fn lower_epoch_is_accepted_once_proven_fresh() {
 
 #[test]
 fn peer_is_not_lost_before_the_startup_wait() {
-    let mut one = peer(2, 1);
+    let mut one = new_peer_monitor(2, 1);
     for now in (100..5000).step_by(100) {
         one.tick(ms(now));
         assert_eq!(one.presence(), Presence::Unknown);
@@ -327,7 +329,7 @@ fn hold_time_doubles_while_the_peer_flaps() {
     let mut holds = Vec::new();
     for _ in 0..8 {
         damper.record_loss(ms(now));
-        damper.returned_at(ms(now + 10));
+        damper.record_return(ms(now + 10));
         holds.push(damper.hold_time().as_millis());
         now += 20;
     }
@@ -347,7 +349,7 @@ fn hold_time_doubles_while_the_peer_flaps() {
 
 #[test]
 fn heartbeats_round_trip_and_malformed_input_is_rejected() {
-    let mut two = peer(1, 7);
+    let mut two = new_peer_monitor(1, 7);
     let heartbeat = two.next_heartbeat(NodeId(2), 1, 5).unwrap();
     assert_eq!(
         Heartbeat::decode(&heartbeat.encode()),

@@ -79,7 +79,8 @@ pub enum ExchangeError {
     /// The invitation is closed. The guest learns this from the host's status byte.
     #[error("the invitation is no longer valid")]
     Closed,
-    /// The code was not proved after the host had sent its response, so this counts as a guess.
+    /// The guest did not prove the invitation code after the host had sent its response, so this
+    /// counts as a guess.
     #[error("the code is wrong")]
     WrongCode,
     /// The other side sent invalid data. This does not count as a guess.
@@ -106,12 +107,12 @@ impl CodeVerifier {
     pub fn new(code: &Code) -> Result<CodeVerifier, ProtocolError> {
         let mut random = SystemRng;
         let setup = ServerSetup::new(&mut random);
-        let client_start = ClientRegistration::<Suite>::start(&mut random, code.bytes())?;
+        let client_start = ClientRegistration::<Suite>::start(&mut random, code.as_bytes())?;
         let server_start = ServerRegistration::start(&setup, client_start.message, CONTEXT)?;
         let parameters = ClientRegistrationFinishParameters::default();
         let client_finish = client_start.state.finish(
             &mut random,
-            code.bytes(),
+            code.as_bytes(),
             server_start.message,
             parameters,
         )?;
@@ -126,7 +127,7 @@ impl CodeVerifier {
 ///
 /// `allow_attempt` decides whether a guess may be answered. Once it has returned true, every
 /// failure is [`ExchangeError::WrongCode`].
-pub fn accept(
+pub fn accept_guest(
     stream: TcpStream,
     verifier: &CodeVerifier,
     allow_attempt: impl FnOnce() -> bool,
@@ -191,7 +192,7 @@ pub fn accept(
 }
 
 /// Runs the guest's side of the exchange. Returns the connection and the host's hello.
-pub fn connect(
+pub fn connect_to_host(
     stream: TcpStream,
     code: &Code,
     deadline: Instant,
@@ -201,7 +202,7 @@ pub fn connect(
         deadline,
     };
     let mut random = SystemRng;
-    let client_start = ClientLogin::<Suite>::start(&mut random, code.bytes())
+    let client_start = ClientLogin::<Suite>::start(&mut random, code.as_bytes())
         .map_err(|_| ExchangeError::UnknownProtocol)?;
     timed.write_all(&[&MAGIC, client_start.message.serialize().as_slice()].concat())?;
     let mut status = [0];
@@ -218,7 +219,7 @@ pub fn connect(
     let parameters = ClientLoginFinishParameters::new(Some(CONTEXT), Identifiers::default(), None);
     let client_finish = client_start
         .state
-        .finish(&mut random, code.bytes(), response, parameters)
+        .finish(&mut random, code.as_bytes(), response, parameters)
         .map_err(|_| ExchangeError::WrongCode)?;
     timed.write_all(&client_finish.message.serialize())?;
     Ok(SecureConnection::connect(
@@ -241,7 +242,7 @@ fn derive_auth(session: &[u8]) -> Auth {
 }
 
 /// Receives and decodes one message after the exchange.
-pub fn receive<T: serde::de::DeserializeOwned>(
+pub fn receive_message<T: serde::de::DeserializeOwned>(
     secure: &mut SecureConnection,
     deadline: Instant,
 ) -> Result<T, ExchangeError> {

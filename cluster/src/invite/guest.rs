@@ -3,8 +3,8 @@
 
 use super::exchange::{self, ExchangeError};
 use super::{
-    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome, encode,
-    host,
+    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome,
+    encode_message, host,
 };
 use crate::config::load::CLUSTER_FILE;
 use crate::config::push;
@@ -72,8 +72,8 @@ fn join_error(
 /// # Errors
 /// Fails if the host is unreachable or refuses, the code is wrong, this machine already belongs to
 /// a cluster, or the files cannot be written.
-pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
-    let (mut secure, hello) = connect_and_prove(options.to, &options.code)?;
+pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
+    let (mut secure, hello) = connect_and_prove_code(options.to, &options.code)?;
     let version_error = |cause: String| {
         join_error(
             FailureKind::Failed,
@@ -83,7 +83,7 @@ pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
     };
     let host: InviteHello =
         rmp_serde::from_slice(&hello).map_err(|cause| version_error(cause.to_string()))?;
-    check_destination(options, &host)?;
+    check_destination_is_free(options, &host)?;
     let request = JoinRequest {
         name: options.name.clone(),
         host: super::host_name(),
@@ -102,9 +102,9 @@ pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
         )
     };
     secure
-        .send(MessageKind::Request, 0, &encode(&request), deadline)
+        .send(MessageKind::Request, 0, &encode_message(&request), deadline)
         .map_err(|cause| exchange_error(cause.into()))?;
-    let welcome = match exchange::receive(&mut secure, deadline).map_err(exchange_error)? {
+    let welcome = match exchange::receive_message(&mut secure, deadline).map_err(exchange_error)? {
         JoinResponse::Welcome(welcome) => welcome,
         JoinResponse::Refused {
             reason: cause,
@@ -117,7 +117,7 @@ pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
             ));
         }
     };
-    let joined = install(options, &host, &request, welcome)?;
+    let joined = install_received_files(options, &host, &request, welcome)?;
     // Confirm completion to the inviting node. The join has succeeded even if this fails.
     let _ = secure.send(
         MessageKind::Request,
@@ -132,7 +132,10 @@ pub fn join(options: &JoinOptions) -> Result<Joined, Failure> {
 ///
 /// A connection that is closed without a response is retried, because other clients may have
 /// evicted it. Such an attempt does not count as a guess.
-fn connect_and_prove(at: SocketAddr, code: &Code) -> Result<(SecureConnection, Vec<u8>), Failure> {
+fn connect_and_prove_code(
+    at: SocketAddr,
+    code: &Code,
+) -> Result<(SecureConnection, Vec<u8>), Failure> {
     let mut tries = 1..CONNECT_ATTEMPTS;
     loop {
         let stream = connect_replication(&[at], INVITATION_ENDPOINT).map_err(|err| {
@@ -144,7 +147,7 @@ fn connect_and_prove(at: SocketAddr, code: &Code) -> Result<(SecureConnection, V
             );
             join_error(FailureKind::Unreachable, err, hint)
         })?;
-        match exchange::connect(stream, code, Instant::now() + limits::PROOF_TIMEOUT) {
+        match exchange::connect_to_host(stream, code, Instant::now() + limits::PROOF_TIMEOUT) {
             Err(err) if is_closed_without_response(&err) && tries.next().is_some() => {
                 std::thread::sleep(RETRY_DELAY)
             }
@@ -180,7 +183,7 @@ fn explain_exchange_error(err: &ExchangeError, at: SocketAddr) -> Failure {
 }
 
 /// Checks that the destination is free, before requesting files that could not be installed.
-fn check_destination(options: &JoinOptions, host: &InviteHello) -> Result<(), Failure> {
+fn check_destination_is_free(options: &JoinOptions, host: &InviteHello) -> Result<(), Failure> {
     let path = match host.role {
         InvitedAs::Node => options.config.join(CLUSTER_FILE),
         InvitedAs::Witness => options
@@ -206,7 +209,7 @@ fn check_destination(options: &JoinOptions, host: &InviteHello) -> Result<(), Fa
 fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
     let found: io::Result<Vec<IpAddr>> = networks
         .iter()
-        .map(|to| super::address_towards(*to))
+        .map(|to| super::source_address_for(*to))
         .collect();
     let found = found.map_err(|cause| {
         join_error(
@@ -236,7 +239,7 @@ fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
     }
 }
 
-fn install(
+fn install_received_files(
     options: &JoinOptions,
     host: &InviteHello,
     request: &JoinRequest,
@@ -260,7 +263,7 @@ fn install(
                 .recursive(true)
                 .create(&options.config)
                 .map_err(|cause| failed(cause.to_string()))?;
-            push::unpack_with_keys(&options.config, &welcome.files, &welcome.keys)
+            push::install_config_with_keys(&options.config, &welcome.files, &welcome.keys)
                 .map_err(|cause| failed(cause.to_string()))?;
             if was_empty {
                 // There was no previous configuration, so remove the backup directory if it is
@@ -300,7 +303,7 @@ fn install(
 
 /// Installs a witness key. The file gets its final name only once it is complete and valid.
 fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<()> {
-    if !crate::config::is_name(cluster) {
+    if !crate::config::is_valid_name(cluster) {
         return Err(io::Error::new(
             ErrorKind::InvalidData,
             "the cluster name is invalid",
@@ -308,7 +311,7 @@ fn install_witness_key(keys: &Path, cluster: &str, bytes: &[u8]) -> io::Result<(
     }
     DirBuilder::new().mode(0o700).recursive(true).create(keys)?;
     let next = keys.join(format!(".{cluster}.next"));
-    crate::durable::replace(&next, bytes)?;
+    crate::durable::replace_file(&next, bytes)?;
     if let Err(err) = KeyRing::load(&next) {
         let _ = fs::remove_file(&next);
         return Err(io::Error::new(ErrorKind::InvalidData, err.to_string()));

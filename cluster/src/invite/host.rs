@@ -6,7 +6,8 @@
 
 use super::exchange::{self, CodeVerifier, ExchangeError};
 use super::{
-    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome, encode,
+    Code, INVITATION_ENDPOINT, InviteHello, InvitedAs, JoinRequest, JoinResponse, Welcome,
+    encode_message,
 };
 use crate::NodeId;
 use crate::config::load::CLUSTER_FILE;
@@ -93,8 +94,9 @@ struct Attempts {
 }
 
 impl Attempts {
-    /// Reserves a guess. Returns false if the invitation is used or no guesses remain.
-    fn try_begin(&mut self) -> bool {
+    /// Reserves one guess at the invitation code. Returns false if the invitation is used or no
+    /// guesses remain.
+    fn try_reserve_guess(&mut self) -> bool {
         let allowed = !self.used && self.guesses > 0;
         if allowed {
             self.guesses -= 1;
@@ -105,7 +107,7 @@ impl Attempts {
 
     /// Finishes an attempt, refunding the guess if the code was proved. Returns the remaining
     /// guesses, including those in progress.
-    fn finish(&mut self, proved: bool) -> u32 {
+    fn finish_guess(&mut self, proved: bool) -> u32 {
         self.in_progress -= 1;
         self.guesses += u32::from(proved);
         self.guesses + self.in_progress
@@ -146,8 +148,11 @@ fn invite_error(reason: impl std::fmt::Display, hint: &str) -> Failure {
 }
 
 /// Returns the local node. `name` is the name that its daemon reports, if one is running.
-fn local_node<'a>(cluster: &'a Cluster, name: Option<&str>) -> Result<&'a NodeConfig, Failure> {
-    let detect = || match config::check::local_nodes(cluster).as_slice() {
+fn identify_local_node<'a>(
+    cluster: &'a Cluster,
+    name: Option<&str>,
+) -> Result<&'a NodeConfig, Failure> {
+    let detect = || match config::check::find_local_nodes(cluster).as_slice() {
         [one] => Some(*one),
         _ => None,
     };
@@ -187,9 +192,9 @@ impl Host {
                 hint,
             )
         })?;
-        let me = local_node(&cluster, node)?;
+        let me = identify_local_node(&cluster, node)?;
         // Fail before showing a code if the keys could not be sent to a guest.
-        shared_keys(config, &cluster)
+        read_shared_key_files(config, &cluster)
             .map_err(|err| invite_error(err, "run `understudy config check`"))?;
         let code = Code::generate();
         let verifier = CodeVerifier::new(&code)
@@ -200,7 +205,7 @@ impl Host {
             .map(|network| network.advertise)
             .collect();
         let address = SocketAddr::new(networks[0], cluster.ports.control);
-        let hello = encode(&InviteHello {
+        let hello = encode_message(&InviteHello {
             cluster: cluster.name.clone(),
             node: me.name.clone(),
             role,
@@ -241,7 +246,7 @@ impl Host {
         );
         let thread = std::thread::Builder::new().name("invitation".into());
         thread
-            .spawn(move || worker.open(&acceptor))
+            .spawn(move || worker.run_accept_loop(&acceptor))
             .map_err(|err| invite_error(err, "try again"))?;
         Ok(Host {
             code,
@@ -277,7 +282,7 @@ impl Host {
     /// # Errors
     /// Returns `TimedOut` if no guest joined, `Refused` after too many wrong codes, and `Failed` if
     /// a guest was lost or connections can no longer be accepted.
-    pub fn wait(
+    pub fn wait_for_join(
         &self,
         timeout: Duration,
         mut on_event: impl FnMut(&InvitationEvent),
@@ -386,7 +391,7 @@ fn listen_without_daemon(
 }
 
 impl JoinHandler {
-    fn open(self: &Arc<JoinHandler>, receiver: &handoff::Receiver) {
+    fn run_accept_loop(self: &Arc<JoinHandler>, receiver: &handoff::Receiver) {
         loop {
             let next = receiver.accept();
             if self.closed.load(SeqCst) {
@@ -413,17 +418,17 @@ impl JoinHandler {
 
     fn handle_connection(&self, stream: TcpStream, from: IpAddr) {
         let deadline = Instant::now() + limits::PROOF_TIMEOUT;
-        match exchange::accept(
+        match exchange::accept_guest(
             stream,
             &self.verifier,
-            || self.attempts.lock().try_begin(),
+            || self.attempts.lock().try_reserve_guess(),
             &self.hello,
             deadline,
         ) {
             Ok(secure) => {
                 {
                     let mut attempts = self.attempts.lock();
-                    attempts.finish(true);
+                    attempts.finish_guess(true);
                     attempts.guests += 1;
                 }
                 if let Err(err) = self.serve_guest(secure, from) {
@@ -434,12 +439,12 @@ impl JoinHandler {
             Err(ExchangeError::WrongCode) => {
                 let (attempts, is_busy) = {
                     let mut all = self.attempts.lock();
-                    (all.finish(false), all.used || all.guests > 0)
+                    (all.finish_guess(false), all.used || all.guests > 0)
                 };
                 // Wrong codes must not close the invitation while a guest with the right code is
                 // being admitted.
                 if attempts > 0 || !is_busy {
-                    self.emit(InvitationEvent::WrongCode {
+                    self.emit_event(InvitationEvent::WrongCode {
                         from,
                         remaining: attempts,
                     });
@@ -458,11 +463,11 @@ impl JoinHandler {
     /// Handles a guest that has proved the code.
     fn serve_guest(&self, mut secure: SecureConnection, from: IpAddr) -> Result<(), ExchangeError> {
         let request: JoinRequest =
-            exchange::receive(&mut secure, Instant::now() + limits::JOIN_TIMEOUT)?;
+            exchange::receive_message(&mut secure, Instant::now() + limits::JOIN_TIMEOUT)?;
         let joined = {
             let _guard = self.admission_lock.lock();
-            let mut response = self.admit(&request);
-            let mut bytes = encode(&response);
+            let mut response = self.admit_guest(&request);
+            let mut bytes = encode_message(&response);
             if bytes.len() > limits::MAX_MESSAGE_BYTES {
                 let reason = format!(
                     "the configuration is larger than {} MiB",
@@ -473,7 +478,7 @@ impl JoinHandler {
                     hint: "move files that are not configuration out of the module directories"
                         .into(),
                 };
-                bytes = encode(&response);
+                bytes = encode_message(&response);
             }
             let joined = match response {
                 JoinResponse::Welcome(welcome) => {
@@ -484,7 +489,7 @@ impl JoinHandler {
                     })
                 }
                 JoinResponse::Refused { reason, .. } => {
-                    self.emit(InvitationEvent::Refused { from, reason });
+                    self.emit_event(InvitationEvent::Refused { from, reason });
                     None
                 }
             };
@@ -495,14 +500,14 @@ impl JoinHandler {
                 Instant::now() + limits::JOIN_TIMEOUT,
             );
             if let (Err(_), Some(joined)) = (&sent, &joined) {
-                self.emit(InvitationEvent::Lost(joined.clone()));
+                self.emit_event(InvitationEvent::Lost(joined.clone()));
             }
             sent?;
             joined
         };
         let Some(joined) = joined else { return Ok(()) };
         let written = secure.recv(Instant::now() + limits::JOIN_TIMEOUT);
-        self.emit(if written.is_ok() {
+        self.emit_event(if written.is_ok() {
             InvitationEvent::Joined(joined)
         } else {
             InvitationEvent::Lost(joined)
@@ -510,7 +515,7 @@ impl JoinHandler {
         Ok(())
     }
 
-    fn admit(&self, request: &JoinRequest) -> JoinResponse {
+    fn admit_guest(&self, request: &JoinRequest) -> JoinResponse {
         if self.attempts.lock().used {
             return JoinResponse::Refused {
                 reason: "the invitation was used by another machine".into(),
@@ -527,7 +532,7 @@ impl JoinHandler {
         )
     }
 
-    fn emit(&self, event: InvitationEvent) {
+    fn emit_event(&self, event: InvitationEvent) {
         // The receiver is gone once the invitation has ended.
         let _ = self.events.try_send(event);
     }
@@ -541,13 +546,13 @@ const WITNESS_KEY: &str = "witness.key";
 /// The reason for a refusal, and a hint for the operator.
 type JoinRefusal = (String, String);
 
-fn refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
+fn join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
     (reason.to_string(), hint.into())
 }
 
-fn load(dir: &Path) -> Result<Cluster, JoinRefusal> {
+fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
     config::load_cluster(dir).map_err(|problems| {
-        refusal(
+        join_refusal(
             Problem::summarize(&problems),
             "correct it on the inviting node",
         )
@@ -555,7 +560,7 @@ fn load(dir: &Path) -> Result<Cluster, JoinRefusal> {
 }
 
 /// Returns the key files that every node needs.
-pub fn shared_keys(dir: &Path, cluster: &Cluster) -> Result<Vec<FileImage>, PushError> {
+pub fn read_shared_key_files(dir: &Path, cluster: &Cluster) -> Result<Vec<FileImage>, PushError> {
     let witness = match &cluster.quorum {
         Some(Quorum::Witness { key_file, .. }) => Some(key_file),
         _ => None,
@@ -572,7 +577,7 @@ pub(super) fn admit_node(
     me: NodeId,
     request: &JoinRequest,
 ) -> Result<Welcome, JoinRefusal> {
-    let cluster = load(dir)?;
+    let cluster = load_cluster_or_refuse(dir)?;
     let host = &cluster.nodes[usize::from(me.0)];
     let has_address = |node: &&NodeConfig| {
         node.networks
@@ -581,14 +586,14 @@ pub(super) fn admit_node(
     };
     let name = match cluster.nodes.iter().find(has_address) {
         Some(node) if node.id == me => {
-            return Err(refusal(
+            return Err(join_refusal(
                 format!("the request comes from an address of {} itself", node.name),
                 "run `understudy join` on the other machine, with --address if it has several \
                  addresses",
             ));
         }
         Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {
-            return Err(refusal(
+            return Err(join_refusal(
                 format!("its address belongs to node {} in cluster.toml", node.name),
                 "omit --name",
             ));
@@ -602,7 +607,7 @@ pub(super) fn admit_node(
                     host.name,
                     host.networks.len()
                 );
-                return Err(refusal(
+                return Err(join_refusal(
                     cause,
                     "specify one address per network with --address, in the same order",
                 ));
@@ -616,24 +621,24 @@ pub(super) fn admit_node(
                     "{address} is not an address at which {} could reach another machine",
                     host.name
                 );
-                return Err(refusal(
+                return Err(join_refusal(
                     cause,
                     "use --address to specify the address at which other machines reach it",
                 ));
             }
-            let name = choose_name(&cluster, request)?;
+            let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
             config::edit::add_node(dir, &name, &request.addresses, like)
-                .map_err(|cause| refusal(cause, "correct it on the inviting node"))?;
+                .map_err(|cause| join_refusal(cause, "correct it on the inviting node"))?;
             name
         }
     };
-    let invite_error = |cause: PushError| refusal(cause, "correct it on the inviting node");
-    let cluster = load(dir)?;
+    let invite_error = |cause: PushError| join_refusal(cause, "correct it on the inviting node");
+    let cluster = load_cluster_or_refuse(dir)?;
     Ok(Welcome {
         name,
-        files: push::pack(dir).map_err(invite_error)?,
-        keys: shared_keys(dir, &cluster).map_err(invite_error)?,
+        files: push::pack_config_dir(dir).map_err(invite_error)?,
+        keys: read_shared_key_files(dir, &cluster).map_err(invite_error)?,
     })
 }
 
@@ -649,15 +654,15 @@ fn is_remote_address(address: IpAddr, host: &NodeConfig) -> bool {
         || address.is_multicast()
         || address == IpAddr::V4(Ipv4Addr::BROADCAST);
     // The route to a local address has that address as its source.
-    let is_local = || super::address_towards(address).is_ok_and(|source| source == address);
+    let is_local = || super::source_address_for(address).is_ok_and(|source| source == address);
     !is_not_unicast && (is_loopback_cluster || !address.is_loopback() && !is_local())
 }
 
 /// Returns the requested name, or else the host name with a numeric suffix if it is taken.
-fn choose_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, JoinRefusal> {
+fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, JoinRefusal> {
     if let Some(name) = &request.name {
         return match cluster.node(name) {
-            Some(_) => Err(refusal(
+            Some(_) => Err(join_refusal(
                 format!("node {name} already exists with other addresses"),
                 "choose another --name, or use `understudy node replace` to replace that node",
             )),
@@ -674,15 +679,15 @@ fn choose_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, JoinR
 
 /// Admits a witness. It receives a separate key, and its address is added to `cluster.toml`.
 pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
-    let cluster = load(dir)?;
+    let cluster = load_cluster_or_refuse(dir)?;
     let address = request
         .addresses
         .first()
-        .ok_or_else(|| refusal("it specified no address", "specify one with --address"))?;
+        .ok_or_else(|| join_refusal("it specified no address", "specify one with --address"))?;
     let host = cluster
         .nodes
         .first()
-        .ok_or_else(|| refusal("the cluster has no node", "correct cluster.toml"))?;
+        .ok_or_else(|| join_refusal("the cluster has no node", "correct cluster.toml"))?;
     if !is_remote_address(*address, host)
         || cluster.nodes.iter().any(|node| {
             node.networks
@@ -690,7 +695,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
                 .any(|network| network.advertise == *address)
         })
     {
-        return Err(refusal(
+        return Err(join_refusal(
             format!(
                 "{address} belongs to a node of the cluster, or cannot belong to another machine"
             ),
@@ -704,7 +709,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
         }) if known.ip() == *address => key_file.clone(),
         Some(_) => {
             let hint = format!("remove [quorum] from {CLUSTER_FILE} on the inviting node first");
-            return Err(refusal(
+            return Err(join_refusal(
                 "cluster.toml already specifies another quorum",
                 hint,
             ));
@@ -713,7 +718,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             let file = dir.join(WITNESS_KEY);
             if !file.exists() {
                 KeyRing::generate_file(&file).map_err(|err| {
-                    refusal(
+                    join_refusal(
                         err,
                         "make sure that the configuration directory is writable",
                     )
@@ -721,12 +726,12 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
             config::edit::add_witness(dir, listens, WITNESS_KEY)
-                .map_err(|err| refusal(err, "correct it on the inviting node"))?;
+                .map_err(|err| join_refusal(err, "correct it on the inviting node"))?;
             file
         }
     };
     let key = push::read_key_image(dir, &file)
-        .map_err(|err| refusal(err, "correct it on the inviting node"))?;
+        .map_err(|err| join_refusal(err, "correct it on the inviting node"))?;
     let path = format!("{}.key", cluster.name);
     Ok(Welcome {
         name: format!("the witness at {address}"),

@@ -13,7 +13,7 @@ pub mod host;
 #[cfg(test)]
 mod tests;
 
-use crate::config::is_name;
+use crate::config::is_valid_name;
 use crate::config::push::FileImage;
 use crate::net::limits;
 use opaque_ke::rand::Rng;
@@ -42,7 +42,7 @@ impl Code {
         ))
     }
 
-    fn bytes(&self) -> &[u8] {
+    fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
 }
@@ -138,7 +138,7 @@ pub struct Welcome {
     keys: Vec<FileImage>,
 }
 
-fn encode(message: &impl Serialize) -> Vec<u8> {
+fn encode_message(message: &impl Serialize) -> Vec<u8> {
     rmp_serde::to_vec_named(message).expect("plain data always encodes as MessagePack")
 }
 
@@ -159,7 +159,7 @@ pub fn local_node_name(position: usize) -> String {
 fn node_name_from_host(host: &str, position: usize) -> String {
     let short = host.split('.').next().unwrap_or_default();
     let fits_suffix = short.len() + 4 <= crate::config::limits::MAX_NAME_LEN;
-    if is_name(short) && short != "localhost" && fits_suffix {
+    if is_valid_name(short) && short != "localhost" && fits_suffix {
         short.to_owned()
     } else {
         format!("node{position}")
@@ -170,7 +170,7 @@ fn node_name_from_host(host: &str, position: usize) -> String {
 ///
 /// # Errors
 /// Fails if there is no route.
-pub fn address_towards(to: IpAddr) -> io::Result<IpAddr> {
+pub fn source_address_for(to: IpAddr) -> io::Result<IpAddr> {
     let any: IpAddr = if to.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {

@@ -3,7 +3,7 @@
 use super::guest::{self, JoinOptions, Joined};
 use super::host::{Host, InvitationEvent};
 use super::{Code, InvitedAs};
-use crate::config::edit::cluster_template;
+use crate::config::edit::render_cluster_template;
 use crate::config::{Quorum, load_cluster};
 use crate::templates::{self, Values};
 use fsrepl::report::{Failure, FailureKind};
@@ -33,13 +33,16 @@ impl Pair {
             net,
         };
         fs::create_dir(pair.path("a")).unwrap();
-        let text = cluster_template("shop", &["alpha"], &[vec![pair.ip(1)]]);
+        let text = render_cluster_template("shop", &["alpha"], &[vec![pair.host_ip(1)]]);
         fs::write(pair.path("a").join("cluster.toml"), text).unwrap();
         KeyRing::generate_file(&pair.path("a").join("cluster.key")).unwrap();
         let module_dir = pair.path("a").join("modules/web");
         fs::create_dir_all(&module_dir).unwrap();
         let values = Values::from([("node".to_owned(), "alpha".to_owned())]);
-        for file in templates::render(templates::find("service").unwrap(), &values).unwrap() {
+        for file in
+            templates::render_template(templates::find_template("service").unwrap(), &values)
+                .unwrap()
+        {
             fs::write(module_dir.join(&file.path), &file.bytes).unwrap();
             fs::set_permissions(
                 module_dir.join(&file.path),
@@ -54,12 +57,12 @@ impl Pair {
         self.dir.path().join(name)
     }
 
-    fn ip(&self, host: u8) -> IpAddr {
+    fn host_ip(&self, host: u8) -> IpAddr {
         Ipv4Addr::new(127, 74, self.net, host).into()
     }
 
     /// Opens an invitation, retrying while the previous one still holds the port.
-    fn invite(&self, role: InvitedAs) -> Host {
+    fn open_invitation(&self, role: InvitedAs) -> Host {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             match Host::open(
@@ -77,19 +80,19 @@ impl Pair {
         }
     }
 
-    fn guest(&self, code: &Code) -> JoinOptions {
-        let to = SocketAddr::new(self.ip(1), 7400);
+    fn join_options(&self, code: &Code) -> JoinOptions {
+        let to = SocketAddr::new(self.host_ip(1), 7400);
         JoinOptions {
             to,
             code: code.clone(),
             name: Some("beta".into()),
-            addresses: vec![self.ip(2)],
+            addresses: vec![self.host_ip(2)],
             config: self.path("b"),
             replace: false,
         }
     }
 
-    fn mode(&self, file: &str) -> u32 {
+    fn guest_file_mode(&self, file: &str) -> u32 {
         fs::metadata(self.path("b").join(file))
             .unwrap()
             .permissions()
@@ -99,7 +102,7 @@ impl Pair {
 }
 
 /// Returns a code that differs from `code`.
-fn wrong_code(code: &Code) -> Code {
+fn make_wrong_code(code: &Code) -> Code {
     let digits: String = code
         .to_string()
         .replace('-', "")
@@ -149,8 +152,8 @@ fn codes_parse_with_or_without_separators() {
 #[test]
 fn node_receives_all_files_and_code_is_single_use() {
     let pair = Pair::new(1);
-    let host = pair.invite(InvitedAs::Node);
-    let joined = guest::join(&pair.guest(host.code())).unwrap();
+    let host = pair.open_invitation(InvitedAs::Node);
+    let joined = guest::join_cluster(&pair.join_options(host.code())).unwrap();
     assert_eq!(
         joined,
         Joined::Node {
@@ -158,13 +161,17 @@ fn node_receives_all_files_and_code_is_single_use() {
             name: "beta".into()
         }
     );
-    let machine = host.wait(TIMEOUT, |_| ()).unwrap();
+    let machine = host.wait_for_join(TIMEOUT, |_| ()).unwrap();
     assert_eq!(
         (machine.name.as_str(), machine.addresses),
-        ("beta", vec![pair.ip(2)])
+        ("beta", vec![pair.host_ip(2)])
     );
-    let [ours, theirs] = ["a", "b"].map(|name| load_cluster(&pair.path(name)).unwrap());
-    assert_eq!((ours.digest, ours.nodes.len()), (theirs.digest, 2));
+    let [host_config, guest_config] =
+        ["a", "b"].map(|name| load_cluster(&pair.path(name)).unwrap());
+    assert_eq!(
+        (host_config.digest, host_config.nodes.len()),
+        (guest_config.digest, 2)
+    );
     for file in [
         "cluster.key",
         "modules/web/start",
@@ -177,7 +184,7 @@ fn node_receives_all_files_and_code_is_single_use() {
         );
     }
     assert_eq!(
-        ["cluster.key", "modules/web/start", "cluster.toml"].map(|file| pair.mode(file)),
+        ["cluster.key", "modules/web/start", "cluster.toml"].map(|file| pair.guest_file_mode(file)),
         [0o600, 0o755, 0o644]
     );
     assert!(
@@ -187,11 +194,13 @@ fn node_receives_all_files_and_code_is_single_use() {
     // The code cannot be used a second time.
     let again = JoinOptions {
         config: pair.path("c"),
-        addresses: vec![pair.ip(3)],
+        addresses: vec![pair.host_ip(3)],
         name: None,
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     };
-    assert!(refusal_message(guest::join(&again)).contains("the invitation is no longer valid"));
+    assert!(
+        refusal_message(guest::join_cluster(&again)).contains("the invitation is no longer valid")
+    );
     drop(host);
     assert!(!pair.path("c").exists() && load_cluster(&pair.path("a")).unwrap().nodes.len() == 2);
 }
@@ -201,23 +210,23 @@ fn node_receives_all_files_and_code_is_single_use() {
 #[test]
 fn rejoining_node_keeps_its_name_and_gets_a_backup() {
     let pair = Pair::new(2);
-    let host = pair.invite(InvitedAs::Node);
-    guest::join(&pair.guest(host.code())).unwrap();
-    host.wait(TIMEOUT, |_| ()).unwrap();
+    let host = pair.open_invitation(InvitedAs::Node);
+    guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    host.wait_for_join(TIMEOUT, |_| ()).unwrap();
     drop(host);
-    let host = pair.invite(InvitedAs::Node);
+    let host = pair.open_invitation(InvitedAs::Node);
     let mut options = JoinOptions {
         name: None,
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     };
     assert!(
-        refusal_message(guest::join(&options)).contains("--replace"),
+        refusal_message(guest::join_cluster(&options)).contains("--replace"),
         "an existing configuration is replaced only with --replace"
     );
     fs::write(pair.path("b").join("note"), "mine").unwrap();
     options.replace = true;
     assert_eq!(
-        guest::join(&options).unwrap(),
+        guest::join_cluster(&options).unwrap(),
         Joined::Node {
             cluster: "shop".into(),
             name: "beta".into()
@@ -230,36 +239,36 @@ fn rejoining_node_keeps_its_name_and_gets_a_backup() {
 #[test]
 fn refused_guest_can_retry() {
     let pair = Pair::new(3);
-    let host = pair.invite(InvitedAs::Node);
+    let host = pair.open_invitation(InvitedAs::Node);
     let taken = JoinOptions {
         name: Some("alpha".into()),
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     };
-    assert!(refusal_message(guest::join(&taken)).contains("node alpha already exists"));
+    assert!(refusal_message(guest::join_cluster(&taken)).contains("node alpha already exists"));
     let itself = JoinOptions {
-        addresses: vec![pair.ip(1)],
+        addresses: vec![pair.host_ip(1)],
         name: None,
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     };
-    assert!(refusal_message(guest::join(&itself)).contains("an address of alpha itself"));
+    assert!(refusal_message(guest::join_cluster(&itself)).contains("an address of alpha itself"));
     let many = JoinOptions {
-        addresses: vec![pair.ip(2), pair.ip(3)],
-        ..pair.guest(host.code())
+        addresses: vec![pair.host_ip(2), pair.host_ip(3)],
+        ..pair.join_options(host.code())
     };
-    assert!(refusal_message(guest::join(&many)).contains("alpha has 1"));
+    assert!(refusal_message(guest::join_cluster(&many)).contains("alpha has 1"));
     // If this were admitted, two nodes would be on one machine and its daemon would exit.
     let nowhere = JoinOptions {
         addresses: vec![Ipv4Addr::BROADCAST.into()],
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     };
     assert!(
-        refusal_message(guest::join(&nowhere))
+        refusal_message(guest::join_cluster(&nowhere))
             .contains("not an address at which alpha could reach another machine")
     );
     assert!(!pair.path("b").exists());
-    guest::join(&pair.guest(host.code())).unwrap();
+    guest::join_cluster(&pair.join_options(host.code())).unwrap();
     let mut refusals = 0;
-    host.wait(TIMEOUT, |event| {
+    host.wait_for_join(TIMEOUT, |event| {
         refusals += u32::from(matches!(event, InvitationEvent::Refused { .. }))
     })
     .unwrap();
@@ -269,15 +278,19 @@ fn refused_guest_can_retry() {
 #[test]
 fn wrong_codes_are_counted_and_end_the_invitation() {
     let pair = Pair::new(4);
-    let host = pair.invite(InvitedAs::Node);
-    let guess = || refusal_message(guest::join(&pair.guest(&wrong_code(host.code()))));
+    let host = pair.open_invitation(InvitedAs::Node);
+    let guess = || {
+        refusal_message(guest::join_cluster(
+            &pair.join_options(&make_wrong_code(host.code())),
+        ))
+    };
     // An operator mistypes the code.
     assert!(guess().contains("the code is wrong"));
     for _ in 1..crate::net::limits::MAX_GUESSES {
         guess();
     }
     let mut remaining = Vec::new();
-    let ended = host.wait(TIMEOUT, |event| {
+    let ended = host.wait_for_join(TIMEOUT, |event| {
         if let InvitationEvent::WrongCode {
             remaining: more, ..
         } = event
@@ -288,7 +301,7 @@ fn wrong_codes_are_counted_and_end_the_invitation() {
     assert!(refusal_message(ended).contains("5 wrong codes"));
     assert_eq!(remaining, [4, 3, 2, 1, 0]);
     assert!(
-        refusal_message(guest::join(&pair.guest(host.code())))
+        refusal_message(guest::join_cluster(&pair.join_options(host.code())))
             .contains("the invitation is no longer valid"),
         "even the right code is refused"
     );
@@ -298,10 +311,10 @@ fn wrong_codes_are_counted_and_end_the_invitation() {
 #[test]
 fn invitation_expires() {
     let pair = Pair::new(5);
-    let host = pair.invite(InvitedAs::Node);
-    let options = pair.guest(host.code());
+    let host = pair.open_invitation(InvitedAs::Node);
+    let options = pair.join_options(host.code());
     assert_eq!(
-        host.wait(Duration::from_millis(1), |_| ())
+        host.wait_for_join(Duration::from_millis(1), |_| ())
             .unwrap_err()
             .kind,
         FailureKind::TimedOut
@@ -309,7 +322,7 @@ fn invitation_expires() {
     drop(host);
     // The port is now closed, or belongs to a daemon without an invitation.
     assert_eq!(
-        guest::join(&options).unwrap_err().kind,
+        guest::join_cluster(&options).unwrap_err().kind,
         FailureKind::Unreachable
     );
     assert!(!pair.path("b").exists());
@@ -319,8 +332,8 @@ fn invitation_expires() {
 #[test]
 fn garbage_and_floods_do_not_block_a_guest() {
     let pair = Pair::new(6);
-    let host = pair.invite(InvitedAs::Node);
-    let at = SocketAddr::new(pair.ip(1), 7400);
+    let host = pair.open_invitation(InvitedAs::Node);
+    let at = SocketAddr::new(pair.host_ip(1), 7400);
     let preface = [
         b"USTY\x01\x02\x0b\0".as_slice(),
         super::INVITATION_ENDPOINT.as_bytes(),
@@ -338,7 +351,7 @@ fn garbage_and_floods_do_not_block_a_guest() {
         // The connection is closed, or reset if data was left unread.
         assert!(!matches!(stream.read(&mut [0; 64]), Ok(1..)));
     }
-    let attacker = SocketAddr::new(pair.ip(66), 0);
+    let attacker = SocketAddr::new(pair.host_ip(66), 0);
     let silent: Vec<TcpStream> = (0..300)
         .filter_map(|number| {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None).ok()?;
@@ -353,8 +366,8 @@ fn garbage_and_floods_do_not_block_a_guest() {
             Some(stream)
         })
         .collect();
-    guest::join(&pair.guest(host.code())).unwrap();
-    host.wait(TIMEOUT, |event| {
+    guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    host.wait_for_join(TIMEOUT, |event| {
         assert!(
             !matches!(event, InvitationEvent::WrongCode { .. }),
             "{event:?}"
@@ -365,7 +378,7 @@ fn garbage_and_floods_do_not_block_a_guest() {
 }
 
 /// Relays bytes between guests and the host, and flips one bit in each connection.
-fn tampering_proxy(listener: &TcpListener, host: SocketAddr, change: &Mutex<(bool, usize)>) {
+fn run_tampering_proxy(listener: &TcpListener, host: SocketAddr, change: &Mutex<(bool, usize)>) {
     let pass = |mut from: TcpStream, mut to: TcpStream, change: Option<usize>| {
         let (mut seen, mut bytes) = (0, [0; 4096]);
         while let Ok(count @ 1..) = from.read(&mut bytes) {
@@ -395,24 +408,24 @@ fn tampering_proxy(listener: &TcpListener, host: SocketAddr, change: &Mutex<(boo
 #[test]
 fn tampering_with_any_message_fails_the_join() {
     let pair = Pair::new(7);
-    let listener = TcpListener::bind((pair.ip(9), 7400)).unwrap();
+    let listener = TcpListener::bind((pair.host_ip(9), 7400)).unwrap();
     let (to, host, change) = (
         listener.local_addr().unwrap(),
-        SocketAddr::new(pair.ip(1), 7400),
+        SocketAddr::new(pair.host_ip(1), 7400),
         Arc::new(Mutex::new((true, 0))),
     );
     let changing = change.clone();
-    std::thread::spawn(move || tampering_proxy(&listener, host, &changing));
+    std::thread::spawn(move || run_tampering_proxy(&listener, host, &changing));
     // The offsets cover the magic, the three OPAQUE messages, greetings, proofs, hellos and the
     // configuration. Frame lengths are left out, because the receiver would wait for more data.
     let up = [25, 70, 130, 190, 230, 260, 300].map(|at| (true, at));
     let down = [0, 40, 300, 325, 360, 390, 425, 600, 2000].map(|at| (false, at));
     for (up, at) in up.into_iter().chain(down) {
         *change.lock() = (up, at);
-        let host = pair.invite(InvitedAs::Node);
-        let outcome = guest::join(&JoinOptions {
+        let host = pair.open_invitation(InvitedAs::Node);
+        let outcome = guest::join_cluster(&JoinOptions {
             to,
-            ..pair.guest(host.code())
+            ..pair.join_options(host.code())
         });
         assert!(outcome.is_err(), "up: {up}, byte {at}: {outcome:?}");
         assert!(!pair.path("b").exists(), "up: {up}, byte {at}");
@@ -422,13 +435,13 @@ fn tampering_with_any_message_fails_the_join() {
 #[test]
 fn a_witness_gets_a_key_that_only_votes() {
     let pair = Pair::new(8);
-    let host = pair.invite(InvitedAs::Witness);
-    let joined = guest::join(&JoinOptions {
+    let host = pair.open_invitation(InvitedAs::Witness);
+    let joined = guest::join_cluster(&JoinOptions {
         name: None,
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     })
     .unwrap();
-    let listen = SocketAddr::new(pair.ip(2), 7409);
+    let listen = SocketAddr::new(pair.host_ip(2), 7409);
     assert_eq!(
         joined,
         Joined::Witness {
@@ -437,7 +450,7 @@ fn a_witness_gets_a_key_that_only_votes() {
             keys: pair.path("b/witness")
         }
     );
-    host.wait(TIMEOUT, |_| ()).unwrap();
+    host.wait_for_join(TIMEOUT, |_| ()).unwrap();
     let cluster = load_cluster(&pair.path("a")).unwrap();
     assert!(matches!(&cluster.quorum, Some(Quorum::Witness { address, .. }) if *address == listen));
     let [cluster, witness, given] = ["a/cluster.key", "a/witness.key", "b/witness/shop.key"]
@@ -446,11 +459,11 @@ fn a_witness_gets_a_key_that_only_votes() {
     assert!(!pair.path("b/cluster.key").exists() && !pair.path("b/cluster.toml").exists());
     drop(host);
     // A node that joins later also receives the witness key.
-    let host = pair.invite(InvitedAs::Node);
-    guest::join(&JoinOptions {
-        addresses: vec![pair.ip(3)],
+    let host = pair.open_invitation(InvitedAs::Node);
+    guest::join_cluster(&JoinOptions {
+        addresses: vec![pair.host_ip(3)],
         config: pair.path("c"),
-        ..pair.guest(host.code())
+        ..pair.join_options(host.code())
     })
     .unwrap();
     assert!(KeyRing::load(&pair.path("c/witness.key")).unwrap() == witness);

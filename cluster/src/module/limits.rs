@@ -31,7 +31,8 @@ pub const UNIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout for a forced run of the stop script, before the application is killed.
 pub const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The number of rounds of killing, after which the remaining processes are considered unkillable.
+/// The number of attempts to kill an application's processes, after which the remaining ones are
+/// considered unkillable.
 pub const KILL_ROUNDS: u32 = 20;
 /// The shortest pause after a round of killing. It doubles after each round.
 pub const KILL_PAUSE: Duration = Duration::from_millis(10);
@@ -39,11 +40,12 @@ pub const KILL_PAUSE: Duration = Duration::from_millis(10);
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time limit of an application's probe script.
 pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit of each check that substitutes for a probe script.
+/// Time limit of each health check that is used to detect a stale application instance when the
+/// module has no probe script.
 pub const STALE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time for a stale instance to exit after it was killed.
+/// Time for a stale application instance to exit after it was killed.
 pub const STALE_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The maximum size of a run record, in bytes.
+/// The maximum size of the on-disk record of a started application, in bytes.
 pub const MAX_RECORD_BYTES: u64 = 16 * 1024;
 
 /// The number of probes of one module that may run concurrently. Further probes wait.
@@ -52,7 +54,7 @@ pub const MAX_CONCURRENT_PROBES: usize = 8;
 pub const PROBE_MARGIN: Duration = Duration::from_secs(1);
 /// The number of bytes retained from the end of a program's output.
 pub const OUTPUT_TAIL_BYTES: usize = 2048;
-/// The number of bytes of that output that are shown in messages.
+/// The number of bytes of a program's output that are shown in messages.
 pub const OUTPUT_SUMMARY_BYTES: usize = 200;
 /// The number of bytes of an HTTP response body that are searched.
 pub const MAX_HTTP_BODY_BYTES: u64 = 1024 * 1024;

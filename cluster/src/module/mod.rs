@@ -65,7 +65,7 @@ impl CallContext {
 impl Environment {
     /// Returns the variables as name and value. The module's variables come first, so they cannot
     /// override the built-in ones.
-    pub fn values(&self, context: &CallContext, force: bool) -> Vec<(String, String)> {
+    pub fn build_variables(&self, context: &CallContext, force: bool) -> Vec<(String, String)> {
         let mut values: Vec<(String, String)> = self
             .variables
             .iter()
@@ -113,7 +113,7 @@ mod tests {
                 .map(|(n, v)| (n.to_owned(), v.to_owned()))
                 .into(),
         };
-        let values = environment.values(&CallContext::new("PRIM", "STOP", "stop"), true);
+        let values = environment.build_variables(&CallContext::new("PRIM", "STOP", "stop"), true);
         let last = |name: &str| {
             values
                 .iter()

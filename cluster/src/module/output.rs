@@ -78,7 +78,7 @@ impl OutputReader {
         options.read(true).append(true).create(true).mode(0o600);
         let file = options.open(path)?;
         let state = OutputState {
-            position: first_unread_offset(&file)?,
+            position: find_first_unread_offset(&file)?,
             chunk: vec![0; limits::OUTPUT_CHUNK],
             lines: LineSplitter::default(),
             started: Instant::now(),
@@ -107,7 +107,7 @@ impl OutputReader {
         self.shared.read_available();
         let mut state = self.shared.state.lock();
         let now = state.started.elapsed();
-        state.lines.finish(now, &mut |text| {
+        state.lines.flush_partial_line(now, &mut |text| {
             (self.shared.log)(OutputLine {
                 source: OutputSource::Application,
                 text,
@@ -116,7 +116,7 @@ impl OutputReader {
     }
 
     /// Drains and truncates the file. Call this only while no process writes to it.
-    pub fn reset(&self) {
+    pub fn drain_and_truncate(&self) {
         self.drain();
         let mut state = self.shared.state.lock();
         // If truncating fails, reading simply continues at the old position.
@@ -133,7 +133,7 @@ impl Drop for OutputReader {
 }
 
 /// Returns the offset of the first unread byte, or the file size if there is none.
-fn first_unread_offset(file: &File) -> io::Result<u64> {
+fn find_first_unread_offset(file: &File) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(0)) {
         Ok(position) => Ok(position),
         Err(Errno::NXIO) => Ok(file.metadata()?.len()),
@@ -166,15 +166,15 @@ impl OutputShared {
                 break;
             };
             has_read = true;
-            self.consume(&mut state, &chunk[..read]);
+            self.log_and_deallocate(&mut state, &chunk[..read]);
         }
         state.chunk = chunk;
         has_read
     }
 
-    fn consume(&self, state: &mut OutputState, bytes: &[u8]) {
+    fn log_and_deallocate(&self, state: &mut OutputState, bytes: &[u8]) {
         let now = state.started.elapsed();
-        state.lines.feed(now, bytes, &mut |text| {
+        state.lines.push_bytes(now, bytes, &mut |text| {
             (self.log)(OutputLine {
                 source: OutputSource::Application,
                 text,
@@ -205,7 +205,7 @@ pub struct LineSplitter {
 
 impl LineSplitter {
     /// Processes bytes that arrived at `now`.
-    pub fn feed(&mut self, now: Duration, bytes: &[u8], out: &mut dyn FnMut(String)) {
+    pub fn push_bytes(&mut self, now: Duration, bytes: &[u8], out: &mut dyn FnMut(String)) {
         // Holes punched by an earlier reader are read as zeros.
         let bytes: Vec<u8> = bytes.iter().copied().filter(|&byte| byte != 0).collect();
         for chunk in bytes.split_inclusive(|&byte| byte == b'\n') {
@@ -223,7 +223,7 @@ impl LineSplitter {
     }
 
     /// Emits an unterminated last line, after its writer has exited.
-    pub fn finish(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
+    pub fn flush_partial_line(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
         if !self.partial.is_empty() {
             self.emit_line(now, out);
         }
@@ -232,7 +232,7 @@ impl LineSplitter {
     fn emit_line(&mut self, now: Duration, out: &mut dyn FnMut(String)) {
         let bytes = std::mem::take(&mut self.partial);
         let truncated = std::mem::take(&mut self.truncated);
-        if !self.try_take_token(now) {
+        if !self.try_take_rate_limit_token(now) {
             self.dropped += 1;
             return;
         }
@@ -253,7 +253,7 @@ impl LineSplitter {
         });
     }
 
-    fn try_take_token(&mut self, now: Duration) -> bool {
+    fn try_take_rate_limit_token(&mut self, now: Duration) -> bool {
         let refill = now.saturating_sub(self.last_refill).as_secs_f64()
             * f64::from(limits::LINES_PER_SECOND);
         self.last_refill = self.last_refill.max(now);
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
     use std::io::Write;
 
-    fn collect(feed: impl FnOnce(&mut LineSplitter, &mut dyn FnMut(String))) -> Vec<String> {
+    fn collect_lines(feed: impl FnOnce(&mut LineSplitter, &mut dyn FnMut(String))) -> Vec<String> {
         let mut found = Vec::new();
         feed(&mut LineSplitter::default(), &mut |line| found.push(line));
         found
@@ -277,9 +277,9 @@ mod tests {
 
     #[test]
     fn lines_are_reassembled_across_chunks() {
-        let found = collect(|lines, out| {
+        let found = collect_lines(|lines, out| {
             for chunk in ["a", "b\nc\r\n", "", "\n", "\0\0d", "\nrest"] {
-                lines.feed(Duration::ZERO, chunk.as_bytes(), out);
+                lines.push_bytes(Duration::ZERO, chunk.as_bytes(), out);
             }
         });
         assert_eq!(found, ["ab", "c", "", "d"]);
@@ -287,8 +287,8 @@ mod tests {
 
     #[test]
     fn long_lines_are_truncated() {
-        let found = collect(|lines, out| {
-            lines.feed(
+        let found = collect_lines(|lines, out| {
+            lines.push_bytes(
                 Duration::ZERO,
                 &[vec![b'x'; 3 * limits::MAX_LINE_BYTES], b"\ny\n".to_vec()].concat(),
                 out,
@@ -300,13 +300,13 @@ mod tests {
 
     #[test]
     fn excess_lines_are_dropped_and_counted() {
-        let found = collect(|lines, out| {
-            lines.feed(
+        let found = collect_lines(|lines, out| {
+            lines.push_bytes(
                 Duration::ZERO,
                 "x\n".repeat(limits::LINE_BURST as usize + 7).as_bytes(),
                 out,
             );
-            lines.feed(Duration::from_secs(1), b"y\n", out);
+            lines.push_bytes(Duration::from_secs(1), b"y\n", out);
         });
         assert_eq!(found.len(), limits::LINE_BURST as usize + 2);
         assert!(found[found.len() - 2].starts_with("… 7 lines omitted"));

@@ -106,7 +106,7 @@ pub fn all_processes() -> impl Iterator<Item = ProcessStat> {
 
 /// Returns the live members of the session and process group led by `leader`, even if the leader
 /// has exited.
-pub fn session_members(leader: ProcessIdentity) -> Vec<ProcessStat> {
+pub fn list_session_members(leader: ProcessIdentity) -> Vec<ProcessStat> {
     // The kernel does not reuse a PID while its session has members. A different start time
     // therefore means that the session is gone.
     if ProcessStat::read(leader.pid).is_some_and(|stat| stat.start != leader.start) {
@@ -122,7 +122,7 @@ pub fn session_members(leader: ProcessIdentity) -> Vec<ProcessStat> {
 /// Sends a signal to all live members of the session. Processes that have exited in the meantime
 /// are ignored.
 pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
-    let members = session_members(leader);
+    let members = list_session_members(leader);
     if members.iter().any(|member| member.group == leader.pid)
         && let Some(group) = to_pid(leader.pid)
     {
@@ -206,13 +206,13 @@ const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 
 impl CommandSpec {
     /// Returns the name of the program, for messages.
-    pub fn name(&self) -> String {
+    pub fn program_name(&self) -> String {
         self.command.first().map_or_else(String::new, |program| {
             program.to_string_lossy().into_owned()
         })
     }
 
-    fn build(&self) -> io::Result<Command> {
+    fn build_command(&self) -> io::Result<Command> {
         let (program, arguments) = self
             .command
             .split_first()
@@ -237,7 +237,7 @@ impl CommandSpec {
 
     /// Starts the command with stdout and stderr redirected to `output`.
     pub fn spawn(&self, output: &fs::File) -> io::Result<Process> {
-        let mut command = self.build()?;
+        let mut command = self.build_command()?;
         command
             .stdout(output.try_clone()?)
             .stderr(output.try_clone()?);
@@ -261,12 +261,12 @@ impl CommandSpec {
         let fail = |error: io::Error| {
             format!(
                 "failed to start {}: {}",
-                self.name(),
+                self.program_name(),
                 describe_spawn_error(&error)
             )
         };
         let (mut reader, output) = io::pipe().map_err(fail)?;
-        let mut command = self.build().map_err(fail)?;
+        let mut command = self.build_command().map_err(fail)?;
         command
             .stdout(output.try_clone().map_err(fail)?)
             .stderr(output);
@@ -322,13 +322,17 @@ impl fmt::Display for ProcessExit {
         };
         match (status.code(), status.signal()) {
             (Some(code), _) => write!(f, "exited with status {code}"),
-            (_, Some(signal)) => write!(f, "was killed by signal {signal}{}", signal_name(signal)),
+            (_, Some(signal)) => write!(
+                f,
+                "was killed by signal {signal}{}",
+                signal_name_suffix(signal)
+            ),
             _ => f.write_str("exited"),
         }
     }
 }
 
-fn signal_name(signal: i32) -> &'static str {
+fn signal_name_suffix(signal: i32) -> &'static str {
     match signal {
         libc::SIGHUP => " (SIGHUP)",
         libc::SIGINT => " (SIGINT)",
@@ -513,7 +517,7 @@ pub fn summarize_output(text: &str, max_bytes: usize) -> String {
 mod tests {
     use super::*;
 
-    fn shell(script: &str) -> CommandSpec {
+    fn shell_command(script: &str) -> CommandSpec {
         CommandSpec {
             command: ["sh", "-c", script].map(OsString::from).into(),
             environment: Vec::new(),
@@ -529,7 +533,7 @@ mod tests {
         let script = "setsid sh -c 'setsid sleep 600 & echo $! $$ > pids; wait' & wait";
         let spec = CommandSpec {
             working_dir: temp.path().into(),
-            ..shell(script)
+            ..shell_command(script)
         };
         let pids = (1..10).find_map(|seconds| {
             assert!(
@@ -569,7 +573,7 @@ mod tests {
     #[test]
     fn exit_status_is_described() {
         let end = |script: &str| {
-            shell(script)
+            shell_command(script)
                 .run(None, LONG)
                 .unwrap()
                 .exit
@@ -579,7 +583,7 @@ mod tests {
         assert_eq!(end("exit 3"), "exited with status 3");
         assert_eq!(end("kill -9 $$"), "was killed by signal 9 (SIGKILL)");
         assert!(
-            shell("true")
+            shell_command("true")
                 .run(None, LONG)
                 .unwrap()
                 .exit
@@ -590,10 +594,11 @@ mod tests {
 
     #[test]
     fn only_end_of_output_is_retained() {
-        let result =
-            shell("i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; echo last >&2")
-                .run(None, LONG)
-                .unwrap();
+        let result = shell_command(
+            "i=0; while [ $i -lt 2000 ]; do echo line $i; i=$((i+1)); done; echo last >&2",
+        )
+        .run(None, LONG)
+        .unwrap();
         assert!(
             result.output.ends_with("line 1999\nlast"),
             "{}",
@@ -605,11 +610,14 @@ mod tests {
     #[test]
     fn input_is_passed_and_may_be_ignored() {
         assert_eq!(
-            shell("cat").run(Some(b"hello"), LONG).unwrap().output,
+            shell_command("cat")
+                .run(Some(b"hello"), LONG)
+                .unwrap()
+                .output,
             "hello"
         );
         assert!(
-            shell("exit 0")
+            shell_command("exit 0")
                 .run(Some(&[b'x'; 4096]), LONG)
                 .unwrap()
                 .exit
@@ -620,7 +628,9 @@ mod tests {
 
     #[test]
     fn background_process_holding_pipe_does_not_block() {
-        let result = shell("sleep 1000 & echo $!").run(None, LONG).unwrap();
+        let result = shell_command("sleep 1000 & echo $!")
+            .run(None, LONG)
+            .unwrap();
         assert!(result.exit.unwrap().success());
         let pid = result.output.parse().unwrap();
         signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
@@ -629,7 +639,9 @@ mod tests {
     #[test]
     fn timeout_kills_process_and_descendants() {
         let script = "sleep 1000 & (sleep 1000 & echo $!; wait) & sleep 1000";
-        let result = shell(script).run(None, Duration::from_secs(4)).unwrap();
+        let result = shell_command(script)
+            .run(None, Duration::from_secs(4))
+            .unwrap();
         assert_eq!(result.exit, None);
         let grandchild: u32 = result.output.trim().parse().unwrap();
         wait_for(|| ProcessStat::read(grandchild).is_none_or(|stat| stat.has_exited()));
@@ -651,7 +663,7 @@ mod tests {
 
     #[test]
     fn daemon_environment_is_not_inherited() {
-        let captured = shell("env").run(None, LONG).unwrap().output;
+        let captured = shell_command("env").run(None, LONG).unwrap().output;
         assert!(
             captured.contains("PATH=") && !captured.contains("CARGO"),
             "{captured}"
@@ -672,7 +684,10 @@ mod tests {
             fsrepl::sys::set_timer_slack(Duration::from_millis(5));
             let temp = tempfile::tempdir().unwrap();
             let captured = fs::File::create_new(temp.path().join("said")).unwrap();
-            shell(inspect_script).spawn(&captured).unwrap().wait(None);
+            shell_command(inspect_script)
+                .spawn(&captured)
+                .unwrap()
+                .wait(None);
             #[expect(
                 clippy::print_stdout,
                 reason = "the parent test process reads this output"
@@ -697,9 +712,9 @@ mod tests {
             .map(|line| line.split_whitespace().collect())
             .collect();
         let has = |text: &str| {
-            let words: Vec<&str> = text.split(' ').collect();
+            let fields: Vec<&str> = text.split(' ').collect();
             assert!(
-                lines.iter().any(|line| line.starts_with(&words)),
+                lines.iter().any(|line| line.starts_with(&fields)),
                 "no {text:?} in {captured}"
             );
         };
@@ -743,7 +758,7 @@ mod tests {
         };
         assert!(
             !other.is_alive()
-                && session_members(other).is_empty()
+                && list_session_members(other).is_empty()
                 && Process::adopt(other).is_none()
         );
     }

@@ -5,7 +5,7 @@
 //! therefore starts an application on a new mount only after it has seen that no instance exists
 //! (ADR 65).
 
-use super::checks::{CheckContext, probe::probe};
+use super::checks::{CheckContext, probe::run_probe};
 use super::process::{CommandSpec, summarize_output};
 use super::systemd::Systemd;
 use super::{CallContext, limits};
@@ -64,19 +64,23 @@ pub enum StaleError {
 impl Findings {
     /// Returns true if any part of the application is running.
     pub fn is_running(&self) -> bool {
-        !self.instances.is_empty() || self.names(UnitActivity::Running).next().is_some()
+        !self.instances.is_empty()
+            || self
+                .unit_names_in_state(UnitActivity::Running)
+                .next()
+                .is_some()
     }
 
-    fn names(&self, state: UnitActivity) -> impl Iterator<Item = &str> {
+    fn unit_names_in_state(&self, state: UnitActivity) -> impl Iterator<Item = &str> {
         let matching = self.units.iter().filter(move |unit| unit.state == state);
         matching.map(|unit| unit.name.as_str())
     }
 }
 
 impl fmt::Display for Findings {
-    /// Lists what is running.
+    /// Lists the running units and instances.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut parts: Vec<&str> = self.names(UnitActivity::Running).collect();
+        let mut parts: Vec<&str> = self.unit_names_in_state(UnitActivity::Running).collect();
         for instance in &self.instances {
             if !parts.contains(&instance.as_str()) {
                 parts.push(instance);
@@ -93,8 +97,8 @@ impl Inspector {
     /// The probe script or `systemctl` failed or timed out.
     pub fn inspect(&self) -> Result<Findings, StaleError> {
         let (mut names, instances) = match &self.application.probe {
-            Some(script) => parse_probe(&self.run_probe(script)?),
-            None => (self.units_of_mirror_template(), Vec::new()),
+            Some(script) => parse_probe_output(&self.run_probe(script)?),
+            None => (self.list_mirror_template_units(), Vec::new()),
         };
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
@@ -113,28 +117,31 @@ impl Inspector {
     ///
     /// # Errors
     /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT_TIMEOUT`].
-    pub fn evict(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
+    pub fn kill_stale_instances(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
         let mut found = self.inspect()?;
         if found.is_running() {
             report(&found.to_string());
-            self.kill(&found);
+            self.kill_units_and_instances(&found);
             found = self.wait_for_exit()?;
-        } else if let Some(evidence) = self.passing_checks() {
-            // A check may observe something that the module does not control, so it justifies a
-            // stop but never a refusal to start.
+        } else if let Some(evidence) = self.describe_passing_checks() {
+            // A health check may observe something that the module does not control, so a passing
+            // check justifies a stop but never a refusal to start.
             report(&evidence);
             self.force_stop();
         }
         // Refused starts count towards systemd's start limit, which must not block the real start.
-        self.systemctl(&["reset-failed"], found.names(UnitActivity::Failed));
+        self.run_systemctl_on_units(
+            &["reset-failed"],
+            found.unit_names_in_state(UnitActivity::Failed),
+        );
         Ok(())
     }
 
-    fn kill(&self, found: &Findings) {
+    fn kill_units_and_instances(&self, found: &Findings) {
         // Kill all units before stopping any: stopping a socket stops its service cleanly.
-        let running = || found.names(UnitActivity::Running);
-        self.systemctl(&["kill", "--signal=SIGKILL"], running());
-        self.systemctl(&["stop", "--no-block"], running());
+        let running = || found.unit_names_in_state(UnitActivity::Running);
+        self.run_systemctl_on_units(&["kill", "--signal=SIGKILL"], running());
+        self.run_systemctl_on_units(&["stop", "--no-block"], running());
         if !found.instances.is_empty() {
             self.force_stop();
         }
@@ -157,15 +164,15 @@ impl Inspector {
     }
 
     fn run_probe(&self, script: &Path) -> Result<String, StaleError> {
-        let spec = self.script_command(script, "probe", false);
-        capture(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
+        let spec = self.build_script_command(script, "probe", false);
+        run_and_capture_output(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
     }
 
     /// Runs the stop script with force. The next inspection decides whether it worked.
     fn force_stop(&self) {
         if let Launch::Scripts { stop, .. } = &self.application.launch
-            && let Err(err) = capture(
-                &self.script_command(stop, "stop", true),
+            && let Err(err) = run_and_capture_output(
+                &self.build_script_command(stop, "stop", true),
                 limits::FORCE_STOP_TIMEOUT,
             )
         {
@@ -174,26 +181,26 @@ impl Inspector {
         }
     }
 
-    fn script_command(&self, script: &Path, action: &str, force: bool) -> CommandSpec {
+    fn build_script_command(&self, script: &Path, action: &str, force: bool) -> CommandSpec {
         let context = CallContext {
             action: action.to_owned(),
             ..(self.context.context)()
         };
         CommandSpec {
             command: vec![self.context.directory.join(script).into_os_string()],
-            environment: self.context.environment.values(&context, force),
+            environment: self.context.environment.build_variables(&context, force),
             working_dir: self.context.directory.clone(),
         }
     }
 
     /// Applies `verb` to each unit. Failures are normal: a socket, for example, has no process.
-    fn systemctl<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
+    fn run_systemctl_on_units<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
         let Some(systemd) = &self.context.systemd else {
             return;
         };
         for unit in units {
-            if let Err(err) = capture(
-                &command(systemd.systemctl_command(verb, unit)),
+            if let Err(err) = run_and_capture_output(
+                &build_command_spec(systemd.build_systemctl_command(verb, unit)),
                 limits::SYSTEMD_TIMEOUT,
             ) {
                 tracing::debug!(unit, err, "systemctl failed");
@@ -201,8 +208,9 @@ impl Inspector {
         }
     }
 
-    /// Returns the units of a module that was created from `mirror` before it had a probe script.
-    fn units_of_mirror_template(&self) -> Vec<String> {
+    /// Returns the units of a module that was created from the `mirror` template before that
+    /// template had a probe script.
+    fn list_mirror_template_units(&self) -> Vec<String> {
         let variables = &self.context.environment.variables;
         ["APP_UNIT", "APP_TRIGGERS"]
             .into_iter()
@@ -215,7 +223,7 @@ impl Inspector {
     ///
     /// The stop script is not called without such evidence, because it might signal a process ID
     /// from a PID file that was replicated from the other node.
-    fn passing_checks(&self) -> Option<String> {
+    fn describe_passing_checks(&self) -> Option<String> {
         let has_scripts = matches!(self.application.launch, Launch::Scripts { .. });
         if !has_scripts || self.application.probe.is_some() {
             return None;
@@ -223,15 +231,15 @@ impl Inspector {
         let results: Vec<String> = self
             .checks
             .iter()
-            .filter_map(|check| local_check(check, &self.context.environment.virtual_ips))
-            .map(|kind| probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
+            .filter_map(|check| to_local_check(check, &self.context.environment.virtual_ips))
+            .map(|kind| run_probe(&kind, limits::STALE_CHECK_TIMEOUT, &self.context).ok())
             .collect::<Option<_>>()?;
         (!results.is_empty()).then(|| results.join(", "))
     }
 }
 
 /// Returns the form of `check` that passes only if the application runs on this node, if any.
-fn local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
+fn to_local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
     // Only a check that is repaired by a restart observes the application itself.
     if check.on_failure != FailurePolicy::Restart {
         return None;
@@ -255,7 +263,7 @@ fn local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
 }
 
 /// Splits the output of a probe script into unit names and instances. Other lines are ignored.
-fn parse_probe(output: &str) -> (Vec<String>, Vec<String>) {
+fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
     let (mut units, mut instances) = (Vec::new(), Vec::new());
     for line in output.lines().map(str::trim) {
         match line.split_once(' ') {
@@ -274,9 +282,9 @@ fn parse_probe(output: &str) -> (Vec<String>, Vec<String>) {
 /// is part of `postgresql.service`.
 fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
     let query = |name: &str| {
-        let show =
-            systemd.systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
-        let output = capture(&command(show), limits::SYSTEMD_TIMEOUT)?;
+        let show = systemd
+            .build_systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);
+        let output = run_and_capture_output(&build_command_spec(show), limits::SYSTEMD_TIMEOUT)?;
         parse_unit(&output).ok_or_else(|| format!("systemctl reported no state for {name}"))
     };
     let mut units = Vec::new();
@@ -312,7 +320,7 @@ fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
     Some((Unit { name, state }, parts))
 }
 
-fn command(command: Vec<OsString>) -> CommandSpec {
+fn build_command_spec(command: Vec<OsString>) -> CommandSpec {
     CommandSpec {
         command,
         working_dir: "/".into(),
@@ -321,15 +329,18 @@ fn command(command: Vec<OsString>) -> CommandSpec {
 }
 
 /// Runs `spec` and returns its output if it exits with 0 within `timeout`.
-fn capture(spec: &CommandSpec, timeout: Duration) -> Result<String, String> {
+fn run_and_capture_output(spec: &CommandSpec, timeout: Duration) -> Result<String, String> {
     let result = spec.run(None, timeout)?;
     match result.exit {
         Some(exit_status) if exit_status.success() => Ok(result.output),
         Some(exit_status) => {
             let output = summarize_output(&result.output, limits::OUTPUT_SUMMARY_BYTES);
-            Err(format!("{} {exit_status}: {output}", spec.name()))
+            Err(format!("{} {exit_status}: {output}", spec.program_name()))
         }
-        None => Err(format!("{} timed out after {timeout:?}", spec.name())),
+        None => Err(format!(
+            "{} timed out after {timeout:?}",
+            spec.program_name()
+        )),
     }
 }
 
@@ -339,7 +350,8 @@ mod tests {
 
     #[test]
     fn probe_output_is_parsed() {
-        let (units, instances) = parse_probe("unit a.service\nnoise here\nrunning 12 13\nrunning");
+        let (units, instances) =
+            parse_probe_output("unit a.service\nnoise here\nrunning 12 13\nrunning");
         assert_eq!(units, ["a.service"]);
         assert_eq!(instances, ["12 13", "reported by the probe"]);
     }

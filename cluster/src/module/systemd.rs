@@ -43,7 +43,7 @@ impl Systemd {
     }
 
     /// Returns the command line `systemctl VERB... UNIT`.
-    pub fn systemctl_command(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
+    pub fn build_systemctl_command(&self, verb: &[&str], unit: &str) -> Vec<OsString> {
         let mut command = vec![
             self.systemctl.clone().into_os_string(),
             "--no-ask-password".into(),
@@ -56,7 +56,7 @@ impl Systemd {
 
     /// Wraps `command` so that it runs in the application's scope. The PID does not change, because
     /// `systemd-run` executes the program in its own process.
-    pub fn scoped_command(&self, module: &str, command: Vec<OsString>) -> Vec<OsString> {
+    pub fn wrap_command_in_scope(&self, module: &str, command: Vec<OsString>) -> Vec<OsString> {
         let mut arguments: Vec<OsString> = vec![self.systemd_run.clone().into_os_string()];
         arguments
             .extend(["--scope", "--quiet", "--collect", "--no-ask-password"].map(OsString::from));
@@ -113,7 +113,8 @@ impl Systemd {
     /// Kills all processes that remain in the application's scope, including those that have left
     /// their session.
     pub fn kill_scope(&self, module: &str) {
-        let command = self.systemctl_command(&["kill", "--signal=SIGKILL"], &scope_name(module));
+        let command =
+            self.build_systemctl_command(&["kill", "--signal=SIGKILL"], &scope_name(module));
         // Usually the scope no longer exists, which `systemctl` reports as a failure.
         let _ = CommandSpec {
             command,
@@ -139,8 +140,8 @@ impl Systemd {
     }
 
     /// Queries the state of a unit.
-    pub fn unit_state(&self, unit: &str, timeout: Duration) -> Result<UnitState, String> {
-        let command = self.systemctl_command(
+    pub fn query_unit_state(&self, unit: &str, timeout: Duration) -> Result<UnitState, String> {
+        let command = self.build_systemctl_command(
             &["show", "--property=LoadState,ActiveState,SubState,Result"],
             unit,
         );
@@ -154,7 +155,7 @@ impl Systemd {
             RunOutput {
                 exit: Some(end), ..
             } if end.success() => UnitState::parse(&result.output)
-                .ok_or_else(|| unexpected_output(unit, &result.output)),
+                .ok_or_else(|| describe_unexpected_output(unit, &result.output)),
             RunOutput {
                 exit: Some(end),
                 output,
@@ -170,7 +171,7 @@ impl Systemd {
     }
 }
 
-fn unexpected_output(unit: &str, output: &str) -> String {
+fn describe_unexpected_output(unit: &str, output: &str) -> String {
     format!(
         "unexpected output from systemctl for {unit}: {}",
         summarize_output(output, limits::OUTPUT_SUMMARY_BYTES)
@@ -185,13 +186,14 @@ fn scope_name(module: &str) -> String {
 /// The state of a unit, as reported by systemd.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UnitState {
-    /// `loaded`, `not-found`, `masked`, …
+    /// The unit's `LoadState`: `loaded`, `not-found`, `masked`, …
     pub load: String,
-    /// `active`, `reloading`, `activating`, `deactivating`, `inactive`, `failed`
+    /// The unit's `ActiveState`: `active`, `reloading`, `activating`, `deactivating`, `inactive` or
+    /// `failed`.
     pub active: String,
-    /// `running`, `exited`, `auto-restart`, …
+    /// The unit's `SubState`: `running`, `exited`, `auto-restart`, …
     pub sub: String,
-    /// `success`, `exit-code`, `signal`, `oom-kill`, …
+    /// The unit's `Result`: `success`, `exit-code`, `signal`, `oom-kill`, …
     pub result: String,
 }
 

@@ -34,8 +34,9 @@ pub struct DropIns {
 }
 
 impl DropIns {
-    /// Returns `None` unless this is the system node and systemd is its init process.
-    pub fn of_node(config: &Path, state: &Path, run: &Path) -> Option<DropIns> {
+    /// Returns `None` unless this node uses the default system directories and systemd is its init
+    /// process.
+    pub fn for_system_node(config: &Path, state: &Path, run: &Path) -> Option<DropIns> {
         // A PID namespace may see the /run and /etc of a systemd that does not manage it.
         let is_init = || fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
         let systemd = Systemd::detect().filter(|_| is_system_node(config, state, run) && is_init());
@@ -48,7 +49,7 @@ impl DropIns {
     /// Makes the services among `units` the guarded units of `module`. Sockets and timers need no
     /// drop-in, because they only start a service.
     ///
-    /// Returns true if a file changed, in which case [`DropIns::reload`] must follow.
+    /// Returns true if a file changed, in which case [`DropIns::reload_systemd`] must follow.
     ///
     /// # Errors
     /// A drop-in could not be written or removed.
@@ -66,7 +67,7 @@ impl DropIns {
             .collect();
         let mut changed = false;
         for path in &wanted {
-            let text = render(module, path, directories);
+            let text = render_drop_in(module, path, directories);
             if fs::read_to_string(path).ok().as_ref() != Some(&text) {
                 write_durably(path, &text)?;
                 changed = true;
@@ -93,7 +94,7 @@ impl DropIns {
             remove_drop_in(path)?;
         }
         if !selected.is_empty()
-            && let Err(err) = self.reload()
+            && let Err(err) = self.reload_systemd()
         {
             tracing::warn!(err, "failed to reload systemd after removing a drop-in");
         }
@@ -104,7 +105,7 @@ impl DropIns {
     ///
     /// # Errors
     /// `systemctl` failed or timed out.
-    pub fn reload(&self) -> Result<(), String> {
+    pub fn reload_systemd(&self) -> Result<(), String> {
         let plan = CommandSpec {
             command: vec![
                 self.systemd.systemctl.clone().into(),
@@ -142,10 +143,10 @@ impl DropIns {
 /// A condition that merely fails either makes `systemctl start` report success (exit codes up
 /// to 254) or triggers `Restart=`, whose messages then hide the explanation (255). Cancelling the
 /// start job avoids both.
-fn render(module: &str, path: &Path, directories: &[PathBuf]) -> String {
+fn render_drop_in(module: &str, path: &Path, directories: &[PathBuf]) -> String {
     let arguments: Vec<String> = std::iter::once(path)
         .chain(directories.iter().map(PathBuf::as_path))
-        .map(quote)
+        .map(quote_systemd_argument)
         .collect();
     let arguments = arguments.join(" ");
     format!(
@@ -168,7 +169,7 @@ ExecCondition=+/bin/sh -c 'PATH=/usr/sbin:/usr/bin:/sbin:/bin; \
 }
 
 /// Quotes a path as one argument of a systemd command line.
-fn quote(path: &Path) -> String {
+fn quote_systemd_argument(path: &Path) -> String {
     let mut quoted = String::from('"');
     for c in path.to_string_lossy().chars() {
         match c {
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn paths_are_quoted_for_systemd() {
-        let quoted = quote(Path::new("/a b/100%/$x/\"\\\n"));
+        let quoted = quote_systemd_argument(Path::new("/a b/100%/$x/\"\\\n"));
         assert_eq!(quoted, r#""/a b/100%%/$$x/\"\\\x0a""#);
     }
 

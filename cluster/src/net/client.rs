@@ -77,8 +77,8 @@ impl Client {
     }
 
     /// Closes all idle connections.
-    pub fn close_idle(&self) {
-        self.pool.close_idle();
+    pub fn close_idle_connections(&self) {
+        self.pool.close_idle_connections();
     }
 }
 
@@ -101,7 +101,7 @@ pub fn connect_replication(addresses: &[SocketAddr], module: &str) -> io::Result
         Ok(stream)
     };
     let deadline = Instant::now() + limits::CONNECT_TIMEOUT;
-    match first_connected(addresses, limits::HEAD_START, deadline, attempt) {
+    match race_connection_attempts(addresses, limits::HEAD_START, deadline, attempt) {
         Ok((_, stream)) => {
             preface.write(&stream, limits::PREFACE_TIMEOUT)?;
             Ok(stream)
@@ -148,14 +148,14 @@ pub enum CallError {
 }
 
 impl CallError {
-    pub(super) fn interrupted(error: SecureError) -> CallError {
+    pub(super) fn from_secure_error(error: SecureError) -> CallError {
         match error {
             SecureError::Timeout => CallError::Timeout,
             other => CallError::Interrupted(other.to_string()),
         }
     }
 
-    pub(super) fn unreachable(
+    pub(super) fn from_failed_attempts(
         addresses: &[SocketAddr],
         failed: Vec<(usize, HandshakeError)>,
     ) -> CallError {
@@ -254,23 +254,23 @@ impl ConnectionPool {
         timeout: Duration,
     ) -> Result<Vec<u8>, CallError> {
         let deadline = Instant::now() + timeout;
-        let mut secure = match self.take_idle(deadline) {
+        let mut secure = match self.take_idle_connection(deadline) {
             Some(secure) => secure,
             None => self.connect(deadline)?,
         };
         let next_request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let response = exchange(&mut secure, kinds, next_request_id, request, deadline)?;
-        self.return_idle(secure);
+        let response = exchange_messages(&mut secure, kinds, next_request_id, request, deadline)?;
+        self.return_idle_connection(secure);
         Ok(response)
     }
 
     /// Closes all idle connections.
-    pub fn close_idle(&self) {
+    pub fn close_idle_connections(&self) {
         self.idle.lock().clear();
     }
 
     /// Takes an idle connection that still works, if there is one.
-    fn take_idle(&self, deadline: Instant) -> Option<SecureConnection> {
+    fn take_idle_connection(&self, deadline: Instant) -> Option<SecureConnection> {
         loop {
             let IdleConnection {
                 mut secure,
@@ -288,7 +288,7 @@ impl ConnectionPool {
             // reconnect.
             let probe_timeout =
                 limits::PROBE_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 3);
-            if exchange(
+            if exchange_messages(
                 &mut secure,
                 (MessageKind::Ping, MessageKind::Pong),
                 next_request_id,
@@ -300,11 +300,11 @@ impl ConnectionPool {
                 return Some(secure);
             }
             // If this connection is dead, the other idle ones usually are too.
-            self.close_idle();
+            self.close_idle_connections();
         }
     }
 
-    fn return_idle(&self, secure: SecureConnection) {
+    fn return_idle_connection(&self, secure: SecureConnection) {
         let mut idle = self.idle.lock();
         if idle.len() >= limits::IDLE_CONNECTIONS {
             idle.remove(0);
@@ -330,18 +330,18 @@ impl ConnectionPool {
         let attempt = move |address: &SocketAddr, deadline| {
             open_connection(&purpose, &keys, *address, deadline)
         };
-        match first_connected(&candidates, limits::HEAD_START, deadline, attempt) {
+        match race_connection_attempts(&candidates, limits::HEAD_START, deadline, attempt) {
             Ok((winner, secure)) => {
                 self.preferred.store(order[winner], Ordering::Relaxed);
                 Ok(secure)
             }
-            Err(failed) => Err(CallError::unreachable(&candidates, failed)),
+            Err(failed) => Err(CallError::from_failed_attempts(&candidates, failed)),
         }
     }
 }
 
 /// Performs one request and response. After any error, the connection is unusable.
-fn exchange(
+fn exchange_messages(
     secure: &mut SecureConnection,
     (request_kind, expected): (MessageKind, MessageKind),
     number: u64,
@@ -350,12 +350,14 @@ fn exchange(
 ) -> Result<Vec<u8>, CallError> {
     secure
         .send(request_kind, number, bytes, deadline)
-        .map_err(CallError::interrupted)?;
-    let response = secure.recv(deadline).map_err(CallError::interrupted)?;
+        .map_err(CallError::from_secure_error)?;
+    let response = secure
+        .recv(deadline)
+        .map_err(CallError::from_secure_error)?;
     if (response.kind, response.number) == (expected, number) {
         Ok(response.bytes)
     } else {
-        Err(CallError::interrupted(SecureError::Malformed(
+        Err(CallError::from_secure_error(SecureError::Malformed(
             "the response does not match the request",
         )))
     }
@@ -388,7 +390,7 @@ fn open_connection(
             )?;
             let other =
                 NodeIdentity::decode(&hello).ok_or(HandshakeError::Malformed("invalid hello"))?;
-            if let Some(reason) = me.refusal_reason(&other, serials) {
+            if let Some(reason) = me.find_refusal_reason(&other, serials) {
                 return Err(HandshakeError::Refusing(reason));
             }
             match peer {
@@ -411,7 +413,7 @@ type AttemptResult<T, E> = (usize, Result<T, E>);
 ///
 /// `attempt` must honour the deadline that it is given, because each attempt runs on a detached
 /// thread.
-pub fn first_connected<A, T, E>(
+pub fn race_connection_attempts<A, T, E>(
     candidates: &[A],
     head_start: Duration,
     deadline: Instant,
@@ -480,7 +482,7 @@ mod tests {
 
     #[test]
     fn failed_or_slow_attempt_does_not_delay_the_next() {
-        let winner = first_connected(&["bad", "good"], LONG, far_deadline(), |name, _| {
+        let winner = race_connection_attempts(&["bad", "good"], LONG, far_deadline(), |name, _| {
             if *name == "good" {
                 Ok(7)
             } else {
@@ -489,7 +491,7 @@ mod tests {
         });
         assert_eq!(winner.expect("the second candidate succeeds"), (1, 7));
         let (release, held) = bounded::<()>(0);
-        let winner = first_connected(
+        let winner = race_connection_attempts(
             &["slow", "good"],
             Duration::from_millis(1),
             far_deadline(),
@@ -506,7 +508,7 @@ mod tests {
 
     #[test]
     fn all_failures_are_returned_and_deadline_is_honoured() {
-        let failures = first_connected(&[1, 2, 3], LONG, far_deadline(), |number, _| {
+        let failures = race_connection_attempts(&[1, 2, 3], LONG, far_deadline(), |number, _| {
             Err::<(), _>(io::Error::other(number.to_string()))
         })
         .expect_err("none");
@@ -514,8 +516,9 @@ mod tests {
             failures.iter().map(|(index, _)| *index).collect::<Vec<_>>(),
             [0, 1, 2]
         );
-        let past = first_connected(&[1], LONG, Instant::now(), |_, _| Ok::<_, io::Error>(()))
-            .expect_err("the deadline has passed");
+        let past =
+            race_connection_attempts(&[1], LONG, Instant::now(), |_, _| Ok::<_, io::Error>(()))
+                .expect_err("the deadline has passed");
         assert!(past.is_empty());
     }
 }

@@ -63,18 +63,19 @@ pub const CLUSTER_CONNECTIONS: usize = 512;
 pub const MAX_RECORD_BYTES: u64 = 8 * 1024 * 1024;
 /// Interval at which a witness checks for new and changed keys.
 pub const KEY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of digits in an invitation code. [`MAX_GUESSES`] attempts in a hundred million have a
-/// negligible chance.
+/// The number of digits in an invitation code. The chance of guessing one of a hundred million
+/// codes in [`MAX_GUESSES`] attempts is negligible.
 pub const CODE_DIGITS: usize = 8;
 /// An unused invitation expires after this time.
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(600);
 /// The number of wrong codes that close an invitation. It allows for a few typing errors.
 pub const MAX_GUESSES: u32 = 5;
-/// Maximum concurrent guest connections, of which only one can join.
+/// Maximum concurrent connections from servers that try to use an invitation (guests). Only one of
+/// them can join.
 pub const MAX_GUESTS: usize = 16;
-/// Maximum guest connections from one address.
+/// Maximum connections to an invitation from one address.
 pub const MAX_GUESTS_PER_SOURCE: usize = 4;
-/// Timeout for a guest to prove the code.
+/// Timeout for a joining server to prove that it knows the invitation code.
 pub const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a guest to identify itself, and again for it to write the received files.
+/// Timeout for a joining server to identify itself, and again for it to write the received files.
 pub const JOIN_TIMEOUT: Duration = Duration::from_secs(60);

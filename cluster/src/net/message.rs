@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn both_kinds_are_read_to_their_last_byte_and_no_further() {
+    fn reading_a_preface_consumes_exactly_its_bytes() {
         for preface in [
             Preface::Control,
             Preface::Replication {

@@ -120,7 +120,7 @@ impl NodeIdentity {
 
     /// Returns the reason for refusing `other` as a member of this cluster, if any. Also learns its
     /// serial number.
-    fn refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
+    fn find_refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
         if self.cluster != other.cluster {
             return Some(format!(
                 "this is node {} of the cluster {:?}, but {} belongs to the cluster {:?}; \
@@ -129,9 +129,9 @@ impl NodeIdentity {
             ));
         }
         let node = other.node?;
-        serials.learn(node, other.serial);
+        serials.raise_serial(node, other.serial);
         let current = serials.get(node);
-        (other.serial < current).then(|| replaced_message(&other.name, current))
+        (other.serial < current).then(|| format_replaced_server_message(&other.name, current))
     }
 }
 
@@ -158,7 +158,7 @@ impl Serials {
     }
 
     /// Raises the serial number of `node`. The value must come from an authenticated peer.
-    pub fn learn(&self, node: NodeId, serial: u32) {
+    pub fn raise_serial(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);
         }
@@ -175,20 +175,20 @@ pub fn next_serial(previous: u32) -> u32 {
 }
 
 /// Returns the time of the replacement that `serial` stands for (RFC 3339).
-pub fn serial_date(serial: u32) -> String {
+pub fn format_serial_date(serial: u32) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(serial.into())).to_string()
 }
 
 /// Returns the message for a server that has been replaced. It is shown on that server and on the
 /// nodes that refuse it.
-pub fn replaced_message(name: &str, serial: u32) -> String {
+pub fn format_replaced_server_message(name: &str, serial: u32) -> String {
     format!(
         "this server was replaced as node {name} on {}, and its data is not used. To rejoin it \
          with a full initial sync: turn off its replacement, run `understudy node replace \
          {name}` on another node, copy the configuration from that node, move .understudy out of \
          the replicated directories (it contains the conflict copies), remove `replicas` from \
          the state directory on this server, and start the daemon",
-        serial_date(serial)
+        format_serial_date(serial)
     )
 }
 
@@ -211,13 +211,18 @@ pub fn configure_stream(stream: &TcpStream) -> io::Result<()> {
 /// Creates a non-blocking listener. The address need not be configured yet, because its interface
 /// may come up later.
 pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = bind_socket(address, Type::STREAM, Protocol::TCP, warn_absent)?;
+    let socket = bind_socket(
+        address,
+        Type::STREAM,
+        Protocol::TCP,
+        warn_address_not_configured,
+    )?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
 }
 
 /// Like [`listen`], but for a virtual address, whose absence is normal and is not logged.
-pub fn listen_virtual(address: SocketAddr) -> io::Result<TcpListener> {
+pub fn listen_on_virtual_address(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind_socket(address, Type::STREAM, Protocol::TCP, |_| ())?;
     socket.listen(BACKLOG)?;
     Ok(socket.into())
@@ -225,10 +230,16 @@ pub fn listen_virtual(address: SocketAddr) -> io::Result<TcpListener> {
 
 /// Creates a non-blocking UDP socket.
 pub fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
-    Ok(bind_socket(address, Type::DGRAM, Protocol::UDP, warn_absent)?.into())
+    Ok(bind_socket(
+        address,
+        Type::DGRAM,
+        Protocol::UDP,
+        warn_address_not_configured,
+    )?
+    .into())
 }
 
-fn warn_absent(address: SocketAddr) {
+fn warn_address_not_configured(address: SocketAddr) {
     tracing::warn!(
         "{} is not configured on this host; it will be used as soon as it is",
         address.ip()

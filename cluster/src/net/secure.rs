@@ -168,7 +168,7 @@ impl SecureConnection {
             let more = parts.peek().is_some();
             let mut header = Header::new(kind as u8)
                 .with_sequence(number, 0)
-                .flags(if more { MORE } else { 0 });
+                .with_flags(if more { MORE } else { 0 });
             self.out.clear();
             self.sealer.seal(&mut header, part, &[], &mut self.out)?;
             DeadlineStream {

@@ -98,17 +98,17 @@ impl Server {
     }
 
     /// Returns the current number of control connections.
-    pub fn connections(&self) -> usize {
-        self.acceptor.connections()
+    pub fn connection_count(&self) -> usize {
+        self.acceptor.connection_count()
     }
 }
 
 impl Dispatcher {
     fn dispatch(&self, connection: NewConnection) {
-        let (stream, from, mut slot) = connection.split();
+        let (stream, from, mut slot) = connection.into_parts();
         match Preface::read(&stream, limits::PREFACE_TIMEOUT) {
             Ok(Preface::Control) => match self.authenticate(stream, from) {
-                Ok((secure, caller)) if slot.promote(secure.stream()) => {
+                Ok((secure, caller)) if slot.mark_authenticated(secure.stream()) => {
                     self.serve(secure, &caller, slot)
                 }
                 Ok((_, caller)) => {
@@ -157,7 +157,7 @@ impl Dispatcher {
                 let Some(other) = NodeIdentity::decode(hello) else {
                     return Err("invalid hello; the versions may differ".into());
                 };
-                if let Some(reason) = self.me.refusal_reason(&other, &self.serials) {
+                if let Some(reason) = self.me.find_refusal_reason(&other, &self.serials) {
                     return Err(reason);
                 }
                 caller = Some(Caller {
@@ -254,8 +254,8 @@ pub struct NewConnection {
 
 impl NewConnection {
     /// Returns the stream, the client's address and the slot. The slot counts as unauthenticated
-    /// until it is promoted, and is released on drop.
-    pub fn split(self) -> (TcpStream, SocketAddr, ConnectionSlot) {
+    /// until [`ConnectionSlot::mark_authenticated`] is called, and is released on drop.
+    pub fn into_parts(self) -> (TcpStream, SocketAddr, ConnectionSlot) {
         (self.stream, self.from, self.slot)
     }
 }
@@ -273,7 +273,7 @@ impl ConnectionSlot {
     ///
     /// Returns false if the limit is reached or the acceptor is stopping. The caller must then
     /// close the connection.
-    pub fn promote(&mut self, stream: &Arc<TcpStream>) -> bool {
+    pub fn mark_authenticated(&mut self, stream: &Arc<TcpStream>) -> bool {
         if let Some(slot) = self.unauthenticated_slot.take() {
             slot.mark_trusted();
         }
@@ -342,7 +342,7 @@ impl Acceptor {
             ),
             Mutex::default(),
         );
-        unauthenticated.trust(trusted.iter().copied());
+        unauthenticated.trust_addresses(trusted.iter().copied());
         let table = Arc::new(ConnectionTable {
             max_connections,
             unauthenticated,
@@ -368,7 +368,7 @@ impl Acceptor {
     }
 
     /// Returns the number of authenticated connections.
-    pub fn connections(&self) -> usize {
+    pub fn connection_count(&self) -> usize {
         self.table.streams.lock().len()
     }
 }

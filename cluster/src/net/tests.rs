@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// A timeout that no successful operation reaches.
 const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn keys(numbers: &[u8]) -> SharedKeys {
+fn test_keys(numbers: &[u8]) -> SharedKeys {
     KeyRing::new(
         numbers
             .iter()
@@ -22,13 +22,13 @@ fn keys(numbers: &[u8]) -> SharedKeys {
     .into()
 }
 
-fn node(number: u16) -> NodeIdentity {
+fn node_identity(number: u16) -> NodeIdentity {
     NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
 }
 
 /// Returns a handler that echoes the request after a delay. The first byte gives the delay in
 /// milliseconds.
-fn echo() -> Handler {
+fn delayed_echo_handler() -> Handler {
     Arc::new(|caller, bytes| {
         if let Some(&pause) = bytes.first() {
             std::thread::sleep(Duration::from_millis(u64::from(pause)));
@@ -37,7 +37,7 @@ fn echo() -> Handler {
     })
 }
 
-fn replication_handler() -> (ReplicationHandler, Receiver<(String, TcpStream)>) {
+fn capturing_replication_handler() -> (ReplicationHandler, Receiver<(String, TcpStream)>) {
     let (sender, receiver) = unbounded();
     (
         Arc::new(move |module, stream| sender.send((module.to_owned(), stream)).unwrap()),
@@ -45,25 +45,30 @@ fn replication_handler() -> (ReplicationHandler, Receiver<(String, TcpStream)>) 
     )
 }
 
-fn server(binds: &[&str], numbers: &[u8]) -> Server {
+fn start_server(binds: &[&str], numbers: &[u8]) -> Server {
     let binds: Vec<SocketAddr> = binds.iter().map(|bind| bind.parse().unwrap()).collect();
     Server::start(
         &binds,
         &[],
-        node(1),
-        (keys(numbers), Serials::default()),
-        echo(),
-        replication_handler().0,
+        node_identity(1),
+        (test_keys(numbers), Serials::default()),
+        delayed_echo_handler(),
+        capturing_replication_handler().0,
     )
     .unwrap()
 }
 
-fn client(addresses: &[SocketAddr], numbers: &[u8]) -> Client {
-    Client::new(node(0), Some(NodeId(1)), addresses.to_vec(), keys(numbers))
+fn create_client(addresses: &[SocketAddr], numbers: &[u8]) -> Client {
+    Client::new(
+        node_identity(0),
+        Some(NodeId(1)),
+        addresses.to_vec(),
+        test_keys(numbers),
+    )
 }
 
 /// Returns a listener that never responds, which simulates a network that drops all traffic.
-fn black_hole() -> (TcpListener, SocketAddr) {
+fn bind_silent_listener() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -71,8 +76,8 @@ fn black_hole() -> (TcpListener, SocketAddr) {
 
 #[test]
 fn concurrent_calls_get_matching_responses() {
-    let server = server(&["127.0.0.2:0", "127.0.0.3:0"], &[1]);
-    let client = client(server.addresses(), &[1]);
+    let server = start_server(&["127.0.0.2:0", "127.0.0.3:0"], &[1]);
+    let client = create_client(server.addresses(), &[1]);
     std::thread::scope(|scope| {
         for thread in 0..8u8 {
             let client = &client;
@@ -87,13 +92,13 @@ fn concurrent_calls_get_matching_responses() {
             });
         }
     });
-    assert!(server.connections() <= 8);
+    assert!(server.connection_count() <= 8);
 }
 
 #[test]
 fn message_size_limit_is_enforced() {
-    let server = server(&["127.0.0.2:0"], &[1]);
-    let client = client(server.addresses(), &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
+    let client = create_client(server.addresses(), &[1]);
     for length in [
         0,
         1,
@@ -122,8 +127,8 @@ fn message_size_limit_is_enforced() {
 
 #[test]
 fn late_response_is_discarded() {
-    let server = server(&["127.0.0.2:0"], &[1]);
-    let client = client(server.addresses(), &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
+    let client = create_client(server.addresses(), &[1]);
     assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     assert_eq!(
         client.call(b"\xff late", Duration::from_millis(50)),
@@ -134,21 +139,21 @@ fn late_response_is_discarded() {
 
 #[test]
 fn dead_network_does_not_block_working_one() {
-    let server = server(&["127.0.0.3:0"], &[1]);
-    let (_silent, dead) = black_hole();
+    let server = start_server(&["127.0.0.3:0"], &[1]);
+    let (_silent, dead) = bind_silent_listener();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
     let started = Instant::now();
-    let client = client(&[dead, closed, server.addresses()[0]], &[1]);
+    let client = create_client(&[dead, closed, server.addresses()[0]], &[1]);
     for _ in 0..3 {
         assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
-        client.close_idle();
+        client.close_idle_connections();
     }
     assert!(started.elapsed() < LONG_TIMEOUT);
 }
 
 /// Starts a proxy to `to` that silently drops all data once the returned flag is set, like an
 /// unplugged cable.
-fn cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
+fn start_cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let (address, cut) = (
         listener.local_addr().unwrap(),
@@ -181,10 +186,10 @@ fn cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
 
 #[test]
 fn request_avoids_connection_on_cut_network() {
-    let server = server(&["127.0.0.3:0"], &[1]);
+    let server = start_server(&["127.0.0.3:0"], &[1]);
     let direct = server.addresses()[0];
-    let (first, cut) = cuttable_proxy(direct);
-    let client = client(&[first, direct], &[1]);
+    let (first, cut) = start_cuttable_proxy(direct);
+    let client = create_client(&[first, direct], &[1]);
     assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     cut.store(true, Ordering::SeqCst);
     std::thread::sleep(limits::PROBE_AFTER_IDLE);
@@ -195,10 +200,10 @@ fn request_avoids_connection_on_cut_network() {
 
 #[test]
 fn unreachable_error_lists_every_address() {
-    let (_silent, dead) = black_hole();
+    let (_silent, dead) = bind_silent_listener();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
     let Err(CallError::Unreachable(message)) =
-        client(&[dead, closed], &[1]).call(b"x", Duration::from_millis(400))
+        create_client(&[dead, closed], &[1]).call(b"x", Duration::from_millis(400))
     else {
         panic!("unreachable");
     };
@@ -207,26 +212,26 @@ fn unreachable_error_lists_every_address() {
         "{message}"
     );
     assert!(matches!(
-        client(&[], &[1]).call(b"x", LONG_TIMEOUT),
+        create_client(&[], &[1]).call(b"x", LONG_TIMEOUT),
         Err(CallError::Unreachable(_))
     ));
 }
 
 #[test]
 fn client_reconnects_after_peer_restart() {
-    let first = server(&["127.0.0.2:0"], &[1]);
+    let first = start_server(&["127.0.0.2:0"], &[1]);
     let address = first.addresses()[0];
-    let client = client(&[address], &[1]);
+    let client = create_client(&[address], &[1]);
     assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
     drop(first);
     assert!(client.call(b"\0", Duration::from_millis(300)).is_err());
-    let _second = server(&[&address.to_string()], &[1]);
+    let _second = start_server(&[&address.to_string()], &[1]);
     assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
 fn wrong_cluster_node_or_key_is_refused_with_reason() {
-    let server = server(&["127.0.0.2:0"], &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
     let refusal = |client: Client| match client.call(b"x", LONG_TIMEOUT) {
         Err(CallError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
@@ -237,39 +242,39 @@ fn wrong_cluster_node_or_key_is_refused_with_reason() {
         foreign_identity,
         Some(NodeId(1)),
         to.clone(),
-        keys(&[1]),
+        test_keys(&[1]),
     ));
     assert!(
         message.contains("demo") && message.contains("prod"),
         "{message}"
     );
     let message = refusal(Client::new(
-        node(0),
+        node_identity(0),
         Some(NodeId(2)),
         to.clone(),
-        keys(&[1]),
+        test_keys(&[1]),
     ));
     assert!(message.contains("node node1 responded at"), "{message}");
-    let message = refusal(client(&to, &[2]));
+    let message = refusal(create_client(&to, &[2]));
     assert!(message.contains("different keys"), "{message}");
-    assert!(client(&to, &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(create_client(&to, &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
 fn keys_rotate_without_interruption() {
-    let ring = keys(&[1]);
+    let ring = test_keys(&[1]);
     let server = Server::start(
         &["127.0.0.2:0".parse().unwrap()],
         &[],
-        node(1),
+        node_identity(1),
         (ring.clone(), Serials::default()),
-        echo(),
-        replication_handler().0,
+        delayed_echo_handler(),
+        capturing_replication_handler().0,
     )
     .unwrap();
-    let client_ring = keys(&[1]);
+    let client_ring = test_keys(&[1]);
     let client = Client::new(
-        node(0),
+        node_identity(0),
         Some(NodeId(1)),
         server.addresses().to_vec(),
         client_ring.clone(),
@@ -281,9 +286,9 @@ fn keys_rotate_without_interruption() {
         (&[2, 1], &[2]),
         (&[2], &[2]),
     ] {
-        client_ring.replace(keys(client_keys).ring());
-        ring.replace(keys(server_keys).ring());
-        client.close_idle();
+        client_ring.replace(test_keys(client_keys).ring());
+        ring.replace(test_keys(server_keys).ring());
+        client.close_idle_connections();
         assert_eq!(
             client.call(b"\0", LONG_TIMEOUT).is_ok(),
             server_keys.contains(&client_keys[0]),
@@ -293,14 +298,14 @@ fn keys_rotate_without_interruption() {
 }
 
 #[test]
-fn replication_connection_is_handed_over_unread() {
-    let (replication, taken) = replication_handler();
+fn replication_connection_is_handed_over_before_its_handshake() {
+    let (replication, taken) = capturing_replication_handler();
     let server = Server::start(
         &["127.0.0.2:0".parse().unwrap()],
         &[],
-        node(1),
-        (keys(&[1]), Serials::default()),
-        echo(),
+        node_identity(1),
+        (test_keys(&[1]), Serials::default()),
+        delayed_echo_handler(),
         replication,
     )
     .unwrap();
@@ -309,7 +314,7 @@ fn replication_connection_is_handed_over_unread() {
         let (module, stream) = taken.recv_timeout(LONG_TIMEOUT).unwrap();
         let handshake = wire::accept(
             &stream,
-            &keys(&[1]).auth(),
+            &test_keys(&[1]).auth(),
             Instant::now() + LONG_TIMEOUT,
             |_, hello| Ok(hello.to_vec()),
         )
@@ -318,7 +323,7 @@ fn replication_connection_is_handed_over_unread() {
     });
     let handshake = wire::connect(
         &stream,
-        &keys(&[1]).auth(),
+        &test_keys(&[1]).auth(),
         Channel::Ordered,
         b"hello",
         Instant::now() + LONG_TIMEOUT,
@@ -340,7 +345,7 @@ fn replication_connection_is_handed_over_unread() {
 
 #[test]
 fn garbage_closes_only_its_own_connection() {
-    let server = server(&["127.0.0.2:0"], &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
     let hello: Vec<u8> = message::Preface::Control.encode().unwrap();
     let mut noise = 12345u64;
@@ -364,12 +369,12 @@ fn garbage_closes_only_its_own_connection() {
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
     }
-    assert!(client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(create_client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
 fn witness_channel_and_unsolicited_responses_are_rejected() {
-    let server = server(&["127.0.0.2:0"], &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
     let open = |channel| {
         let stream = TcpStream::connect(server.addresses()[0]).unwrap();
         message::Preface::Control
@@ -377,9 +382,9 @@ fn witness_channel_and_unsolicited_responses_are_rejected() {
             .unwrap();
         SecureConnection::connect(
             stream,
-            &keys(&[1]).auth(),
+            &test_keys(&[1]).auth(),
             channel,
-            &node(0).encode(),
+            &node_identity(0).encode(),
             Instant::now() + LONG_TIMEOUT,
         )
     };
@@ -404,7 +409,7 @@ fn witness_channel_and_unsolicited_responses_are_rejected() {
 
 #[test]
 fn silent_connections_are_limited_and_time_out() {
-    let server = server(&["127.0.0.2:0"], &[1]);
+    let server = start_server(&["127.0.0.2:0"], &[1]);
     let to = server.addresses()[0];
     let silent: Vec<TcpStream> = (0..limits::MAX_UNAUTHENTICATED + 8)
         .map(|_| TcpStream::connect(to).unwrap())
@@ -417,21 +422,21 @@ fn silent_connections_are_limited_and_time_out() {
         silent.iter().all(closed),
         "every connection must be closed, immediately or after its timeout"
     );
-    assert!(client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(create_client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
 fn binds_unassigned_address_and_reports_address_in_use() {
-    let server = server(&["127.0.0.2:0", "192.0.2.77:0"], &[1]);
+    let server = start_server(&["127.0.0.2:0", "192.0.2.77:0"], &[1]);
     assert_eq!(server.addresses().len(), 2);
     let taken = server.addresses()[0];
     let err = Server::start(
         &[taken],
         &[],
-        node(1),
-        (keys(&[1]), Serials::default()),
-        echo(),
-        replication_handler().0,
+        node_identity(1),
+        (test_keys(&[1]), Serials::default()),
+        delayed_echo_handler(),
+        capturing_replication_handler().0,
     )
     .err()
     .unwrap();
@@ -440,15 +445,18 @@ fn binds_unassigned_address_and_reports_address_in_use() {
 
 #[test]
 fn identity_with_invalid_name_is_rejected() {
-    assert_eq!(NodeIdentity::decode(&node(3).encode()), Some(node(3)));
+    assert_eq!(
+        NodeIdentity::decode(&node_identity(3).encode()),
+        Some(node_identity(3))
+    );
     let with_newline = NodeIdentity {
         name: "a\nb".into(),
-        ..node(3)
+        ..node_identity(3)
     };
     assert_eq!(NodeIdentity::decode(&with_newline.encode()), None);
     let long = NodeIdentity {
         cluster: "x".repeat(limits::MAX_NAME_LEN + 1),
-        ..node(3)
+        ..node_identity(3)
     };
     assert_eq!(NodeIdentity::decode(&long.encode()), None);
     assert_eq!(NodeIdentity::decode(b"nonsense"), None);
@@ -462,6 +470,6 @@ fn serial_is_monotonic_and_encodes_its_date() {
             && next_serial(now + 500) == now + 501
             && next_serial(u32::MAX) == u32::MAX
     );
-    assert_eq!(serial_date(1_764_261_836), "2025-11-27T16:43:56Z");
-    assert!(replaced_message("b", 1_764_261_836).contains("node b on 2025-11-27T"));
+    assert_eq!(format_serial_date(1_764_261_836), "2025-11-27T16:43:56Z");
+    assert!(format_replaced_server_message("b", 1_764_261_836).contains("node b on 2025-11-27T"));
 }

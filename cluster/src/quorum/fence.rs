@@ -22,7 +22,8 @@ pub const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// The condition under which a replica may continue without a peer that does not respond.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Requirement {
-    /// Nothing: the peer has durably recorded that it may not be promoted.
+    /// No fencing or consent is needed, because the peer has durably recorded that it may not be
+    /// promoted.
     Nothing,
     /// The peer must be fenced.
     Fence,
@@ -31,7 +32,7 @@ pub enum Requirement {
 }
 
 /// Returns what `replica` needs before it may continue alone.
-pub fn requirement(replica: &Replica) -> Requirement {
+pub fn requirement_to_continue_alone(replica: &Replica) -> Requirement {
     match replica.lease_holder {
         LeaseHolder::Here => Requirement::Nothing,
         LeaseHolder::Quorum if !replica.rebooted && !is_released_secondary(replica) => {
@@ -60,10 +61,10 @@ pub fn may_reclaim_lease(local: &Replica, peer: &Replica) -> bool {
         && is_released_secondary(peer)
 }
 
-/// Returns the part of the configured delay that applies to `local`: all of it on the node that is
-/// listed later, and none on the other. It does not depend on the module, so all modules agree on
-/// the survivor.
-pub fn delay_of(local: NodeId, peer: NodeId, configured: Duration) -> Duration {
+/// Returns the part of the configured fencing delay that applies to `local`: all of it on the node
+/// that is listed later, and none on the other. It does not depend on the module, so all modules
+/// agree on the survivor.
+pub fn local_fence_delay(local: NodeId, peer: NodeId, configured: Duration) -> Duration {
     if local > peer {
         configured
     } else {
@@ -71,18 +72,23 @@ pub fn delay_of(local: NodeId, peer: NodeId, configured: Duration) -> Duration {
     }
 }
 
-/// Returns the longest time for which a primary's I/O is suspended until one run of the agent
+/// Returns the longest time for which a primary's I/O is suspended until one run of the fence agent
 /// against a silent peer has ended.
-pub fn longest_suspension(profile: &Profile, delay: Duration, timeout: Duration) -> Duration {
-    silence_needed(profile, delay, true) + timeout
+pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Duration) -> Duration {
+    required_silence_before_fencing(profile, delay, true) + timeout
 }
 
-/// Returns how long a request waits for a sign of life before it may run the agent.
+/// Returns how long the peer must stay silent after an arbitration request begins before the fence
+/// agent may run.
 ///
-/// A primary begins its request after `degrade` and a secondary after `promote`, so both reach the
-/// end of this wait at the same time. A primary whose connection was reset begins `degrade`
-/// earlier, which must not shorten the delay.
-fn silence_needed(profile: &Profile, delay: Duration, is_serving: bool) -> Duration {
+/// A primary begins its request after the profile's `degrade` time and a secondary after its
+/// `promote` time, so both reach the end of this wait at the same time. A primary whose connection
+/// was reset begins `degrade` earlier, which must not shorten the delay.
+fn required_silence_before_fencing(
+    profile: &Profile,
+    delay: Duration,
+    is_serving: bool,
+) -> Duration {
     match (is_serving, delay.is_zero()) {
         (true, true) => profile.promote,
         (true, false) => profile.promote + profile.degrade + delay,
@@ -93,9 +99,10 @@ fn silence_needed(profile: &Profile, delay: Duration, is_serving: bool) -> Durat
 /// A query to the fencing state that all modules of a node share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceQuery {
-    /// A lower bound of the time since the last contact with the peer. Older results do not count.
+    /// A lower bound of the time since the last contact with the peer. Runs of the fence agent that
+    /// started before that contact do not count.
     pub since_contact: Duration,
-    /// Whether the agent may be run if no result counts.
+    /// Whether the fence agent may be started if no earlier run proves that the peer is off.
     pub may_run: bool,
 }
 
@@ -124,7 +131,7 @@ impl FenceWait {
         }
     }
 
-    pub(super) fn resumed(self, now: Moment) -> FenceWait {
+    pub(super) fn resumed_after_pause(self, now: Moment) -> FenceWait {
         FenceWait {
             listening_since: now,
             ..self
@@ -132,20 +139,21 @@ impl FenceWait {
     }
 
     /// Records that the peer has refused the request. Such a peer is never fenced.
-    pub(super) fn peer_refused(&mut self, now: Moment) {
+    pub(super) fn record_peer_refusal(&mut self, now: Moment) {
         self.last_seen = Some(now);
         self.is_fenced = false;
     }
 
-    /// Records that the peer is reachable. This defers fencing for a quarter of `hold` at most: a
-    /// peer with a failed disk can never record its consent, and must not stop the service.
-    pub(super) fn peer_reachable(&mut self, now: Moment, profile: &Profile) {
+    /// Records that the peer is reachable. This defers fencing for at most a quarter of the I/O
+    /// suspend timeout: a peer with a failed disk can never record its consent, and must not stop
+    /// the service.
+    pub(super) fn record_peer_reachable(&mut self, now: Moment, profile: &Profile) {
         if now.saturating_sub(self.began) < profile.suspend_timeout / 4 {
-            self.peer_refused(now);
+            self.record_peer_refusal(now);
         }
     }
 
-    pub(super) fn peer_fenced(&mut self) {
+    pub(super) fn record_peer_fenced(&mut self) {
         self.is_fenced = true;
     }
 
@@ -153,14 +161,19 @@ impl FenceWait {
         self.is_fenced
     }
 
-    pub(super) fn query(&self, now: Moment, profile: &Profile, is_serving: bool) -> FenceQuery {
+    pub(super) fn build_query(
+        &self,
+        now: Moment,
+        profile: &Profile,
+        is_serving: bool,
+    ) -> FenceQuery {
         let silence = now.saturating_sub(self.last_seen.unwrap_or(self.began));
         FenceQuery {
             since_contact: match self.last_seen {
                 Some(_) => silence,
                 None => silence + self.earlier_silence,
             },
-            may_run: silence >= silence_needed(profile, self.delay, is_serving)
+            may_run: silence >= required_silence_before_fencing(profile, self.delay, is_serving)
                 && now.saturating_sub(self.listening_since) >= profile.degrade,
         }
     }
@@ -169,7 +182,7 @@ impl FenceWait {
 /// One run of the fence agent. Times are those of a clock that all processes of the node share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// When the agent was started.
+    /// When the fence agent was started.
     pub started: Moment,
     /// The progress of the run.
     pub state: AttemptState,
@@ -179,16 +192,16 @@ pub struct Attempt {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AttemptState {
-    /// The agent is running, or the process that started it has died.
+    /// The fence agent is running, or the process that started it has died.
     Running {
         /// When the agent's timeout expires.
         deadline: Moment,
     },
-    /// The peer was off at some time after the start.
+    /// The fence agent succeeded, so the peer was off at some time after the agent started.
     Succeeded,
-    /// The agent failed or timed out.
+    /// The fence agent failed or timed out.
     Failed {
-        /// When it ended.
+        /// When the fence agent exited or timed out.
         ended: Moment,
     },
 }
@@ -198,17 +211,18 @@ pub enum AttemptState {
 pub enum FenceStep {
     /// Report that the peer is fenced.
     Fenced,
-    /// Start the agent.
+    /// Start the fence agent.
     Run,
     /// Do nothing until the next query.
     Wait,
 }
 
-/// Decides on `query`, given the node's latest attempt.
+/// Decides whether the peer counts as fenced or the fence agent must run, given the agent's latest
+/// run on this node.
 ///
-/// A success counts only if the agent was *started* after the last contact. Its end proves
-/// nothing, because the peer may reboot and resynchronise before a slow agent exits.
-pub fn next_step(latest: Option<Attempt>, query: FenceQuery, now: Moment) -> FenceStep {
+/// A success counts only if the agent was *started* after the last contact. Its end proves nothing,
+/// because the peer may reboot and resynchronise before a slow agent exits.
+pub fn decide_fence_step(latest: Option<Attempt>, query: FenceQuery, now: Moment) -> FenceStep {
     if let Some(Attempt { started, state }) = latest {
         match state {
             AttemptState::Succeeded if now.saturating_sub(started) <= query.since_contact => {
@@ -241,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_result_counts_only_if_the_agent_started_after_the_last_contact() {
+    fn fencing_counts_only_if_the_agent_started_after_the_last_contact() {
         let success = Some(Attempt {
             started: secs(10),
             state: AttemptState::Succeeded,
@@ -251,10 +265,13 @@ mod tests {
             may_run: true,
         };
         assert_eq!(
-            next_step(success, query(secs(11)), secs(20)),
+            decide_fence_step(success, query(secs(11)), secs(20)),
             FenceStep::Fenced
         );
-        assert_eq!(next_step(success, query(secs(9)), secs(20)), FenceStep::Run);
+        assert_eq!(
+            decide_fence_step(success, query(secs(9)), secs(20)),
+            FenceStep::Run
+        );
     }
 
     #[test]
@@ -271,22 +288,22 @@ mod tests {
                 started: secs(10),
                 state,
             });
-            assert_eq!(next_step(latest, query, secs(16)), FenceStep::Wait);
-            assert_eq!(next_step(latest, query, secs(17)), FenceStep::Run);
+            assert_eq!(decide_fence_step(latest, query, secs(16)), FenceStep::Wait);
+            assert_eq!(decide_fence_step(latest, query, secs(17)), FenceStep::Run);
         }
     }
 
     #[test]
-    fn a_reachable_peer_is_fenced_only_if_it_never_decides() {
+    fn reachable_peer_is_fenced_only_if_it_neither_consents_nor_refuses() {
         let first_run = |refuses: bool| {
             let mut wait = FenceWait::new(Duration::ZERO, Duration::ZERO, Moment::ZERO);
             (0..LAN.suspend_timeout.as_secs()).map(secs).find(|&now| {
                 if refuses {
-                    wait.peer_refused(now);
+                    wait.record_peer_refusal(now);
                 } else {
-                    wait.peer_reachable(now, &LAN);
+                    wait.record_peer_reachable(now, &LAN);
                 }
-                wait.query(now, &LAN, true).may_run
+                wait.build_query(now, &LAN, true).may_run
             })
         };
         assert_eq!(first_run(true), None);
@@ -294,10 +311,11 @@ mod tests {
     }
 
     #[test]
-    fn the_delay_separates_the_nodes_in_every_profile_and_role() {
+    fn delayed_node_fences_later_in_every_profile_and_role() {
         let delay = secs(5);
         for profile in [Profile::FAST, LAN, Profile::VIRTUAL, Profile::WAN] {
-            let wait = |delay, is_serving| silence_needed(&profile, delay, is_serving);
+            let wait =
+                |delay, is_serving| required_silence_before_fencing(&profile, delay, is_serving);
             let latest_undelayed = (profile.degrade + wait(Duration::ZERO, true))
                 .max(profile.promote + wait(Duration::ZERO, false));
             let earliest_delayed = wait(delay, true).min(profile.promote + wait(delay, false));

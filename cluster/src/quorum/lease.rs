@@ -63,8 +63,8 @@ pub enum LeaseAction {
 enum Stage {
     /// The primary holds the lease and is polling the quorum.
     HeldByPrimary,
-    /// Waiting for the secondary to confirm that it makes no claim, after the witness reported this
-    /// incarnation and version.
+    /// Waiting for the secondary to confirm that it makes no claim to the failover lease, after the
+    /// witness reported this storage ID (`incarnation`) and record version.
     Confirming { incarnation: Uuid, version: u64 },
     /// The pair is being registered with the witness.
     Registering { incarnation: Uuid, version: u64 },
@@ -147,12 +147,12 @@ impl FailoverLease {
     /// Handles a failed [`LeaseAction::Record`], after which the disk may hold either value. After
     /// a delay, the secondary releases its claim and the protocol restarts.
     pub fn on_record_failed(&mut self, now: Moment) {
-        self.disarm(now, &mut Vec::new());
+        self.begin_return_to_primary(now, &mut Vec::new());
     }
 
     /// Processes an event and returns the actions. For a response from the quorum, `now` may be as
     /// early as the time of the request.
-    pub fn step(&mut self, now: Moment, event: &LeaseEvent) -> Vec<LeaseAction> {
+    pub fn handle_event(&mut self, now: Moment, event: &LeaseEvent) -> Vec<LeaseAction> {
         let mut actions = Vec::new();
         match event {
             LeaseEvent::Witness(reply) => self.on_witness_reply(now, reply, &mut actions),
@@ -163,7 +163,7 @@ impl FailoverLease {
             LeaseEvent::Message(message) => self.on_peer_message(now, *message, &mut actions),
             LeaseEvent::Pong | LeaseEvent::Tick => {}
         }
-        self.tick(now, &mut actions);
+        self.handle_timers(now, &mut actions);
         actions
     }
 
@@ -183,12 +183,13 @@ impl FailoverLease {
                     record.generation == self.generation && record.in_sync.len() == 2
                 };
                 match self.stage {
-                    // The query was sent before the registration.
+                    // Ignore a stale reply, whose query was sent before the pair registered with
+                    // the witness.
                     Stage::Armed if now < self.registered_at => {}
                     // The witness has lost its records, or the record was modified by another
                     // party.
                     Stage::Armed if !record.as_ref().is_some_and(is_current) => {
-                        self.disarm(now, actions)
+                        self.begin_return_to_primary(now, actions)
                     }
                     Stage::Armed => {}
                     _ => self.on_quorum_reachable(
@@ -271,7 +272,7 @@ impl FailoverLease {
         self.send_to_peer(now, LeaseMessage::Take(self.round), actions);
     }
 
-    fn disarm(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+    fn begin_return_to_primary(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         self.round += 1;
         self.stage = Stage::Disarming;
         self.send_to_peer(now, LeaseMessage::Give(self.round), actions);
@@ -282,7 +283,7 @@ impl FailoverLease {
         actions.push(LeaseAction::Send(message));
     }
 
-    fn tick(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
+    fn handle_timers(&mut self, now: Moment, actions: &mut Vec<LeaseAction>) {
         let quorum_unreachable =
             now.saturating_sub(self.quorum_seen_at) >= self.profile.witness_away;
         match self.stage {
@@ -290,13 +291,13 @@ impl FailoverLease {
                 self.on_quorum_reachable(now, Uuid::nil(), 0, actions)
             }
             Stage::Armed | Stage::Arming if quorum_unreachable && self.kind != QuorumKind::None => {
-                self.disarm(now, actions)
+                self.begin_return_to_primary(now, actions)
             }
             // The secondary's daemon may have restarted and forgotten the round, so start a new
             // one.
             Stage::Arming if now.saturating_sub(self.registered_at) >= self.arming_timeout => {
                 self.arming_timeout *= 2;
-                self.disarm(now, actions);
+                self.begin_return_to_primary(now, actions);
             }
             Stage::Registering { .. } if quorum_unreachable => self.stage = Stage::HeldByPrimary,
             _ => {}
@@ -372,8 +373,8 @@ impl SecondaryLease {
                 self.released_round = number;
                 Some((LeaseHolder::Peer, LeaseMessage::Given(number)))
             }
-            // Accept only the latest round. A delayed `Take` would rearm a lease that has since
-            // been disarmed.
+            // Accept only the latest round. A delayed `Take` would let the secondary claim a lease
+            // that has since returned to the primary.
             LeaseMessage::Take(number) if number == self.released_round => {
                 Some((LeaseHolder::Quorum, LeaseMessage::Taken(number)))
             }

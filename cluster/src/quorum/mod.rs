@@ -15,7 +15,7 @@ pub mod witness;
 
 pub use request::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
-    LeadRefusal, LeadRequest, decide_consent, witness_notice,
+    LeadRefusal, LeadRequest, build_witness_notice, decide_consent,
 };
 
 use serde::{Deserialize, Serialize};

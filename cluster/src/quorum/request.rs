@@ -7,11 +7,12 @@
 //! This module also contains the peer's side, [`decide_consent`]. Consent is irrevocable, and is
 //! durable before it is sent.
 
-use super::fence::{FenceQuery, FenceWait, Requirement, requirement};
+use super::fence::{FenceQuery, FenceWait, Requirement, requirement_to_continue_alone};
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
 use crate::replica::{
-    Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica, elect, relation,
+    Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica, compare_histories,
+    elect_primary,
 };
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
@@ -72,7 +73,8 @@ pub enum LeadDecision {
         /// history ([`crate::replica::Identity::begin_generation`]).
         superseded: Vec<Generation>,
     },
-    /// Another history has won, so this node's data is outdated.
+    /// The request was refused because another generation has been granted or the peer has newer
+    /// data, so this node's data is outdated.
     Refused {
         /// The reason, as a message for the operator.
         reason: &'static str,
@@ -95,7 +97,7 @@ enum WitnessResponse {
 ///
 /// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
 /// learns that it is outdated.
-pub fn witness_notice(by: NodeId, replica: &Replica) -> Option<witness::WitnessRequest> {
+pub fn build_witness_notice(by: NodeId, replica: &Replica) -> Option<witness::WitnessRequest> {
     let next = replica.current?;
     Some(witness::WitnessRequest::Claim {
         by,
@@ -113,7 +115,7 @@ pub struct LeadRequest {
     started_at: Moment,
     peer_queried_at: Option<Moment>,
     quorum_queried_at: Option<Moment>,
-    /// The time of the peer's last temporary refusal.
+    /// The time of the peer's last temporary refusal of consent.
     peer_refused_at: Option<Moment>,
     peer_decision: Option<LeadDecision>,
     witness_response: WitnessResponse,
@@ -129,8 +131,8 @@ pub struct LeadRequest {
 }
 
 impl LeadRequest {
-    /// Creates a request. `consent_request.next` must already be durable as the replica's intent.
-    /// `is_late` is true if the peer may have been lost long ago.
+    /// Creates a request to start generation `consent_request.next`, which must already be durable
+    /// as the replica's intent. `is_late` is true if the peer may have been lost long ago.
     pub fn new(
         kind: QuorumKind,
         profile: Profile,
@@ -155,8 +157,9 @@ impl LeadRequest {
         }
     }
 
-    /// Makes a request without a quorum depend on fencing. `delay` is this node's fencing delay,
-    /// and `since_contact` a lower bound of the time since the last contact with the peer.
+    /// Makes the grant depend on fencing the peer, for a cluster without a quorum. `delay` is this
+    /// node's fencing delay, and `since_contact` a lower bound of the time since the last contact
+    /// with the peer.
     pub fn with_fencing(mut self, delay: Duration, since_contact: Duration) -> LeadRequest {
         self.fence = Some(FenceWait::new(delay, since_contact, self.started_at));
         self
@@ -164,9 +167,9 @@ impl LeadRequest {
 
     /// Returns the same request, restarted and marked as late. Use it after a pause of this
     /// process, during which the absence of responses proves nothing.
-    pub fn restarted_late(&self, now: Moment) -> LeadRequest {
+    pub fn restart_after_pause(&self, now: Moment) -> LeadRequest {
         LeadRequest {
-            fence: self.fence.map(|fence| fence.resumed(now)),
+            fence: self.fence.map(|fence| fence.resumed_after_pause(now)),
             ..LeadRequest::new(
                 self.kind,
                 self.profile,
@@ -187,14 +190,15 @@ impl LeadRequest {
         self.started_at
     }
 
-    /// Returns true if the peer is alive and has recently refused temporarily.
+    /// Returns true if the peer is alive and has recently refused its consent for a temporary
+    /// reason.
     pub fn has_peer_refused(&self, now: Moment) -> bool {
         self.peer_refused_at
             .is_some_and(|at| now.saturating_sub(at) < self.profile.promote)
     }
 
     /// Processes an event. Returns the messages to send, and the decision if there is one.
-    pub fn step(
+    pub fn handle_event(
         &mut self,
         now: Moment,
         event: ArbitrationEvent,
@@ -208,17 +212,20 @@ impl LeadRequest {
             ArbitrationEvent::PeerHeartbeat => {
                 self.peer_seen = true;
                 if let Some(fence) = &mut self.fence {
-                    fence.peer_reachable(now, &self.profile);
+                    fence.record_peer_reachable(now, &self.profile);
                 }
             }
-            ArbitrationEvent::Fenced => self.fence.iter_mut().for_each(FenceWait::peer_fenced),
+            ArbitrationEvent::Fenced => self
+                .fence
+                .iter_mut()
+                .for_each(FenceWait::record_peer_fenced),
             ArbitrationEvent::Peer(..) | ArbitrationEvent::Tick => {}
         }
-        let decision = self.evaluate(now);
+        let decision = self.evaluate_decision(now);
         let messages = if decision.is_some() {
             Vec::new()
         } else {
-            self.due_messages(now)
+            self.collect_due_messages(now)
         };
         (messages, decision)
     }
@@ -241,7 +248,7 @@ impl LeadRequest {
             ) => {
                 self.peer_refused_at = Some(now);
                 if let Some(fence) = &mut self.fence {
-                    fence.peer_refused(now);
+                    fence.record_peer_refusal(now);
                 }
             }
         }
@@ -322,7 +329,7 @@ impl LeadRequest {
             && !(self.consent_request.from.replica.rebooted && self.kind.keeps_records())
     }
 
-    fn evaluate(&self, now: Moment) -> Option<LeadDecision> {
+    fn evaluate_decision(&self, now: Moment) -> Option<LeadDecision> {
         if self.peer_decision.is_some() {
             return self.peer_decision.clone();
         }
@@ -345,8 +352,8 @@ impl LeadRequest {
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
         match (self.kind, self.witness_response) {
             (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
-            // Wait before giving up, because the peer's response may show that it has abandoned the
-            // winning claim.
+            // The witness refused. Wait before giving up, because the peer's response may show that
+            // it has abandoned the claim that the witness granted.
             (QuorumKind::Witness, WitnessResponse::Refused(at))
                 if now.saturating_sub(at) >= self.profile.peer_timeout =>
             {
@@ -368,7 +375,7 @@ impl LeadRequest {
         }
     }
 
-    fn due_messages(&mut self, now: Moment) -> Vec<ArbitrationMessage> {
+    fn collect_due_messages(&mut self, now: Moment) -> Vec<ArbitrationMessage> {
         let due =
             |at: Option<Moment>| at.is_none_or(|at| now.saturating_sub(at) >= self.profile.resend);
         let (query_peer, query_quorum) = (
@@ -384,7 +391,7 @@ impl LeadRequest {
             self.quorum_queried_at = Some(now);
             match self.kind {
                 QuorumKind::None => {
-                    messages.extend(self.fence_query(now).map(ArbitrationMessage::Fence))
+                    messages.extend(self.build_fence_query(now).map(ArbitrationMessage::Fence))
                 }
                 QuorumKind::Tiebreaker => messages.push(ArbitrationMessage::Ping),
                 QuorumKind::Witness => {
@@ -407,11 +414,11 @@ impl LeadRequest {
         messages
     }
 
-    fn fence_query(&self, now: Moment) -> Option<FenceQuery> {
+    fn build_fence_query(&self, now: Moment) -> Option<FenceQuery> {
         let from = &self.consent_request.from;
         let fence = self.fence?;
-        (requirement(&from.replica) == Requirement::Fence)
-            .then(|| fence.query(now, &self.profile, from.serving))
+        (requirement_to_continue_alone(&from.replica) == Requirement::Fence)
+            .then(|| fence.build_query(now, &self.profile, from.serving))
     }
 
     /// Returns true if the quorum may be queried. A claim cannot be withdrawn, so a node that is
@@ -468,15 +475,15 @@ pub fn decide_consent(
     resolves_split_brain: bool,
 ) -> ConsentResponse {
     let yes = || ConsentResponse::Yes {
-        abandoned: local.replica.attempts(),
+        abandoned: local.replica.requested_generations(),
     };
     let peer = &consent_request.from;
-    // Consent was already given. It is not enough that the generation is in the history, because it
-    // may have been abandoned or superseded since.
+    // Repeat a consent that was already given. It is not enough that the generation is in the
+    // history, because it may have been abandoned or superseded since.
     if local.replica.yielded_to == Some(consent_request.next) {
         return yes();
     }
-    match relation(&local.replica, &peer.replica) {
+    match compare_histories(&local.replica, &peer.replica) {
         Relation::Ahead => ConsentResponse::No(LeadRefusal::Newer),
         _ if local.serving => ConsentResponse::No(LeadRefusal::Serving),
         Relation::Same if peer.serving => yes(),
@@ -490,7 +497,7 @@ pub fn decide_consent(
         }
         Relation::Diverged { .. } if resolves_split_brain && peer.serving => yes(),
         Relation::Same | Relation::Diverged { .. } => {
-            match elect(local, peer, resolves_split_brain) {
+            match elect_primary(local, peer, resolves_split_brain) {
                 Election::Peer => yes(),
                 Election::Local => ConsentResponse::No(LeadRefusal::Leads),
                 Election::NoWinner(_) => ConsentResponse::No(LeadRefusal::Parted),

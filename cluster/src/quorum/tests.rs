@@ -10,7 +10,7 @@ use uuid::Uuid;
 const MODULE: Uuid = Uuid::from_u128(77);
 const LAN: Profile = Profile::LAN;
 
-fn generation(number: u128) -> Generation {
+fn numbered_generation(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
@@ -19,11 +19,11 @@ fn ms(ms: u64) -> Moment {
 }
 
 /// Returns a pair that is in sync in generation 1, with the lease at the quorum.
-fn pair() -> (Candidate, Candidate) {
-    let mut primary = Replica::first(generation(1));
+fn in_sync_pair() -> (Candidate, Candidate) {
+    let mut primary = Replica::first_primary(numbered_generation(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
-    secondary.adopt(&primary);
+    secondary.sync_from(&primary);
     primary.lease_holder = LeaseHolder::Quorum;
     secondary.lease_holder = LeaseHolder::Quorum;
     let candidate = |node, replica, serving| Candidate {
@@ -36,13 +36,13 @@ fn pair() -> (Candidate, Candidate) {
 }
 
 fn registered_witness() -> Witness {
-    let mut witness = Witness::blank(Uuid::from_u128(1));
-    let (reply, changed) = witness.handle(MODULE, &register(1, 0, 1));
+    let mut witness = Witness::without_records(Uuid::from_u128(1));
+    let (reply, changed) = witness.handle_request(MODULE, &register_request(1, 0, 1));
     assert_eq!(
         (reply, changed),
         (
             Reply::Granted {
-                generation: generation(1)
+                generation: numbered_generation(1)
             },
             true
         )
@@ -50,9 +50,12 @@ fn registered_witness() -> Witness {
     witness
 }
 
-fn register(incarnation: u128, version: u64, number: u128) -> WitnessRequest {
-    let (incarnation, generation, primary) =
-        (Uuid::from_u128(incarnation), generation(number), NodeId(1));
+fn register_request(incarnation: u128, version: u64, number: u128) -> WitnessRequest {
+    let (incarnation, generation, primary) = (
+        Uuid::from_u128(incarnation),
+        numbered_generation(number),
+        NodeId(1),
+    );
     WitnessRequest::Register {
         incarnation,
         version,
@@ -62,12 +65,15 @@ fn register(incarnation: u128, version: u64, number: u128) -> WitnessRequest {
     }
 }
 
-fn claim(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
-    let lineage = lineage.iter().map(|&number| generation(number)).collect();
+fn claim_request(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
+    let lineage = lineage
+        .iter()
+        .map(|&number| numbered_generation(number))
+        .collect();
     WitnessRequest::Claim {
         by: NodeId(by),
         lineage,
-        next: generation(next),
+        next: numbered_generation(next),
     }
 }
 
@@ -76,55 +82,65 @@ fn first_claim_wins_and_is_idempotent() {
     let mut witness = registered_witness();
     for changed in [true, false] {
         assert_eq!(
-            witness.handle(MODULE, &claim(2, &[1], 2)),
+            witness.handle_request(MODULE, &claim_request(2, &[1], 2)),
             (
                 Reply::Granted {
-                    generation: generation(2)
+                    generation: numbered_generation(2)
                 },
                 changed
             )
         );
     }
-    let (reply, _) = witness.handle(MODULE, &claim(1, &[1], 3));
+    let (reply, _) = witness.handle_request(MODULE, &claim_request(1, &[1], 3));
     assert!(matches!(reply, Reply::Refused { record } if record.primary == NodeId(2)));
     // Delayed and duplicated requests change nothing.
-    let (_, changed) = witness.handle(MODULE, &register(1, 0, 1));
+    let (_, changed) = witness.handle_request(MODULE, &register_request(1, 0, 1));
     assert!(!changed);
 }
 
 #[test]
 fn only_up_to_date_node_may_claim() {
     let mut witness = registered_witness();
-    witness.handle(MODULE, &claim(1, &[1], 2));
+    witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert!(
         matches!(
-            witness.handle(MODULE, &claim(2, &[2, 1], 3)).0,
+            witness
+                .handle_request(MODULE, &claim_request(2, &[2, 1], 3))
+                .0,
             Reply::Refused { .. }
         ),
         "the node is not in sync with the recorded generation"
     );
     assert!(matches!(
-        witness.handle(MODULE, &claim(1, &[4, 2], 5)).0,
+        witness
+            .handle_request(MODULE, &claim_request(1, &[4, 2], 5))
+            .0,
         Reply::Granted { .. }
     ));
 }
 
 #[test]
-fn blank_witness_grants_nothing_until_pair_registers() {
-    let mut witness = Witness::blank(Uuid::from_u128(2));
-    assert_eq!(witness.handle(MODULE, &claim(1, &[1], 2)).0, Reply::Blank);
+fn witness_without_records_grants_nothing_until_pair_registers() {
+    let mut witness = Witness::without_records(Uuid::from_u128(2));
     assert_eq!(
-        witness.handle(MODULE, &register(1, 0, 1)).0,
+        witness.handle_request(MODULE, &claim_request(1, &[1], 2)).0,
+        Reply::Blank
+    );
+    assert_eq!(
+        witness.handle_request(MODULE, &register_request(1, 0, 1)).0,
         Reply::Blank,
         "the request refers to the previous incarnation"
     );
-    assert_eq!(witness.handle(MODULE, &register(1, 3, 1)).0, Reply::Blank);
+    assert_eq!(
+        witness.handle_request(MODULE, &register_request(1, 3, 1)).0,
+        Reply::Blank
+    );
     assert!(matches!(
-        witness.handle(MODULE, &register(2, 0, 1)).0,
+        witness.handle_request(MODULE, &register_request(2, 0, 1)).0,
         Reply::Granted { .. }
     ));
     assert!(matches!(
-        witness.handle(MODULE, &claim(2, &[1], 2)).0,
+        witness.handle_request(MODULE, &claim_request(2, &[1], 2)).0,
         Reply::Granted { .. }
     ));
 }
@@ -132,13 +148,13 @@ fn blank_witness_grants_nothing_until_pair_registers() {
 #[test]
 fn registration_overrides_only_the_observed_record_version() {
     let mut witness = registered_witness();
-    witness.handle(MODULE, &claim(2, &[1], 9));
+    witness.handle_request(MODULE, &claim_request(2, &[1], 9));
     assert!(matches!(
-        witness.handle(MODULE, &register(1, 1, 4)).0,
+        witness.handle_request(MODULE, &register_request(1, 1, 4)).0,
         Reply::Refused { .. }
     ));
     assert!(matches!(
-        witness.handle(MODULE, &register(1, 2, 4)).0,
+        witness.handle_request(MODULE, &register_request(1, 2, 4)).0,
         Reply::Granted { .. }
     ));
 }
@@ -146,28 +162,28 @@ fn registration_overrides_only_the_observed_record_version() {
 #[test]
 fn empty_or_oversized_lineage_is_malformed() {
     let mut witness = registered_witness();
-    let lineage = vec![generation(1); witness::MAX_LINEAGE + 1];
+    let lineage = vec![numbered_generation(1); witness::MAX_LINEAGE + 1];
     assert_eq!(
         witness
-            .handle(
+            .handle_request(
                 MODULE,
                 &WitnessRequest::Claim {
                     by: NodeId(1),
                     lineage,
-                    next: generation(2)
+                    next: numbered_generation(2)
                 }
             )
             .0,
         Reply::Malformed
     );
     assert_eq!(
-        witness.handle(MODULE, &claim(1, &[], 2)).0,
+        witness.handle_request(MODULE, &claim_request(1, &[], 2)).0,
         Reply::Malformed
     );
 }
 
 fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
-    let next = from.replica.record_intent(generation(next));
+    let next = from.replica.record_intent(numbered_generation(next));
     LeadRequest::new(
         kind,
         LAN,
@@ -182,10 +198,10 @@ fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequ
 
 #[test]
 fn secondary_consents_to_suspended_primary() {
-    let (mut primary, mut secondary) = pair();
-    secondary.replica.record_intent(generation(3));
+    let (mut primary, mut secondary) = in_sync_pair();
+    secondary.replica.record_intent(numbered_generation(3));
     let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
-    let (messages, decision) = request.step(ms(0), ArbitrationEvent::Tick);
+    let (messages, decision) = request.handle_event(ms(0), ArbitrationEvent::Tick);
     assert!(decision.is_none());
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
@@ -198,7 +214,7 @@ fn secondary_consents_to_suspended_primary() {
     assert_eq!(
         response,
         ConsentResponse::Yes {
-            abandoned: vec![generation(3)]
+            abandoned: vec![numbered_generation(3)]
         }
     );
     secondary.replica.yield_to(consent_request.next);
@@ -210,7 +226,7 @@ fn secondary_consents_to_suspended_primary() {
         ),
         "a repeated request must get the same consent"
     );
-    let (_, decision) = request.step(
+    let (_, decision) = request.handle_event(
         ms(10),
         ArbitrationEvent::Peer(consent_request.next, response),
     );
@@ -218,24 +234,24 @@ fn secondary_consents_to_suspended_primary() {
         decision,
         Some(LeadDecision::Granted {
             by: Granter::Peer,
-            superseded: vec![generation(3)]
+            superseded: vec![numbered_generation(3)]
         })
     );
 }
 
-/// Regression test from the simulator: a primary that had continued, and had recorded the peer's
-/// claim as abandoned, consented to that claim.
+/// Regression test from the simulator: a primary that had continued degraded, and had recorded the
+/// peer's requested generation as abandoned, still consented to that generation.
 #[test]
 fn abandoned_claim_gets_no_consent() {
-    let (mut primary, mut secondary) = pair();
+    let (mut primary, mut secondary) = in_sync_pair();
     let mut late = start_request(QuorumKind::Witness, &mut secondary, 3);
-    let (messages, _) = late.step(ms(0), ArbitrationEvent::Tick);
+    let (messages, _) = late.handle_event(ms(0), ArbitrationEvent::Tick);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
     };
     primary
         .replica
-        .begin_generation(generation(2), &[generation(3)]);
+        .begin_generation(numbered_generation(2), &[numbered_generation(3)]);
     primary.serving = false;
     assert_eq!(
         decide_consent(&primary, consent_request, false),
@@ -245,25 +261,25 @@ fn abandoned_claim_gets_no_consent() {
 
 #[test]
 fn promotion_queries_peer_first_and_waits_for_live_peer() {
-    let (primary, mut secondary) = pair();
+    let (primary, mut secondary) = in_sync_pair();
     let mut request = start_request(QuorumKind::Witness, &mut secondary, 3);
-    let (messages, _) = request.step(ms(0), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(ms(0), ArbitrationEvent::Tick);
     assert_eq!(messages.len(), 1);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
     };
     let response = decide_consent(&primary, consent_request, false);
     assert_eq!(response, ConsentResponse::No(LeadRefusal::Serving));
-    request.step(
+    request.handle_event(
         ms(10),
         ArbitrationEvent::Peer(consent_request.next, response),
     );
-    let (messages, _) = request.step(ms(500), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(ms(500), ArbitrationEvent::Tick);
     assert!(
         matches!(messages[..], [ArbitrationMessage::Peer(_)]),
         "no claim may be made while the primary responds: {messages:?}"
     );
-    let (messages, _) = request.step(ms(1600), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(ms(1600), ArbitrationEvent::Tick);
     assert!(
         matches!(
             messages[..],
@@ -275,37 +291,37 @@ fn promotion_queries_peer_first_and_waits_for_live_peer() {
 
 #[test]
 fn refused_claim_waits_for_peer_response() {
-    let (mut primary, secondary) = pair();
+    let (mut primary, secondary) = in_sync_pair();
     let mut witness = registered_witness();
-    witness.handle(MODULE, &claim(2, &[1], 3));
+    witness.handle_request(MODULE, &claim_request(2, &[1], 3));
     let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
-    let (reply, _) = witness.handle(MODULE, &claim(1, &[1], 2));
+    let (reply, _) = witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert_eq!(
         request
-            .step(ms(5), ArbitrationEvent::Witness(reply.clone()))
+            .handle_event(ms(5), ArbitrationEvent::Witness(reply.clone()))
             .1,
         None
     );
     let mut later = request.clone();
     let yes = ConsentResponse::Yes {
-        abandoned: vec![generation(3)],
+        abandoned: vec![numbered_generation(3)],
     };
     assert!(matches!(
         request
-            .step(ms(20), ArbitrationEvent::Peer(generation(2), yes))
+            .handle_event(ms(20), ArbitrationEvent::Peer(numbered_generation(2), yes))
             .1,
         Some(LeadDecision::Granted { .. })
     ));
     assert!(matches!(
-        later.step(ms(300), ArbitrationEvent::Tick).1,
+        later.handle_event(ms(300), ArbitrationEvent::Tick).1,
         Some(LeadDecision::Refused { .. })
     ));
     drop(secondary);
 }
 
 #[test]
-fn local_lease_suffices_unless_disk_may_be_stale() {
-    let (mut primary, _) = pair();
+fn local_lease_grants_unless_reboot_requires_witness_confirmation() {
+    let (mut primary, _) = in_sync_pair();
     primary.replica.lease_holder = LeaseHolder::Here;
     let granted = |by| {
         Some(LeadDecision::Granted {
@@ -315,20 +331,20 @@ fn local_lease_suffices_unless_disk_may_be_stale() {
     };
     assert_eq!(
         start_request(QuorumKind::Witness, &mut primary, 2)
-            .step(ms(0), ArbitrationEvent::Tick)
+            .handle_event(ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
     primary.replica.rebooted = true;
     assert_eq!(
         start_request(QuorumKind::Witness, &mut primary, 2)
-            .step(ms(0), ArbitrationEvent::Tick)
+            .handle_event(ms(0), ArbitrationEvent::Tick)
             .1,
         None
     );
     assert_eq!(
         start_request(QuorumKind::None, &mut primary, 2)
-            .step(ms(0), ArbitrationEvent::Tick)
+            .handle_event(ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
@@ -336,7 +352,7 @@ fn local_lease_suffices_unless_disk_may_be_stale() {
 
 #[test]
 fn only_peer_can_grant_while_it_holds_lease() {
-    let (_, mut secondary) = pair();
+    let (_, mut secondary) = in_sync_pair();
     secondary.replica.lease_holder = LeaseHolder::Peer;
     for kind in [
         QuorumKind::None,
@@ -345,7 +361,7 @@ fn only_peer_can_grant_while_it_holds_lease() {
     ] {
         let mut request = start_request(kind, &mut secondary, 3);
         for now in (0..20_000).step_by(100) {
-            let (messages, decision) = request.step(ms(now), ArbitrationEvent::Pong);
+            let (messages, decision) = request.handle_event(ms(now), ArbitrationEvent::Pong);
             assert_eq!(decision, None, "{kind:?}");
             assert!(
                 messages
@@ -359,11 +375,14 @@ fn only_peer_can_grant_while_it_holds_lease() {
 
 #[test]
 fn silent_peer_suffices_without_quorum() {
-    let (mut primary, _) = pair();
+    let (mut primary, _) = in_sync_pair();
     let mut request = start_request(QuorumKind::None, &mut primary, 2);
-    assert_eq!(request.step(ms(100), ArbitrationEvent::Tick).1, None);
+    assert_eq!(
+        request.handle_event(ms(100), ArbitrationEvent::Tick).1,
+        None
+    );
     assert!(matches!(
-        request.step(ms(150), ArbitrationEvent::Tick).1,
+        request.handle_event(ms(150), ArbitrationEvent::Tick).1,
         Some(LeadDecision::Granted {
             by: Granter::NoQuorum,
             ..
@@ -373,27 +392,27 @@ fn silent_peer_suffices_without_quorum() {
 
 /// Advances the time in steps of 50 ms up to `until`, with one event per step. Returns the time of
 /// the grant, if any.
-fn granted_at(
+fn run_until_granted(
     request: &mut LeadRequest,
     until: u64,
     event: impl Fn(u64) -> ArbitrationEvent,
 ) -> Option<u64> {
     (0..until).step_by(50).find(|now| {
         matches!(
-            request.step(ms(*now), event(*now)).1,
+            request.handle_event(ms(*now), event(*now)).1,
             Some(LeadDecision::Granted { .. })
         )
     })
 }
 
-/// Regression test: a primary that was cut off from both reached the tiebreaker again before it
-/// reached its successor, and both nodes served.
+/// Regression test: a primary that was cut off from its peer and the tiebreaker reached the
+/// tiebreaker again before it reached its successor, and both nodes served.
 #[test]
 fn late_tiebreaker_response_delays_grant() {
-    let (mut primary, _) = pair();
+    let (mut primary, _) = in_sync_pair();
     let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut request, 1_000, |_| ArbitrationEvent::Pong),
+        run_until_granted(&mut request, 1_000, |_| ArbitrationEvent::Pong),
         Some(150),
         "the node was never cut off from the tiebreaker"
     );
@@ -407,15 +426,15 @@ fn late_tiebreaker_response_delays_grant() {
     };
     let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut request, 10_000, late),
+        run_until_granted(&mut request, 10_000, late),
         Some(4_500),
         "the peer did not object"
     );
 
     let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
-    assert_eq!(granted_at(&mut request, 4_000, late), None);
+    assert_eq!(run_until_granted(&mut request, 4_000, late), None);
     let next = request.generation();
-    let (_, decision) = request.step(
+    let (_, decision) = request.handle_event(
         ms(4_000),
         ArbitrationEvent::Peer(next, ConsentResponse::No(LeadRefusal::Newer)),
     );
@@ -433,14 +452,15 @@ fn late_tiebreaker_response_delays_grant() {
     };
     let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
-        granted_at(&mut request, 10_000, once),
+        run_until_granted(&mut request, 10_000, once),
         None,
         "a single response must not be enough"
     );
 
-    let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2).restarted_late(ms(0));
+    let mut request =
+        start_request(QuorumKind::Tiebreaker, &mut primary, 2).restart_after_pause(ms(0));
     assert_eq!(
-        granted_at(&mut request, 4_000, |_| ArbitrationEvent::Pong),
+        run_until_granted(&mut request, 4_000, |_| ArbitrationEvent::Pong),
         Some(1_500),
         "a paused process also counts as late"
     );
@@ -460,7 +480,7 @@ fn request_long_after_peer_loss_is_late() {
     );
     let mut late = |now, event| {
         machine.handle_event(ms(now), event);
-        machine.view().is_request_late()
+        machine.view().is_promotion_request_late()
     };
     assert!(
         late(100, Event::Presence(Presence::Lost)),
@@ -477,10 +497,10 @@ fn request_long_after_peer_loss_is_late() {
 
 #[test]
 fn peer_heartbeat_delays_tiebreaker_grant() {
-    let (_, mut secondary) = pair();
+    let (_, mut secondary) = in_sync_pair();
     let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
     assert_eq!(
-        granted_at(&mut request, 4_000, |now| if now < 100 {
+        run_until_granted(&mut request, 4_000, |now| if now < 100 {
             ArbitrationEvent::Tick
         } else {
             ArbitrationEvent::Pong
@@ -495,7 +515,10 @@ fn peer_heartbeat_delays_tiebreaker_grant() {
             ArbitrationEvent::Pong
         }
     };
-    assert_eq!(granted_at(&mut request, 4_000, with_heartbeat), Some(3_000));
+    assert_eq!(
+        run_until_granted(&mut request, 4_000, with_heartbeat),
+        Some(3_000)
+    );
 }
 
 /// Runs both sides and the witness until no messages remain. Returns the recorded lease holders in
@@ -509,11 +532,11 @@ fn run_lease_protocol(
     let mut holders = Vec::new();
     let mut events = vec![LeaseEvent::Tick];
     while let Some(event) = events.pop() {
-        for action in lease.step(now, &event) {
+        for action in lease.handle_event(now, &event) {
             match action {
-                LeaseAction::Witness(request) => {
-                    events.push(LeaseEvent::Witness(witness.handle(MODULE, &request).0))
-                }
+                LeaseAction::Witness(request) => events.push(LeaseEvent::Witness(
+                    witness.handle_request(MODULE, &request).0,
+                )),
                 LeaseAction::Ping => events.push(LeaseEvent::Pong),
                 LeaseAction::Record(holder) => holders.push((1, holder)),
                 LeaseAction::Send(message) => {
@@ -530,12 +553,12 @@ fn run_lease_protocol(
 
 #[test]
 fn lease_is_released_before_it_is_acquired() {
-    let mut witness = Witness::blank(Uuid::from_u128(5));
+    let mut witness = Witness::without_records(Uuid::from_u128(5));
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,
         LAN,
         (NodeId(1), NodeId(2)),
-        generation(1),
+        numbered_generation(1),
         0,
         ms(0),
     );
@@ -555,7 +578,7 @@ fn lease_is_released_before_it_is_acquired() {
     for now in (500..=4000).step_by(500) {
         sent.extend(
             lease
-                .step(ms(now), &LeaseEvent::Tick)
+                .handle_event(ms(now), &LeaseEvent::Tick)
                 .into_iter()
                 .filter(|action| !matches!(action, LeaseAction::Witness(_))),
         );
@@ -576,11 +599,11 @@ fn lease_is_released_before_it_is_acquired() {
         "a delayed message must be ignored"
     );
     assert_eq!(
-        lease.step(ms(4100), &LeaseEvent::Message(given))[0],
+        lease.handle_event(ms(4100), &LeaseEvent::Message(given))[0],
         LeaseAction::Record(LeaseHolder::Here)
     );
     // The witness returns without its records.
-    let mut witness = Witness::blank(Uuid::from_u128(6));
+    let mut witness = Witness::without_records(Uuid::from_u128(6));
     assert_eq!(
         run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(6000)),
         to_quorum
@@ -591,14 +614,14 @@ fn lease_is_released_before_it_is_acquired() {
 /// Regression test: a reply from before the registration was mistaken for a modified record, so the
 /// lease moved back and forth every second.
 #[test]
-fn reply_from_before_registration_does_not_disarm() {
-    let mut witness = Witness::blank(Uuid::from_u128(5));
-    let before = witness.handle(MODULE, &WitnessRequest::Query).0;
+fn reply_from_before_registration_keeps_lease_at_quorum() {
+    let mut witness = Witness::without_records(Uuid::from_u128(5));
+    let before = witness.handle_request(MODULE, &WitnessRequest::Query).0;
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,
         LAN,
         (NodeId(1), NodeId(2)),
-        generation(1),
+        numbered_generation(1),
         0,
         ms(0),
     );
@@ -611,12 +634,12 @@ fn reply_from_before_registration_does_not_disarm() {
     assert!(lease.is_armed());
     assert!(
         !lease
-            .step(ms(499), &LeaseEvent::Witness(before.clone()))
+            .handle_event(ms(499), &LeaseEvent::Witness(before.clone()))
             .iter()
             .any(|action| matches!(action, LeaseAction::Send(_)))
     );
     assert!(lease.is_armed());
-    lease.step(ms(500), &LeaseEvent::Witness(before));
+    lease.handle_event(ms(500), &LeaseEvent::Witness(before));
     assert!(
         !lease.is_armed(),
         "a later query shows that the witness has lost the record"
@@ -625,18 +648,18 @@ fn reply_from_before_registration_does_not_disarm() {
 
 #[test]
 fn pair_registers_again_after_witness_loses_records() {
-    let mut witness = Witness::blank(Uuid::from_u128(5));
+    let mut witness = Witness::without_records(Uuid::from_u128(5));
     let mut lease = FailoverLease::new(
         QuorumKind::Witness,
         LAN,
         (NodeId(1), NodeId(2)),
-        generation(1),
+        numbered_generation(1),
         0,
         ms(0),
     );
     let mut secondary_lease = SecondaryLease::default();
     run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(0));
-    let mut witness = Witness::blank(Uuid::from_u128(6));
+    let mut witness = Witness::without_records(Uuid::from_u128(6));
     for now in [1000, 2000, 3000] {
         run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(now));
     }
@@ -645,14 +668,20 @@ fn pair_registers_again_after_witness_loses_records() {
 }
 
 #[test]
-fn lease_arms_immediately_without_witness() {
+fn lease_moves_to_quorum_immediately_without_witness() {
     for kind in [QuorumKind::None, QuorumKind::Tiebreaker] {
-        let mut lease =
-            FailoverLease::new(kind, LAN, (NodeId(1), NodeId(2)), generation(1), 0, ms(0));
+        let mut lease = FailoverLease::new(
+            kind,
+            LAN,
+            (NodeId(1), NodeId(2)),
+            numbered_generation(1),
+            0,
+            ms(0),
+        );
         let holders = run_lease_protocol(
             &mut lease,
             &mut SecondaryLease::default(),
-            &mut Witness::blank(Uuid::nil()),
+            &mut Witness::without_records(Uuid::nil()),
             ms(0),
         );
         assert_eq!(holders.last(), Some(&(2, LeaseHolder::Quorum)), "{kind:?}");
@@ -667,19 +696,19 @@ fn lease_protocol_restarts_after_secondary_restart() {
         QuorumKind::None,
         LAN,
         (NodeId(1), NodeId(2)),
-        generation(1),
+        numbered_generation(1),
         0,
         ms(0),
     );
     assert_eq!(
-        lease.step(ms(0), &LeaseEvent::Tick),
+        lease.handle_event(ms(0), &LeaseEvent::Tick),
         [LeaseAction::Send(LeaseMessage::Give(1))]
     );
     let (_, given) = SecondaryLease::default()
         .handle_message(LeaseMessage::Give(1))
         .unwrap();
     assert_eq!(
-        lease.step(ms(1), &LeaseEvent::Message(given)),
+        lease.handle_event(ms(1), &LeaseEvent::Message(given)),
         [
             LeaseAction::Record(LeaseHolder::Quorum),
             LeaseAction::Send(LeaseMessage::Take(1))
@@ -690,7 +719,7 @@ fn lease_protocol_restarts_after_secondary_restart() {
         run_lease_protocol(
             &mut lease,
             &mut secondary_lease,
-            &mut Witness::blank(Uuid::nil()),
+            &mut Witness::without_records(Uuid::nil()),
             ms(now),
         );
     }

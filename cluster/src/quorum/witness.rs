@@ -55,9 +55,10 @@ pub enum WitnessRequest {
     /// replicating and makes no claim. The pair comprises all copies of the data, so the
     /// registration overrides any record of that version.
     Register {
-        /// The incarnation in the reply that the pair confirmed.
+        /// The witness's storage ID, from the reply after which the secondary confirmed.
         incarnation: Uuid,
-        /// The version in the reply that the pair confirmed, or 0 if there was no record.
+        /// The record version from the reply after which the secondary confirmed, or 0 if there was
+        /// no record.
         version: u64,
         generation: Generation,
         /// The current primary.
@@ -119,7 +120,7 @@ pub struct Witness {
 
 impl Witness {
     /// Creates a witness without records, as at its first start or after it has lost its disk.
-    pub fn blank(incarnation: Uuid) -> Witness {
+    pub fn without_records(incarnation: Uuid) -> Witness {
         Witness {
             incarnation,
             modules: BTreeMap::new(),
@@ -146,7 +147,7 @@ impl Witness {
 
     /// Handles a request. Returns the reply and whether the record has changed. A changed record
     /// must be durable before the reply is sent.
-    pub fn handle(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
+    pub fn handle_request(&mut self, module: Uuid, request: &WitnessRequest) -> (Reply, bool) {
         let existing = self.modules.get(&module);
         match request {
             WitnessRequest::Query => (
@@ -176,7 +177,7 @@ impl Witness {
                 _ if lineage.is_empty() || lineage.len() > MAX_LINEAGE => (Reply::Malformed, false),
                 None => (Reply::Blank, false),
                 Some(record) if record.generation == *next && record.primary == *by => {
-                    (granted(*next), false)
+                    (granted_reply(*next), false)
                 }
                 Some(record) if may_claim(record, *by, lineage) => {
                     self.update_record(module, *next, *by, vec![*by])
@@ -205,7 +206,7 @@ impl Witness {
                         (Reply::Malformed, false)
                     }
                     _ if *incarnation != self.incarnation => (Reply::Blank, false),
-                    Some(_) if is_registered => (granted(*generation), false),
+                    Some(_) if is_registered => (granted_reply(*generation), false),
                     Some(record) if record.version != *version => (
                         Reply::Refused {
                             record: record.clone(),
@@ -220,7 +221,7 @@ impl Witness {
             }
             WitnessRequest::Force { version, by, next } => match existing {
                 Some(record) if record.generation == *next && record.primary == *by => {
-                    (granted(*next), false)
+                    (granted_reply(*next), false)
                 }
                 Some(record) if record.version != *version => (
                     Reply::Refused {
@@ -254,11 +255,11 @@ impl Witness {
                 version,
             },
         );
-        (granted(generation), true)
+        (granted_reply(generation), true)
     }
 }
 
-fn granted(generation: Generation) -> Reply {
+fn granted_reply(generation: Generation) -> Reply {
     Reply::Granted { generation }
 }
 

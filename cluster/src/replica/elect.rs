@@ -47,7 +47,7 @@ pub enum NoWinnerReason {
 
 /// Returns true if `local` counts as up to date relative to `remote`, that is, if it has not
 /// consented to a generation that the peer has started.
-fn is_usable(local: &Replica, remote: &Replica) -> bool {
+fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
     match local.data {
         DataState::Uptodate => true,
         DataState::Inconsistent => false,
@@ -67,13 +67,13 @@ fn is_usable(local: &Replica, remote: &Replica) -> bool {
 ///
 /// `resolves_split_brain` is true if there is no quorum that prevents split brain. Diverged
 /// histories are then resolved by rule, and the primary of the last common generation wins.
-pub fn elect(
+pub fn elect_primary(
     local_candidate: &Candidate,
     peer: &Candidate,
     resolves_split_brain: bool,
 ) -> Election {
     let (local, remote) = (&local_candidate.replica, &peer.replica);
-    match relation(local, remote) {
+    match compare_histories(local, remote) {
         Relation::Empty => Election::NoWinner(NoWinnerReason::FirstStart),
         Relation::Unrelated => Election::NoWinner(NoWinnerReason::Unrelated),
         Relation::Ahead if local.data != DataState::Uptodate => {
@@ -110,14 +110,17 @@ pub fn elect(
 
 fn was_primary_at_divergence(local: &Replica, remote: &Replica) -> bool {
     matches!(
-        relation(local, remote),
+        compare_histories(local, remote),
         Relation::Diverged { was_primary: true }
     )
 }
 
 fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> Election {
     let (local, remote) = (&local_candidate.replica, &peer.replica);
-    match (is_usable(local, remote), is_usable(remote, local)) {
+    match (
+        is_up_to_date_relative_to(local, remote),
+        is_up_to_date_relative_to(remote, local),
+    ) {
         (true, false) if local_candidate.willing => Election::Local,
         (false, true) if peer.willing => Election::Peer,
         (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
@@ -125,17 +128,19 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
         (true, true) => match (local.has_all_acked_writes, remote.has_all_acked_writes) {
             (true, false) if local_candidate.willing => Election::Local,
             (false, true) if peer.willing => Election::Peer,
-            // The willing node may lack writes that were acknowledged from memory.
+            // Only the node that may lack writes acknowledged from memory is prepared to serve, so
+            // neither is elected.
             (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
             _ => match (local_candidate.willing, peer.willing) {
                 (true, false) => Election::Local,
                 (false, true) => Election::Peer,
                 (false, false) => Election::NoWinner(NoWinnerReason::Unwilling),
-                // If one node has yielded to the other's intent, it waits for that generation to
-                // start.
+                // If one node has consented to the generation that the other intends to start, the
+                // other node wins.
                 (true, true) if has_yielded_to(local, remote) => Election::Peer,
                 (true, true) if has_yielded_to(remote, local) => Election::Local,
-                // The disk of a rebooted host may have been rolled back.
+                // Prefer the node that has not rebooted, because the disk of a rebooted host may
+                // have been rolled back.
                 (true, true) if local.rebooted != remote.rebooted => {
                     if local.rebooted {
                         Election::Peer
@@ -197,7 +202,7 @@ pub enum Relation {
 }
 
 /// Compares two histories. Only generations are used, never timestamps.
-pub fn relation(local: &Replica, remote: &Replica) -> Relation {
+pub fn compare_histories(local: &Replica, remote: &Replica) -> Relation {
     let (local_generation, remote_generation) = match (local.current, remote.current) {
         (None, None) => return Relation::Empty,
         (None, Some(_)) => return Relation::Behind,

@@ -8,7 +8,7 @@ const PREVIOUS_BOOT: &str = "previous boot";
 
 impl Replica {
     /// Returns the primary of a new set.
-    pub(crate) fn first(generation: Generation) -> Replica {
+    pub(crate) fn first_primary(generation: Generation) -> Replica {
         let mut replica = Replica::default();
         replica.begin_generation(generation, &[]);
         replica
@@ -42,19 +42,19 @@ impl Replica {
         self.with_identity(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
     }
 
-    pub(crate) fn adopt(&mut self, sender: &Replica) {
+    pub(crate) fn sync_from(&mut self, sender: &Replica) {
         self.with_identity(|identity| {
             identity.begin_receiving(BOOT.into());
-            identity.adopt(&sender.identity());
+            identity.adopt_history(&sender.to_identity());
             identity.record_in_sync(Side::Secondary, BOOT.into());
         });
     }
 
-    /// `durable` is true for `ack = "disk"`.
-    pub(crate) fn reboot(&mut self, durable: bool) {
+    /// Simulates a reboot of the replica's host. `durable` is true for `ack = "disk"`.
+    pub(crate) fn simulate_reboot(&mut self, durable: bool) {
         let mut identity = Identity {
             boot_id: PREVIOUS_BOOT.into(),
-            ..self.identity()
+            ..self.to_identity()
         };
         if durable && identity.state == ReplicaState::in_sync(Side::Primary) {
             identity.state = ReplicaState::in_sync(Side::DiskPrimary);
@@ -63,14 +63,14 @@ impl Replica {
     }
 
     fn with_identity<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
-        let mut identity = self.identity();
+        let mut identity = self.to_identity();
         let result = change(&mut identity);
         *self = Replica::from_identity(&identity, BOOT, false);
         result
     }
 
     /// Returns an identity that has this replica as its summary.
-    fn identity(&self) -> Identity {
+    fn to_identity(&self) -> Identity {
         let activity = match self.role {
             _ if self.alone => Activity::Alone(Origin::Complete),
             role if self.clean => Activity::Clean(role),

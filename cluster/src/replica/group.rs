@@ -15,7 +15,7 @@ use super::{
 /// Merges the replicas of all directories. The first directory at the newest generation supplies
 /// the fields that normally cannot differ.
 pub fn merge_replicas(directories: &[Replica]) -> Replica {
-    let Some(latest) = find_newest(directories) else {
+    let Some(latest) = find_newest_replica(directories) else {
         return directories.first().cloned().unwrap_or_default();
     };
     let replicas: Vec<&Replica> = directories
@@ -50,13 +50,13 @@ pub fn merge_replicas(directories: &[Replica]) -> Replica {
         lease_holder: replicas
             .iter()
             .map(|replica| replica.lease_holder)
-            .min_by_key(|holder| lease_rank(*holder))
+            .min_by_key(|holder| rank_lease_holder(*holder))
             .unwrap_or(latest.lease_holder),
     }
 }
 
 /// Returns the first replica whose generation is not in the history of another.
-fn find_newest(directories: &[Replica]) -> Option<&Replica> {
+fn find_newest_replica(directories: &[Replica]) -> Option<&Replica> {
     let past = |generation: Generation| {
         directories.iter().any(|other| {
             other
@@ -105,7 +105,7 @@ fn data_severity(data: DataState) -> u8 {
 
 /// Ranks lease holders by how much they permit this node. If the records differ, the most
 /// restrictive one applies.
-fn lease_rank(holder: LeaseHolder) -> u8 {
+fn rank_lease_holder(holder: LeaseHolder) -> u8 {
     match holder {
         LeaseHolder::Peer => 0,
         LeaseHolder::Quorum => 1,
@@ -142,20 +142,22 @@ fn merge_abandoned_intents(all: &[&Replica]) -> Vec<Generation> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Candidate, Election, NoWinnerReason, Relation, elect, relation};
+    use super::super::{
+        Candidate, Election, NoWinnerReason, Relation, compare_histories, elect_primary,
+    };
     use super::*;
     use crate::NodeId;
     use uuid::Uuid;
 
-    fn g(number: u128) -> Generation {
+    fn numbered_generation(number: u128) -> Generation {
         Uuid::from_u128(number)
     }
 
     /// Returns a replica at the last of these generations, which was the primary in all of them.
     fn primary_at(generations: &[u128]) -> Replica {
-        let mut replica = Replica::first(g(generations[0]));
+        let mut replica = Replica::first_primary(numbered_generation(generations[0]));
         for &generation in &generations[1..] {
-            replica.begin_generation(g(generation), &[]);
+            replica.begin_generation(numbered_generation(generation), &[]);
         }
         replica
     }
@@ -164,11 +166,11 @@ mod tests {
     fn secondary_of(source: &Replica) -> Replica {
         let mut replica = Replica::default();
         replica.begin_receiving();
-        replica.adopt(source);
+        replica.sync_from(source);
         replica
     }
 
-    fn candidate(node: u16, replica: Replica) -> Candidate {
+    fn willing_candidate(node: u16, replica: Replica) -> Candidate {
         Candidate {
             node: NodeId(node),
             replica,
@@ -177,14 +179,14 @@ mod tests {
         }
     }
 
-    fn merged_relation(local: &[Replica], remote: &[Replica]) -> Relation {
-        relation(&merge_replicas(local), &merge_replicas(remote))
+    fn compare_merged_histories(local: &[Replica], remote: &[Replica]) -> Relation {
+        compare_histories(&merge_replicas(local), &merge_replicas(remote))
     }
 
-    fn merged_election(local: &[Replica], remote: &[Replica]) -> Election {
-        elect(
-            &candidate(0, merge_replicas(local)),
-            &candidate(1, merge_replicas(remote)),
+    fn elect_after_merging(local: &[Replica], remote: &[Replica]) -> Election {
+        elect_primary(
+            &willing_candidate(0, merge_replicas(local)),
+            &willing_candidate(1, merge_replicas(remote)),
             false,
         )
     }
@@ -192,8 +194,8 @@ mod tests {
     #[test]
     fn single_directory_is_unchanged() {
         let mut replica = primary_at(&[1, 2]);
-        replica.record_intent(g(9));
-        replica.abandoned_intents.push(g(8));
+        replica.record_intent(numbered_generation(9));
+        replica.abandoned_intents.push(numbered_generation(8));
         assert_eq!(merge_replicas(std::slice::from_ref(&replica)), replica);
         assert_eq!(merge_replicas(&[Replica::default()]), Replica::default());
         let nothing: Replica = merge_replicas(&[]);
@@ -204,7 +206,7 @@ mod tests {
     fn equal_in_all_directories_is_same() {
         let primary = primary_at(&[1, 2]);
         assert_eq!(
-            merged_relation(
+            compare_merged_histories(
                 &[primary.clone(), primary.clone()],
                 &[secondary_of(&primary), secondary_of(&primary)]
             ),
@@ -216,7 +218,7 @@ mod tests {
     fn ahead_in_all_directories_is_ahead() {
         let (old, new) = (primary_at(&[1]), primary_at(&[1, 2]));
         assert_eq!(
-            merged_relation(
+            compare_merged_histories(
                 &[new.clone(), new],
                 &[secondary_of(&old), secondary_of(&old)]
             ),
@@ -238,17 +240,20 @@ mod tests {
         ];
         let remote = [secondary_of(&old), secondary_of(&old)];
         assert_eq!(merge_replicas(&local).data, DataState::Uptodate);
-        assert_eq!(merged_relation(&local, &remote), Relation::Ahead);
+        assert_eq!(compare_merged_histories(&local, &remote), Relation::Ahead);
         assert_eq!(
             (
-                merged_election(&local, &remote),
-                merged_election(&remote, &local)
+                elect_after_merging(&local, &remote),
+                elect_after_merging(&remote, &local)
             ),
             (Election::Local, Election::Peer)
         );
         let reversed = [local[1].clone(), local[0].clone()];
-        assert_eq!(merge_replicas(&reversed).current, Some(g(2)));
-        assert_eq!(merged_election(&reversed, &remote), Election::Local);
+        assert_eq!(
+            merge_replicas(&reversed).current,
+            Some(numbered_generation(2))
+        );
+        assert_eq!(elect_after_merging(&reversed, &remote), Election::Local);
     }
 
     #[test]
@@ -257,7 +262,7 @@ mod tests {
         let remote = [secondary_of(&new), secondary_of(&old)];
         assert_eq!(merge_replicas(&remote).data, DataState::Inconsistent);
         assert_eq!(
-            merged_election(&[new.clone(), new], &remote),
+            elect_after_merging(&[new.clone(), new], &remote),
             Election::Local
         );
     }
@@ -266,9 +271,12 @@ mod tests {
     fn ahead_and_behind_is_split_brain() {
         let (old, local, remote) = (primary_at(&[1]), primary_at(&[1, 2]), primary_at(&[1, 3]));
         let (a, b) = ([local, old.clone()], [old, remote]);
-        assert!(matches!(merged_relation(&a, &b), Relation::Diverged { .. }));
+        assert!(matches!(
+            compare_merged_histories(&a, &b),
+            Relation::Diverged { .. }
+        ));
         assert_eq!(
-            merged_election(&a, &b),
+            elect_after_merging(&a, &b),
             Election::NoWinner(NoWinnerReason::SplitBrain)
         );
     }
@@ -281,7 +289,7 @@ mod tests {
         let torn = [secondary_of(&remote), local];
         assert_eq!(merge_replicas(&torn).data, DataState::Inconsistent);
         assert_eq!(
-            merged_election(&[remote.clone(), remote], &torn),
+            elect_after_merging(&[remote.clone(), remote], &torn),
             Election::Local
         );
     }
@@ -294,32 +302,32 @@ mod tests {
         let copies = [secondary_of(&primary), syncing];
         assert_eq!(merge_replicas(&copies).data, DataState::Inconsistent);
         assert_eq!(
-            merged_election(&copies, &[primary.clone(), primary]),
+            elect_after_merging(&copies, &[primary.clone(), primary]),
             Election::Peer
         );
     }
 
     #[test]
-    fn yielding_in_one_directory_outdates_module() {
+    fn consent_in_one_directory_outdates_module() {
         let primary = primary_at(&[1]);
         let mut yielded = secondary_of(&primary);
-        yielded.yield_to(g(2));
+        yielded.yield_to(numbered_generation(2));
         let merged = merge_replicas(&[secondary_of(&primary), yielded]);
         assert_eq!(
             (merged.data, merged.yielded_to),
-            (DataState::Outdated, Some(g(2)))
+            (DataState::Outdated, Some(numbered_generation(2)))
         );
     }
 
-    /// After an interrupted promotion, the intent proves that the other directory was about to
-    /// start the same generation.
+    /// After an interrupted promotion, the recorded promotion intent proves that the other
+    /// directory was about to start the same generation.
     #[test]
     fn interrupted_promotion_is_consistent() {
         let primary = primary_at(&[1]);
         let mut other = secondary_of(&primary);
-        other.record_intent(g(2));
+        other.record_intent(numbered_generation(2));
         let mut first = other.clone();
-        first.begin_generation(g(2), &[]);
+        first.begin_generation(numbered_generation(2), &[]);
         for directories in [
             [first.clone(), other.clone()],
             [other.clone(), first.clone()],
@@ -327,10 +335,10 @@ mod tests {
             let merged = merge_replicas(&directories);
             assert_eq!(
                 (merged.current, merged.data, merged.intent),
-                (Some(g(2)), DataState::Uptodate, None)
+                (Some(numbered_generation(2)), DataState::Uptodate, None)
             );
         }
-        // Without the intent, the copy is torn.
+        // Without the promotion intent, directories at different generations count as inconsistent.
         assert_eq!(
             merge_replicas(&[first, secondary_of(&primary)]).data,
             DataState::Inconsistent
@@ -350,8 +358,8 @@ mod tests {
         );
         assert_eq!(
             (
-                merged_election(&local, &remote),
-                merged_election(&remote, &local)
+                elect_after_merging(&local, &remote),
+                elect_after_merging(&remote, &local)
             ),
             (Election::Local, Election::Peer)
         );

@@ -9,7 +9,7 @@ mod group;
 #[cfg(test)]
 mod tests;
 
-pub use elect::{Candidate, Election, NoWinnerReason, Relation, elect, relation};
+pub use elect::{Candidate, Election, NoWinnerReason, Relation, compare_histories, elect_primary};
 pub use fsrepl::node::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl::report::DataState;
 pub use group::merge_replicas;
@@ -112,7 +112,7 @@ impl Replica {
 
     /// Returns every generation that this node has requested, and not obtained, since the current
     /// one started.
-    pub fn attempts(&self) -> Vec<Generation> {
+    pub fn requested_generations(&self) -> Vec<Generation> {
         self.abandoned_intents
             .iter()
             .copied()
@@ -134,12 +134,13 @@ impl Replica {
             data: if current.is_none() {
                 DataState::Inconsistent
             } else {
-                identity.data()
+                identity.data_state()
             },
             role: identity.state.role(),
             alone: identity.state.is_alone(),
             clean: matches!(identity.state.activity(), Some(Activity::Clean(_))),
-            // A primary records the mode in which it ran, so a later change of `ack` hides nothing.
+            // A primary records the `ack` mode in which it ran, so a later change of the
+            // configuration cannot hide lost writes.
             has_all_acked_writes: !identity.has_lost_cache(boot)
                 || durable && identity.state.role() != Role::Primary,
             rebooted: identity.boot_id != boot,

@@ -3,21 +3,21 @@ use crate::NodeId;
 
 use uuid::Uuid;
 
-fn generation(number: u128) -> Generation {
+fn generation_id(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
 /// Returns a pair that is in sync in generation 1, as `(primary, secondary)`.
-fn pair() -> (Replica, Replica) {
-    let mut primary = Replica::first(generation(1));
+fn create_in_sync_pair() -> (Replica, Replica) {
+    let mut primary = Replica::first_primary(generation_id(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
     secondary.begin_receiving();
-    secondary.adopt(&primary);
+    secondary.sync_from(&primary);
     (primary, secondary)
 }
 
-fn candidate(node: u16, replica: &Replica) -> Candidate {
+fn make_candidate(node: u16, replica: &Replica) -> Candidate {
     Candidate {
         node: NodeId(node),
         replica: replica.clone(),
@@ -33,15 +33,15 @@ fn assert_election(
     resolves_split_brain: bool,
     expected: Election,
 ) {
-    let (one, two) = (candidate(1, first), candidate(2, second));
-    assert_eq!(elect(&one, &two, resolves_split_brain), expected);
+    let (one, two) = (make_candidate(1, first), make_candidate(2, second));
+    assert_eq!(elect_primary(&one, &two, resolves_split_brain), expected);
     let mirrored = match expected {
         Election::Local => Election::Peer,
         Election::Peer => Election::Local,
         no_winner => no_winner,
     };
     assert_eq!(
-        elect(&two, &one, resolves_split_brain),
+        elect_primary(&two, &one, resolves_split_brain),
         mirrored,
         "both nodes must reach the same result"
     );
@@ -49,25 +49,25 @@ fn assert_election(
 
 #[test]
 fn last_primary_wins_when_in_sync() {
-    let (primary, secondary) = pair();
+    let (primary, secondary) = create_in_sync_pair();
     assert_election(&primary, &secondary, false, Election::Local);
     assert_election(&secondary, &primary, false, Election::Peer);
 }
 
 #[test]
 fn node_with_intact_page_cache_wins() {
-    let (mut primary, mut secondary) = pair();
-    primary.reboot(false);
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    primary.simulate_reboot(false);
     assert_election(&primary, &secondary, false, Election::Peer);
-    secondary.reboot(false);
+    secondary.simulate_reboot(false);
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
 fn power_cut_loses_nothing_with_disk_acks() {
-    let (mut primary, mut secondary) = pair();
-    primary.reboot(true);
-    secondary.reboot(true);
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    primary.simulate_reboot(true);
+    secondary.simulate_reboot(true);
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
@@ -75,11 +75,11 @@ fn power_cut_loses_nothing_with_disk_acks() {
 /// a snapshot was elected over a complete secondary.
 #[test]
 fn node_that_did_not_reboot_wins() {
-    let (mut primary, secondary) = pair();
-    primary.reboot(true);
+    let (mut primary, secondary) = create_in_sync_pair();
+    primary.simulate_reboot(true);
     assert_election(&primary, &secondary, false, Election::Peer);
-    let (primary, mut secondary) = pair();
-    secondary.reboot(true);
+    let (primary, mut secondary) = create_in_sync_pair();
+    secondary.simulate_reboot(true);
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
@@ -88,10 +88,10 @@ fn node_that_did_not_reboot_wins() {
 /// that it had acknowledged from memory.
 #[test]
 fn refusal_for_unstarted_generation_is_void() {
-    let (mut primary, mut secondary) = pair();
-    let next = primary.record_intent(generation(2));
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    let next = primary.record_intent(generation_id(2));
     secondary.mark_superseded();
-    primary.reboot(false);
+    primary.simulate_reboot(false);
     assert_election(&primary, &secondary, false, Election::Peer);
     primary.begin_generation(next, &[]);
     assert_election(&primary, &secondary, false, Election::Local);
@@ -99,20 +99,20 @@ fn refusal_for_unstarted_generation_is_void() {
 
 #[test]
 fn degraded_primary_wins_over_consenting_secondary() {
-    let (mut primary, mut secondary) = pair();
-    let next = primary.record_intent(generation(2));
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    let next = primary.record_intent(generation_id(2));
     secondary.yield_to(next);
     primary.begin_generation(next, &secondary.abandoned_intents);
-    assert_eq!(relation(&primary, &secondary), Relation::Ahead);
+    assert_eq!(compare_histories(&primary, &secondary), Relation::Ahead);
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
 fn consent_to_unstarted_generation_is_void() {
-    let (mut primary, mut secondary) = pair();
-    let next = primary.record_intent(generation(2));
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    let next = primary.record_intent(generation_id(2));
     secondary.yield_to(next);
-    primary.reboot(false);
+    primary.simulate_reboot(false);
     // The primary lost its page cache before it received the consent, so only the secondary is
     // complete.
     assert_election(&primary, &secondary, false, Election::Peer);
@@ -122,10 +122,10 @@ fn consent_to_unstarted_generation_is_void() {
 
 #[test]
 fn mutual_yield_does_not_deadlock() {
-    let (mut primary, mut secondary) = pair();
+    let (mut primary, mut secondary) = create_in_sync_pair();
     let (one, two) = (
-        primary.record_intent(generation(2)),
-        secondary.record_intent(generation(3)),
+        primary.record_intent(generation_id(2)),
+        secondary.record_intent(generation_id(3)),
     );
     primary.yield_to(two);
     secondary.yield_to(one);
@@ -134,9 +134,9 @@ fn mutual_yield_does_not_deadlock() {
 
 #[test]
 fn split_brain_needs_operator_or_automatic_rule() {
-    let (mut primary, mut secondary) = pair();
-    primary.begin_generation(generation(2), &[]);
-    secondary.begin_generation(generation(3), &[]);
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    primary.begin_generation(generation_id(2), &[]);
+    secondary.begin_generation(generation_id(3), &[]);
     assert_election(
         &primary,
         &secondary,
@@ -148,13 +148,13 @@ fn split_brain_needs_operator_or_automatic_rule() {
 
 #[test]
 fn inconsistent_copy_is_never_elected() {
-    let (primary, mut secondary) = pair();
+    let (primary, mut secondary) = create_in_sync_pair();
     secondary.begin_receiving();
     assert_election(&primary, &secondary, false, Election::Local);
-    let mut stopped = candidate(1, &primary);
+    let mut stopped = make_candidate(1, &primary);
     stopped.willing = false;
     assert_eq!(
-        elect(&candidate(2, &secondary), &stopped, false),
+        elect_primary(&make_candidate(2, &secondary), &stopped, false),
         Election::NoWinner(NoWinnerReason::Unwilling)
     );
 }
@@ -167,11 +167,11 @@ fn empty_or_unrelated_replicas_need_operator() {
         true,
         Election::NoWinner(NoWinnerReason::FirstStart),
     );
-    let (primary, _) = pair();
+    let (primary, _) = create_in_sync_pair();
     assert_election(&primary, &Replica::default(), true, Election::Local);
     assert_election(
         &primary,
-        &Replica::first(generation(9)),
+        &Replica::first_primary(generation_id(9)),
         true,
         Election::NoWinner(NoWinnerReason::Unrelated),
     );
@@ -179,31 +179,31 @@ fn empty_or_unrelated_replicas_need_operator() {
 
 #[test]
 fn abandoned_claim_is_not_split_brain() {
-    let (mut primary, mut secondary) = pair();
-    let peer_intent = secondary.record_intent(generation(3));
-    let next = primary.record_intent(generation(2));
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    let peer_intent = secondary.record_intent(generation_id(3));
+    let next = primary.record_intent(generation_id(2));
     secondary.yield_to(next);
     primary.begin_generation(next, &secondary.abandoned_intents);
     assert!(primary.has_generation(peer_intent));
-    assert_eq!(relation(&secondary, &primary), Relation::Behind);
+    assert_eq!(compare_histories(&secondary, &primary), Relation::Behind);
 }
 
 #[test]
-fn pending_intent_is_not_replaced() {
-    let (mut primary, _) = pair();
-    let first = primary.record_intent(generation(2));
-    assert_eq!(primary.record_intent(generation(3)), first);
+fn pending_promotion_intent_is_not_replaced() {
+    let (mut primary, _) = create_in_sync_pair();
+    let first = primary.record_intent(generation_id(2));
+    assert_eq!(primary.record_intent(generation_id(3)), first);
 }
 
 /// Regression test: a primary that had handed over took the role back before the node to which it
 /// had yielded could start.
 #[test]
-fn node_with_consent_wins_until_it_abandons_intent() {
-    let mut primary = Replica::first(Uuid::from_u128(1));
+fn node_with_peer_consent_wins_until_it_abandons_promotion() {
+    let mut primary = Replica::first_primary(Uuid::from_u128(1));
     let mut secondary = Replica::default();
     secondary.begin_receiving();
     primary.begin_mirroring();
-    secondary.adopt(&primary);
+    secondary.sync_from(&primary);
     let next = secondary.record_intent(Uuid::from_u128(2));
     primary.yield_to(next);
     let candidate = |node, replica: &Replica| Candidate {
@@ -213,17 +213,17 @@ fn node_with_consent_wins_until_it_abandons_intent() {
         serving: false,
     };
     let (one, two) = (candidate(0, &primary), candidate(1, &secondary));
-    assert_eq!(elect(&one, &two, true), Election::Peer);
-    assert_eq!(elect(&two, &one, true), Election::Local);
+    assert_eq!(elect_primary(&one, &two, true), Election::Peer);
+    assert_eq!(elect_primary(&two, &one, true), Election::Local);
     // The generation to which the primary yielded was abandoned, so the primary is elected again.
     secondary.abandon_intent();
     let two = candidate(1, &secondary);
-    assert_eq!(elect(&one, &two, true), Election::Local);
+    assert_eq!(elect_primary(&one, &two, true), Election::Local);
 }
 
 const BOOT: &str = "boot";
 
-fn summary(identity: &Identity) -> Replica {
+fn summarize_identity(identity: &Identity) -> Replica {
     Replica::from_identity(identity, BOOT, false)
 }
 
@@ -231,9 +231,9 @@ fn summary(identity: &Identity) -> Replica {
 /// lower ID won a split brain.
 #[test]
 fn promoted_secondary_was_not_primary_of_previous_generation() {
-    let (mut primary, mut secondary) = pair();
-    primary.begin_generation(generation(2), &[]);
-    secondary.begin_generation(generation(3), &[]);
+    let (mut primary, mut secondary) = create_in_sync_pair();
+    primary.begin_generation(generation_id(2), &[]);
+    secondary.begin_generation(generation_id(3), &[]);
     assert_election(&secondary, &primary, true, Election::Peer);
 }
 
@@ -245,7 +245,7 @@ fn power_cut_while_in_sync_is_detected() {
         "a degraded primary has no peer with more data"
     );
     identity.begin_mirroring(Side::Primary, BOOT.into());
-    assert!(summary(&identity).has_all_acked_writes);
+    assert!(summarize_identity(&identity).has_all_acked_writes);
     assert!(!Replica::from_identity(&identity, "other", false).has_all_acked_writes);
     assert!(
         !Replica::from_identity(&identity, "other", true).has_all_acked_writes,

@@ -148,7 +148,7 @@ struct Description {
 const SCHEMA: u32 = 1;
 
 /// Returns all templates, in display order.
-pub fn templates() -> &'static [Template] {
+pub fn all_templates() -> &'static [Template] {
     static TEMPLATES: LazyLock<Vec<Template>> =
         LazyLock::new(|| SOURCES.iter().map(parse_template).collect());
     &TEMPLATES
@@ -158,12 +158,15 @@ pub fn templates() -> &'static [Template] {
 ///
 /// # Errors
 /// `NoTemplate`, which lists the available names.
-pub fn find(name: &str) -> Result<&'static Template, Error> {
-    templates()
+pub fn find_template(name: &str) -> Result<&'static Template, Error> {
+    all_templates()
         .iter()
         .find(|template| template.name == name)
         .ok_or_else(|| {
-            let known: Vec<_> = templates().iter().map(|template| template.name).collect();
+            let known: Vec<_> = all_templates()
+                .iter()
+                .map(|template| template.name)
+                .collect();
             Error::NoTemplate {
                 name: name.to_owned(),
                 known: known.join(", "),
@@ -176,9 +179,9 @@ pub fn find(name: &str) -> Result<&'static Template, Error> {
 ///
 /// # Errors
 /// Fails on an unknown key, a missing required key or an invalid value.
-pub fn render(template: &Template, values: &Values) -> Result<Vec<RenderedFile>, Error> {
+pub fn render_template(template: &Template, values: &Values) -> Result<Vec<RenderedFile>, Error> {
     validate_values(template, values)?;
-    let module = substitute(template.module, &template.keys, values);
+    let module = substitute_placeholders(template.module, &template.keys, values);
     let mut files = vec![RenderedFile {
         path: "module.toml".to_owned(),
         bytes: module.into_bytes(),
@@ -221,11 +224,11 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
             });
         };
         // The default is always accepted, even if it is empty and the kind forbids empty values.
-        if known.default.as_ref() != Some(value) && !known.kind.accepts(value) {
+        if known.default.as_ref() != Some(value) && !known.kind.accepts_value(value) {
             return Err(Error::BadValue {
                 key: key.clone(),
                 value: value.clone(),
-                expected: known.kind.expected(),
+                expected: known.kind.describe_valid_values(),
                 meaning: known.meaning.clone(),
                 example: known.example.clone(),
             });
@@ -393,7 +396,7 @@ pub enum ValueKind {
 
 impl ValueKind {
     /// Returns true if `value` is valid for this kind.
-    pub fn accepts(self, value: &str) -> bool {
+    pub fn accepts_value(self, value: &str) -> bool {
         if value.len() > MAX_VALUE_BYTES || value.chars().any(char::is_control) {
             return false;
         }
@@ -420,7 +423,7 @@ impl ValueKind {
     }
 
     /// Describes the valid values, for error messages.
-    pub fn expected(self) -> &'static str {
+    pub fn describe_valid_values(self) -> &'static str {
         match self {
             ValueKind::Name => "a name (letters, digits and . _ - @ : /)",
             ValueKind::Names => "a list of names, separated by commas",
@@ -495,7 +498,7 @@ fn is_path(value: &str) -> bool {
 
 /// Returns `text` with all placeholders substituted. The values have been validated, and all
 /// required ones are present.
-fn substitute(text: &str, keys: &[Key], values: &Values) -> String {
+fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
         let (conditions, rest) = split_conditions(line);

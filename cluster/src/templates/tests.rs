@@ -1,7 +1,9 @@
 //! Tests that every template produces a valid module, with only the required values and with all
 //! values.
 
-use super::{Error, RenderedFile, Template, ValueKind, Values, find, render, templates};
+use super::{
+    Error, RenderedFile, Template, ValueKind, Values, all_templates, find_template, render_template,
+};
 use std::path::Path;
 
 fn example_values(template: &Template, wanted: impl Fn(&super::Key) -> bool) -> Values {
@@ -23,7 +25,7 @@ fn parse_module(files: &[RenderedFile]) -> (String, toml::Table) {
 }
 
 /// Returns the scripts that a module refers to.
-fn scripts(module: &toml::Table) -> Vec<String> {
+fn list_referenced_scripts(module: &toml::Table) -> Vec<String> {
     let application = module["application"].as_table().unwrap();
     let mut found: Vec<_> = ["start", "stop"]
         .iter()
@@ -56,7 +58,7 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
     );
     assert_eq!(module["kind"].as_str(), Some(template.kind.as_str()));
     assert_eq!(module["schema"].as_integer(), Some(1));
-    for script in scripts(&module) {
+    for script in list_referenced_scripts(&module) {
         let file = files.iter().find(|file| file.path == script);
         let file =
             file.unwrap_or_else(|| panic!("{}: {script} is referenced but missing", template.name));
@@ -111,21 +113,21 @@ fn assert_valid_module(template: &Template, files: &[RenderedFile]) {
 
 #[test]
 fn every_template_renders_with_required_and_all_values() {
-    for template in templates() {
+    for template in all_templates() {
         assert_valid_module(
             template,
-            &render(template, &example_values(template, |key| key.required)).unwrap(),
+            &render_template(template, &example_values(template, |key| key.required)).unwrap(),
         );
         assert_valid_module(
             template,
-            &render(template, &example_values(template, |_| true)).unwrap(),
+            &render_template(template, &example_values(template, |_| true)).unwrap(),
         );
         // Set each optional value on its own, to detect a line that would end up in another value's
         // table.
         for optional in template.keys.iter().filter(|key| !key.required) {
             assert_valid_module(
                 template,
-                &render(
+                &render_template(
                     template,
                     &example_values(template, |key| key.required || key.name == optional.name),
                 )
@@ -137,9 +139,9 @@ fn every_template_renders_with_required_and_all_values() {
 
 #[test]
 fn every_value_appears_in_the_rendered_module() {
-    for template in templates() {
+    for template in all_templates() {
         let (text, _) =
-            parse_module(&render(template, &example_values(template, |_| true)).unwrap());
+            parse_module(&render_template(template, &example_values(template, |_| true)).unwrap());
         for key in &template.keys {
             assert!(
                 text.contains(&key.kind.to_toml(&key.example)),
@@ -160,7 +162,7 @@ fn every_value_appears_in_the_rendered_module() {
 
 #[test]
 fn descriptions_and_modules_agree() {
-    for (template, source) in templates().iter().zip(super::SOURCES) {
+    for (template, source) in all_templates().iter().zip(super::SOURCES) {
         let description: super::Description = toml::from_str(source.description).unwrap();
         assert_eq!(description.schema, super::SCHEMA);
         let named: Vec<_> = description
@@ -188,14 +190,14 @@ fn descriptions_and_modules_agree() {
         );
         for key in &template.keys {
             assert!(
-                key.kind.accepts(&key.example),
+                key.kind.accepts_value(&key.example),
                 "{}: the example of {}",
                 template.name,
                 key.name
             );
             let default = key.default.as_deref();
             assert!(
-                default.is_none_or(|d| d.is_empty() || key.kind.accepts(d)),
+                default.is_none_or(|d| d.is_empty() || key.kind.accepts_value(d)),
                 "{}: the default of {}",
                 template.name,
                 key.name
@@ -207,7 +209,7 @@ fn descriptions_and_modules_agree() {
                 key.name
             );
         }
-        for placeholder in placeholders(source.module) {
+        for placeholder in extract_placeholders(source.module) {
             let (name, default) = placeholder
                 .split_once('|')
                 .map_or((placeholder, None), |(name, default)| (name, Some(default)));
@@ -233,12 +235,12 @@ fn descriptions_and_modules_agree() {
 #[test]
 fn included_templates_keep_their_variables() {
     let variables = |template| {
-        parse_module(&render(template, &example_values(template, |_| true)).unwrap()).1["variables"]
+        parse_module(&render_template(template, &example_values(template, |_| true)).unwrap()).1["variables"]
             .as_table()
             .unwrap()
             .clone()
     };
-    for template in templates() {
+    for template in all_templates() {
         for (name, _) in template.parts.iter().flat_map(variables) {
             assert!(
                 variables(template).contains_key(&name),
@@ -249,7 +251,7 @@ fn included_templates_keep_their_variables() {
     }
 }
 
-fn placeholders(text: &str) -> Vec<&str> {
+fn extract_placeholders(text: &str) -> Vec<&str> {
     text.split("{{")
         .skip(1)
         .map(|rest| rest.split_once("}}").expect("unterminated placeholder").0)
@@ -266,7 +268,7 @@ fn every_template_directory_is_compiled_in() {
     {
         let name = entry.file_name().into_string().unwrap();
         assert!(
-            name == "shared" || find(&name).is_ok(),
+            name == "shared" || find_template(&name).is_ok(),
             "modules/{name} is missing from SOURCES"
         );
         if name == "shared" {
@@ -289,8 +291,10 @@ fn every_template_directory_is_compiled_in() {
 
 #[test]
 fn scripts_are_executable_and_libraries_are_not() {
-    for template in templates() {
-        for file in render(template, &example_values(template, |key| key.required)).unwrap() {
+    for template in all_templates() {
+        for file in
+            render_template(template, &example_values(template, |key| key.required)).unwrap()
+        {
             assert_eq!(
                 file.executable,
                 file.bytes.starts_with(b"#!"),
@@ -310,8 +314,8 @@ fn errors_describe_the_expected_input() {
             .iter()
             .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
             .collect();
-        find(name)
-            .and_then(|template| render(template, &set))
+        find_template(name)
+            .and_then(|template| render_template(template, &set))
             .unwrap_err()
             .to_string()
     };
@@ -334,8 +338,8 @@ fn errors_describe_the_expected_input() {
         "{bad}"
     );
     assert!(bad.contains("for example address=10.0.0.100/24"), "{bad}");
-    let error = render(
-        find("mirror").unwrap(),
+    let error = render_template(
+        find_template("mirror").unwrap(),
         &Values::from([("directory".to_owned(), "srv".to_owned())]),
     )
     .unwrap_err();
@@ -343,7 +347,7 @@ fn errors_describe_the_expected_input() {
 }
 
 #[test]
-fn values_are_checked() {
+fn value_kinds_accept_only_valid_values() {
     let cases: &[(ValueKind, &[&str], &[&str])] = &[
         (
             ValueKind::Name,
@@ -391,16 +395,17 @@ fn values_are_checked() {
     ];
     for (kind, good, bad) in cases {
         good.iter()
-            .for_each(|value| assert!(kind.accepts(value), "{kind:?} {value:?}"));
+            .for_each(|value| assert!(kind.accepts_value(value), "{kind:?} {value:?}"));
         bad.iter()
-            .for_each(|value| assert!(!kind.accepts(value), "{kind:?} {value:?}"));
+            .for_each(|value| assert!(!kind.accepts_value(value), "{kind:?} {value:?}"));
     }
 }
 
 #[test]
 fn quotes_and_backslashes_are_escaped() {
     let set = Values::from([("check_query".to_owned(), r#"SELECT "a" || '\x'"#.to_owned())]);
-    let (_, module) = parse_module(&render(find("postgresql").unwrap(), &set).unwrap());
+    let (_, module) =
+        parse_module(&render_template(find_template("postgresql").unwrap(), &set).unwrap());
     assert_eq!(
         module["variables"]["CHECK_QUERY"].as_str(),
         Some(r#"SELECT "a" || '\x'"#)
@@ -409,8 +414,9 @@ fn quotes_and_backslashes_are_escaped() {
 
 #[test]
 fn unset_options_are_rendered_as_comments() {
-    let (text, module) =
-        parse_module(&render(find("postgresql").unwrap(), &Values::new()).unwrap());
+    let (text, module) = parse_module(
+        &render_template(find_template("postgresql").unwrap(), &Values::new()).unwrap(),
+    );
     assert!(module.get("virtual_ip").is_none());
     assert!(
         text.contains("# [[virtual_ip]]\n# name = \"service\"\n# address = \"10.0.0.100/24\"\n"),
@@ -433,7 +439,7 @@ fn rendered_modules_load_without_errors() {
     );
     std::fs::write(tmp.path().join("cluster.toml"), cluster).unwrap();
     let cluster = crate::config::load_cluster(tmp.path()).unwrap();
-    for template in templates() {
+    for template in all_templates() {
         for wanted in [
             ["-"; 4],
             [
@@ -448,7 +454,7 @@ fn rendered_modules_load_without_errors() {
             });
             let dir = tmp.path().join("modules").join(template.name);
             std::fs::create_dir_all(&dir).unwrap();
-            for file in render(template, &set).unwrap() {
+            for file in render_template(template, &set).unwrap() {
                 let path = dir.join(&file.path);
                 std::fs::write(&path, &file.bytes).unwrap();
                 let mode = if file.executable { 0o755 } else { 0o644 };

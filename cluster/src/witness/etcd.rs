@@ -41,10 +41,11 @@ const SCHEMA: u32 = 1;
 const METADATA_KEY: &str = "memory";
 /// The file in the state directory that holds the highest counter value this node has seen.
 const COUNTER_FILE: &str = "etcd-count";
-/// The interval between increments of the counter. A snapshot taken at least two intervals before a
-/// node was lost is recognised as outdated.
+/// The interval between increments of the counter that detects a restored etcd. A snapshot taken at
+/// least two intervals before a node was lost is recognised as outdated.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(30);
-/// The timeout for one increment, and the delay before a failed one is retried.
+/// The timeout for one increment of the rollback-detection counter, and the delay before a failed
+/// increment is retried.
 const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of keys read in one transaction. etcd allows 128.
 const KEYS_PER_TXN: usize = 100;
@@ -162,7 +163,7 @@ impl EtcdStore {
                 );
             }
             let mut witness = Witness::from_records(metadata.incarnation, records);
-            let (reply, changed) = witness.handle(module, request);
+            let (reply, changed) = witness.handle_request(module, request);
             let record = witness.record(module).filter(|_| changed);
             let Some(record) = record else {
                 return Ok(reply);
@@ -225,7 +226,7 @@ impl EtcdStore {
             }
         }
         let path = &self.counter_path;
-        crate::durable::replace(path, format!("{}\n", metadata.count).as_bytes()).map_err(
+        crate::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
             |err| CallError::Unreachable(format!("failed to write {}: {err}", path.display())),
         )?;
         Ok(metadata.count)
@@ -249,7 +250,7 @@ impl EtcdStore {
             // Read the local value first: one recorded during the request could be newer than the
             // response.
             let local_counter = self.read_local_counter();
-            let (etcd, stored) = self.read(sets, deadline)?;
+            let (etcd, stored) = self.read_metadata_and_records(sets, deadline)?;
             let found: Option<StoreMetadata> = stored[0].decode()?;
             let count = found.as_ref().map_or(0, |metadata| metadata.count);
             match found {
@@ -285,7 +286,7 @@ impl EtcdStore {
 
     /// Returns the etcd cluster ID and the current values. The read is linearizable: a majority has
     /// confirmed it.
-    fn read(
+    fn read_metadata_and_records(
         &self,
         sets: &[Uuid],
         deadline: Instant,
@@ -301,7 +302,7 @@ impl EtcdStore {
                 .map(|key| json!({ "request_range": { "key": BASE64_STANDARD.encode(key) } }));
             let response = self
                 .gateway
-                .transact(&json!({ "success": ranges.collect::<Vec<_>>() }), deadline)?;
+                .run_transaction(&json!({ "success": ranges.collect::<Vec<_>>() }), deadline)?;
             if response.responses.len() != keys.len() {
                 return Err(CallError::Malformed(
                     "the response from etcd is missing keys".into(),
@@ -330,7 +331,7 @@ impl EtcdStore {
     /// Returns false if one has.
     fn compare_and_swap(
         &self,
-        read: &[EtcdValue],
+        compared_values: &[EtcdValue],
         target: &EtcdValue,
         value: &impl Serialize,
         deadline: Instant,
@@ -338,8 +339,8 @@ impl EtcdStore {
         let unchanged = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
         let value = serde_json::to_vec(value).expect("serializing plain data to JSON cannot fail");
         let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&target.key), "value": BASE64_STANDARD.encode(value) } });
-        let response = self.gateway.transact(
-            &json!({ "compare": read.iter().map(unchanged).collect::<Vec<_>>(), "success": [put] }),
+        let response = self.gateway.run_transaction(
+            &json!({ "compare": compared_values.iter().map(unchanged).collect::<Vec<_>>(), "success": [put] }),
             deadline,
         )?;
         Ok(response.succeeded)
@@ -357,7 +358,8 @@ const MAX_ERROR_CHARS: usize = 200;
 /// A client for etcd's JSON gateway. It can be shared between threads.
 pub struct Gateway {
     config: config::Etcd,
-    /// Recreated after etcd rejects a request, so that renewed credential files take effect.
+    /// The cached session. It is recreated after etcd rejects a request, so that renewed credential
+    /// files take effect.
     session: Mutex<Option<Arc<EtcdSession>>>,
     /// The index of the member to try first, normally the last one that responded.
     preferred_member: AtomicUsize,
@@ -381,7 +383,7 @@ impl Gateway {
 
     /// Runs a transaction on the first member that responds. Each member gets an equal share of the
     /// remaining time.
-    pub fn transact(
+    pub fn run_transaction(
         &self,
         transaction: &Value,
         deadline: Instant,
@@ -395,7 +397,7 @@ impl Gateway {
                 break;
             }
             let index = self.preferred_member.load(Ordering::Relaxed);
-            match self.transact_on(
+            match self.run_transaction_on_member(
                 members[index % members.len()],
                 transaction,
                 Instant::now() + share,
@@ -417,7 +419,7 @@ impl Gateway {
         Err(last_error)
     }
 
-    fn transact_on(
+    fn run_transaction_on_member(
         &self,
         address: SocketAddr,
         transaction: &Value,
@@ -432,7 +434,7 @@ impl Gateway {
                 session
             }
         };
-        self.post(&session, address, "kv/txn", transaction, deadline)
+        self.post_json(&session, address, "kv/txn", transaction, deadline)
     }
 
     /// Reads the credential files, and authenticates if a user is configured.
@@ -442,13 +444,13 @@ impl Gateway {
             token: None,
         };
         if let Some((user, file)) = &self.config.login {
-            let password = read_secret(file).and_then(|bytes| {
+            let password = read_secret_file(file).and_then(|bytes| {
                 String::from_utf8(bytes).map_err(|err| format!("{}: {err}", file.display()))
             });
             let password = password.map_err(CallError::Unreachable)?;
             let credentials =
                 json!({ "name": user, "password": password.trim_end_matches(['\r', '\n']) });
-            let login: AuthResponse = self.post(
+            let login: AuthResponse = self.post_json(
                 &session,
                 address,
                 "auth/authenticate",
@@ -475,7 +477,7 @@ impl Gateway {
                 .identity
                 .as_ref()
                 .map(|(certificate, key)| -> Result<ClientCert, String> {
-                    let private = PrivateKey::from_pem(&read_secret(key)?)
+                    let private = PrivateKey::from_pem(&read_secret_file(key)?)
                         .map_err(|err| format!("{}: {err}", key.display()))?;
                     Ok(ClientCert::new_with_certs(
                         &read_certificates(certificate)?,
@@ -492,7 +494,7 @@ impl Gateway {
     }
 
     /// Sends a request to an endpoint of the JSON gateway.
-    fn post<T: DeserializeOwned>(
+    fn post_json<T: DeserializeOwned>(
         &self,
         session: &EtcdSession,
         address: SocketAddr,
@@ -592,20 +594,20 @@ struct AuthResponse {
     token: String,
 }
 
-fn read(file: &Path) -> Result<Vec<u8>, String> {
+fn read_size_limited_file(file: &Path) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let read = File::open(file).and_then(|file| file.take(MAX_BODY_BYTES).read_to_end(&mut bytes));
     read.map(|_| bytes)
         .map_err(|err| format!("{}: {err}", file.display()))
 }
 
-fn read_secret(file: &Path) -> Result<Vec<u8>, String> {
+fn read_secret_file(file: &Path) -> Result<Vec<u8>, String> {
     let mode = fs::metadata(file)
         .map_err(|err| format!("{}: {err}", file.display()))?
         .mode();
     let shown = file.display();
     if mode & 0o077 == 0 {
-        read(file)
+        read_size_limited_file(file)
     } else {
         Err(format!(
             "{shown} is accessible to other users (chmod 600 {shown})"
@@ -614,7 +616,7 @@ fn read_secret(file: &Path) -> Result<Vec<u8>, String> {
 }
 
 fn read_certificates(file: &Path) -> Result<Vec<Certificate<'static>>, String> {
-    let bytes = read(file)?;
+    let bytes = read_size_limited_file(file)?;
     let found = parse_pem(&bytes).filter_map(|item| match item {
         Ok(PemItem::Certificate(certificate)) => Some(Ok(certificate)),
         Ok(_) => None,

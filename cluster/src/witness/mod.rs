@@ -104,7 +104,7 @@ impl WitnessClient {
     }
 
     /// Creates a client that keeps the records in etcd.
-    pub fn etcd(settings: EtcdSettings) -> WitnessClient {
+    pub fn with_etcd(settings: EtcdSettings) -> WitnessClient {
         WitnessClient {
             backend: Backend::Etcd(Arc::new(EtcdStore::new(settings))),
         }
@@ -128,15 +128,15 @@ impl WitnessClient {
         request: &WitnessRequest,
         timeout: Duration,
     ) -> Result<Reply, CallError> {
-        let line = match &self.backend {
-            Backend::Process(line) => line,
+        let pool = match &self.backend {
+            Backend::Process(pool) => pool,
             Backend::Etcd(etcd) => return etcd.handle_request(module, request, timeout),
         };
         let query = WitnessQuery {
             module,
             request: request.clone(),
         };
-        let response = line.call(&query.encode(), timeout)?;
+        let response = pool.call(&query.encode(), timeout)?;
         decode_reply(&response).ok_or_else(|| {
             CallError::Malformed(
                 "it uses another protocol version: upgrade the older program".into(),

@@ -77,7 +77,7 @@ impl WitnessServer {
                 hint,
             )
         })?;
-        if store.auth().is_none() {
+        if store.handshake_auth().is_none() {
             tracing::warn!(
                 "{} contains no keys: all requests are rejected until one is added",
                 keys.display()
@@ -194,13 +194,13 @@ impl VoteHandler {
     }
 
     fn handle_connection(&self, arrival: NewConnection) {
-        let (stream, from, mut slot) = arrival.split();
+        let (stream, from, mut slot) = arrival.into_parts();
         let reject = |err: &dyn std::fmt::Display| {
             if let Some(suppressed) = self.rejection_log.try_log() {
                 tracing::warn!(%from, suppressed, "rejected a connection: {err}");
             }
         };
-        let Some(auth) = self.store.read().auth() else {
+        let Some(auth) = self.store.read().handshake_auth() else {
             return reject(&"no keys are configured");
         };
         // A port check, or a client that won a connection race on another address, sends nothing
@@ -221,13 +221,13 @@ impl VoteHandler {
                 Err(err) => return reject(&err),
             };
         let key = secure.key_id();
-        let Some(cluster) = self.store.read().cluster(&key) else {
+        let Some(cluster) = self.store.read().find_cluster_by_key(&key) else {
             return reject(&"its key was removed");
         };
         let Some(_connection_slot) = cluster.try_acquire_slot() else {
             return reject(&"its cluster has too many connections");
         };
-        if !slot.promote(secure.stream()) {
+        if !slot.mark_authenticated(secure.stream()) {
             return reject(&"too many concurrent connections");
         }
         let close_reason = loop {
@@ -249,7 +249,7 @@ impl VoteHandler {
         let key_is_valid = self
             .store
             .read()
-            .cluster(key)
+            .find_cluster_by_key(key)
             .is_some_and(|current| Arc::ptr_eq(&current, cluster));
         if !key_is_valid {
             return Err(SecureError::Malformed("its key was removed"));
@@ -258,7 +258,7 @@ impl VoteHandler {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => (
                 MessageKind::Response,
-                witness::encode_reply(&self.vote(cluster, &message.bytes)?),
+                witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
             ),
             MessageKind::Response | MessageKind::Pong => {
                 return Err(SecureError::Malformed("a response without a request"));
@@ -272,11 +272,15 @@ impl VoteHandler {
         )
     }
 
-    fn vote(&self, cluster: &WitnessedCluster, bytes: &[u8]) -> Result<Reply, SecureError> {
+    fn evaluate_query(
+        &self,
+        cluster: &WitnessedCluster,
+        bytes: &[u8],
+    ) -> Result<Reply, SecureError> {
         let Some(WitnessQuery { module, request }) = WitnessQuery::decode(bytes) else {
             return Ok(Reply::Malformed);
         };
-        cluster.handle(module, &request).map_err(|error| {
+        cluster.handle_request(module, &request).map_err(|error| {
             if let Some(suppressed) = self.error_log.try_log() {
                 tracing::error!(%error, suppressed, "failed to write {}; the request is not granted", cluster.path().display());
             }
@@ -339,18 +343,18 @@ impl ClusterStore {
     }
 
     /// Returns the cluster that currently has this key.
-    pub fn cluster(&self, key: &KeyId) -> Option<Arc<WitnessedCluster>> {
+    pub fn find_cluster_by_key(&self, key: &KeyId) -> Option<Arc<WitnessedCluster>> {
         self.by_key.get(key).cloned()
     }
 
     /// Returns all keys for use in a handshake, or `None` if there are none.
-    pub fn auth(&self) -> Option<Auth> {
+    pub fn handshake_auth(&self) -> Option<Auth> {
         self.ring.clone().map(Auth::Keys)
     }
 
     /// Reloads the keys if any file has changed. An error in one file affects only its cluster.
     pub fn reload_keys(&mut self) -> io::Result<()> {
-        let key_files = fingerprints(&self.keys_dir)?;
+        let key_files = fingerprint_key_files(&self.keys_dir)?;
         if self.key_files.as_ref() == Some(&key_files) {
             return Ok(());
         }
@@ -395,7 +399,7 @@ impl ClusterStore {
             "loaded the keys in {}",
             self.keys_dir.display()
         );
-        self.ring = KeyRing::union(&rings);
+        self.ring = KeyRing::merge_rings(&rings);
         self.by_key = by_key;
         // After a disk error, the next scan retries even if no file has changed.
         self.key_files = complete.then_some(key_files);
@@ -426,7 +430,9 @@ impl ClusterStore {
             }
             (None, _) => Ok((
                 ring.clone(),
-                Arc::new(WitnessedCluster::blank(&self.state, &ring).map_err(transient_error)?),
+                Arc::new(
+                    WitnessedCluster::create_blank(&self.state, &ring).map_err(transient_error)?,
+                ),
             )),
             (Some(one), Some(other)) => Err(KeyFileError::Invalid(format!(
                 "its keys belonged to two clusters ({} and {}): use a separate file for each \
@@ -455,7 +461,7 @@ fn quarantine_record(path: &Path, reason: &str) -> io::Result<()> {
     std::fs::rename(path, new_path)
 }
 
-fn fingerprints(keys_dir: &Path) -> io::Result<BTreeMap<OsString, Fingerprint>> {
+fn fingerprint_key_files(keys_dir: &Path) -> io::Result<BTreeMap<OsString, Fingerprint>> {
     let mut key_files = BTreeMap::new();
     for entry in std::fs::read_dir(keys_dir)? {
         let entry = entry?;
@@ -545,7 +551,7 @@ impl WitnessedCluster {
             }
             Err(error) => return Err(error.into()),
         }
-        let content = decode(&text)?;
+        let content = decode_record(&text)?;
         Ok(WitnessedCluster {
             path: path.into(),
             content: Mutex::new(content),
@@ -555,15 +561,15 @@ impl WitnessedCluster {
 
     /// Creates the record of an unknown cluster. It refuses all claims until an in-sync pair
     /// registers. The record is durable when this returns.
-    pub fn blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
+    pub fn create_blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
         let keys = key_ids(ring);
         let path = state.join(format!("{}.{RECORD_EXTENSION}", keys[0].simple()));
         let content = RecordFile {
             schema: SCHEMA,
             keys,
-            memory: Witness::blank(Uuid::new_v4()),
+            memory: Witness::without_records(Uuid::new_v4()),
         };
-        durable::replace_using_spare(&path, encode(&content).as_bytes())?;
+        durable::replace_using_spare(&path, encode_record(&content).as_bytes())?;
         Ok(WitnessedCluster {
             path,
             content: Mutex::new(content),
@@ -589,7 +595,7 @@ impl WitnessedCluster {
             keys,
             ..content.clone()
         };
-        durable::replace_using_spare(&self.path, encode(&next).as_bytes())?;
+        durable::replace_using_spare(&self.path, encode_record(&next).as_bytes())?;
         *content = next;
         Ok(())
     }
@@ -598,15 +604,15 @@ impl WitnessedCluster {
     ///
     /// # Errors
     /// The record cannot be written. Nothing was granted, and no reply may be sent.
-    pub fn handle(&self, module: Uuid, request: &WitnessRequest) -> io::Result<Reply> {
+    pub fn handle_request(&self, module: Uuid, request: &WitnessRequest) -> io::Result<Reply> {
         let mut content = self.content.lock();
         if matches!(request, WitnessRequest::Query) {
-            return Ok(content.memory.handle(module, request).0);
+            return Ok(content.memory.handle_request(module, request).0);
         }
         let mut next = content.clone();
-        let (reply, changed) = next.memory.handle(module, request);
+        let (reply, changed) = next.memory.handle_request(module, request);
         if changed {
-            durable::replace_using_spare(&self.path, encode(&next).as_bytes())?;
+            durable::replace_using_spare(&self.path, encode_record(&next).as_bytes())?;
             *content = next;
         }
         Ok(reply)
@@ -638,7 +644,7 @@ fn key_ids(ring: &KeyRing) -> Vec<Uuid> {
     ring.iter().map(|key| Uuid::from_bytes(key.id)).collect()
 }
 
-fn encode(content: &RecordFile) -> String {
+fn encode_record(content: &RecordFile) -> String {
     let mut text =
         serde_json::to_string(content).expect("serializing plain data to JSON cannot fail");
     text.push('\n');
@@ -652,7 +658,7 @@ fn encode(content: &RecordFile) -> String {
     text
 }
 
-fn decode(text: &str) -> Result<RecordFile, RecordError> {
+fn decode_record(text: &str) -> Result<RecordFile, RecordError> {
     let damaged = |reason: &str| RecordError::Damaged(reason.into());
     let at = text
         .find('\n')

@@ -25,27 +25,27 @@ impl WitnessDirs {
         let dirs = WitnessDirs {
             dir: tempfile::tempdir().unwrap(),
         };
-        fs::create_dir(dirs.keys()).unwrap();
+        fs::create_dir(dirs.keys_dir()).unwrap();
         for cluster in clusters {
-            KeyRing::generate_file(&dirs.keys().join(cluster)).unwrap();
+            KeyRing::generate_file(&dirs.keys_dir().join(cluster)).unwrap();
         }
         dirs
     }
 
-    fn keys(&self) -> PathBuf {
+    fn keys_dir(&self) -> PathBuf {
         self.dir.path().join("keys")
     }
 
-    fn state(&self) -> PathBuf {
+    fn state_dir(&self) -> PathBuf {
         self.dir.path().join("state")
     }
 
     /// Starts the witness, retrying while the lock is held. A child that another test has forked
     /// holds all descriptors until `exec`, including the lock of a stopped server.
-    fn start(&self) -> WitnessServer {
+    fn start_witness(&self) -> WitnessServer {
         let deadline = Instant::now() + Duration::from_secs(10);
         loop {
-            match self.try_start() {
+            match self.try_start_witness() {
                 Ok(server) => return server,
                 Err(err) => assert!(
                     err.kind == FailureKind::Refused && Instant::now() < deadline,
@@ -56,20 +56,26 @@ impl WitnessDirs {
         }
     }
 
-    fn try_start(&self) -> Result<WitnessServer, fsrepl::report::Failure> {
-        WitnessServer::start("127.0.0.1:0".parse().unwrap(), &self.keys(), &self.state())
+    fn try_start_witness(&self) -> Result<WitnessServer, fsrepl::report::Failure> {
+        WitnessServer::start(
+            "127.0.0.1:0".parse().unwrap(),
+            &self.keys_dir(),
+            &self.state_dir(),
+        )
     }
 
-    fn ring(&self, cluster: &str) -> SharedKeys {
-        KeyRing::load(&self.keys().join(cluster)).unwrap().into()
+    fn load_cluster_keys(&self, cluster: &str) -> SharedKeys {
+        KeyRing::load(&self.keys_dir().join(cluster))
+            .unwrap()
+            .into()
     }
 
-    fn client(&self, server: &WitnessServer, cluster: &str) -> WitnessClient {
-        WitnessClient::new(server.address().unwrap(), self.ring(cluster))
+    fn create_client(&self, server: &WitnessServer, cluster: &str) -> WitnessClient {
+        WitnessClient::new(server.address().unwrap(), self.load_cluster_keys(cluster))
     }
 
-    fn records(&self) -> Vec<PathBuf> {
-        let paths = fs::read_dir(self.state())
+    fn list_record_files(&self) -> Vec<PathBuf> {
+        let paths = fs::read_dir(self.state_dir())
             .unwrap()
             .map(|entry| entry.unwrap().path());
         paths
@@ -78,66 +84,66 @@ impl WitnessDirs {
     }
 }
 
-fn generation(number: u128) -> Uuid {
+fn generation_id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-fn claim(by: u16, from: u128, next: u128) -> WitnessRequest {
+fn claim_request(by: u16, from: u128, next: u128) -> WitnessRequest {
     WitnessRequest::Claim {
         by: NodeId(by),
-        lineage: vec![generation(from)],
-        next: generation(next),
+        lineage: vec![generation_id(from)],
+        next: generation_id(next),
     }
 }
 
-fn granted(number: u128) -> Reply {
+fn granted_reply(number: u128) -> Reply {
     Reply::Granted {
-        generation: generation(number),
+        generation: generation_id(number),
     }
 }
 
-fn send(client: &WitnessClient, request: &WitnessRequest) -> Reply {
+fn send_witness_request(client: &WitnessClient, request: &WitnessRequest) -> Reply {
     client.send_request(MODULE, request, LONG).unwrap()
 }
 
-fn incarnation(client: &WitnessClient) -> Uuid {
-    match send(client, &WitnessRequest::Query) {
+fn query_incarnation(client: &WitnessClient) -> Uuid {
+    match send_witness_request(client, &WitnessRequest::Query) {
         Reply::Known { incarnation, .. } => incarnation,
         other => panic!("{other:?}"),
     }
 }
 
 /// Registers the pair at generation 1.
-fn register(client: &WitnessClient) {
-    let (generation, primary, in_sync) = (generation(1), NodeId(1), vec![NodeId(1), NodeId(2)]);
+fn register_pair(client: &WitnessClient) {
+    let (generation, primary, in_sync) = (generation_id(1), NodeId(1), vec![NodeId(1), NodeId(2)]);
     let request = WitnessRequest::Register {
-        incarnation: incarnation(client),
+        incarnation: query_incarnation(client),
         version: 0,
         generation,
         primary,
         in_sync,
     };
-    assert_eq!(send(client, &request), granted(1));
+    assert_eq!(send_witness_request(client, &request), granted_reply(1));
 }
 
 #[test]
 fn grant_survives_restart() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
-    register(&dirs.client(&server, "one"));
+    let server = dirs.start_witness();
+    register_pair(&dirs.create_client(&server, "one"));
     assert_eq!(
-        send(&dirs.client(&server, "one"), &claim(2, 1, 2)),
-        granted(2)
+        send_witness_request(&dirs.create_client(&server, "one"), &claim_request(2, 1, 2)),
+        granted_reply(2)
     );
     drop(server);
-    let server = dirs.start();
-    let client = dirs.client(&server, "one");
+    let server = dirs.start_witness();
+    let client = dirs.create_client(&server, "one");
     assert!(
-        matches!(send(&client, &claim(1, 1, 3)), Reply::Refused { record } if record.primary == NodeId(2))
+        matches!(send_witness_request(&client, &claim_request(1, 1, 3)), Reply::Refused { record } if record.primary == NodeId(2))
     );
     assert_eq!(
-        send(&client, &claim(2, 1, 2)),
-        granted(2),
+        send_witness_request(&client, &claim_request(2, 1, 2)),
+        granted_reply(2),
         "a repeated request must get the same reply"
     );
 }
@@ -145,14 +151,17 @@ fn grant_survives_restart() {
 #[test]
 fn only_one_concurrent_claim_is_granted() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
-    register(&dirs.client(&server, "one"));
+    let server = dirs.start_witness();
+    register_pair(&dirs.create_client(&server, "one"));
     let replies: Vec<Reply> = std::thread::scope(|scope| {
         let claims: Vec<_> = (0..8u16)
             .map(|number| {
-                let client = dirs.client(&server, "one");
+                let client = dirs.create_client(&server, "one");
                 scope.spawn(move || {
-                    send(&client, &claim(1 + number % 2, 1, 10 + u128::from(number)))
+                    send_witness_request(
+                        &client,
+                        &claim_request(1 + number % 2, 1, 10 + u128::from(number)),
+                    )
                 })
             })
             .collect();
@@ -178,30 +187,33 @@ fn lost_or_corrupt_record_starts_blank_incarnation() {
         |path: &PathBuf| fs::remove_file(path).unwrap(),
         |path: &PathBuf| fs::write(path, "{}\n{}\n").unwrap(),
     ] {
-        let server = dirs.start();
-        let client = dirs.client(&server, "one");
-        register(&client);
-        let before = incarnation(&client);
+        let server = dirs.start_witness();
+        let client = dirs.create_client(&server, "one");
+        register_pair(&client);
+        let before = query_incarnation(&client);
         drop(server);
-        let records = dirs.records();
+        let records = dirs.list_record_files();
         assert_eq!(records.len(), 1);
         damage(&records[0]);
-        let server = dirs.start();
-        let client = dirs.client(&server, "one");
-        assert_ne!(incarnation(&client), before);
-        assert_eq!(send(&client, &claim(2, 1, 2)), Reply::Blank);
+        let server = dirs.start_witness();
+        let client = dirs.create_client(&server, "one");
+        assert_ne!(query_incarnation(&client), before);
+        assert_eq!(
+            send_witness_request(&client, &claim_request(2, 1, 2)),
+            Reply::Blank
+        );
         drop(server);
-        fs::remove_file(&dirs.records()[0]).unwrap();
+        fs::remove_file(&dirs.list_record_files()[0]).unwrap();
     }
 }
 
 #[test]
 fn any_record_corruption_is_detected() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
-    register(&dirs.client(&server, "one"));
+    let server = dirs.start_witness();
+    register_pair(&dirs.create_client(&server, "one"));
     drop(server);
-    let path = dirs.records().remove(0);
+    let path = dirs.list_record_files().remove(0);
     let content = fs::read(&path).unwrap();
     assert!(server::WitnessedCluster::load(&path).is_ok());
     for at in 0..content.len() - 1 {
@@ -231,8 +243,8 @@ fn any_record_corruption_is_detected() {
 #[test]
 fn record_with_newer_schema_is_not_modified() {
     let dirs = WitnessDirs::new(&["one"]);
-    drop(dirs.start());
-    let path = dirs.records().remove(0);
+    drop(dirs.start_witness());
+    let path = dirs.list_record_files().remove(0);
     let line = fs::read_to_string(&path)
         .unwrap()
         .lines()
@@ -245,7 +257,7 @@ fn record_with_newer_schema_is_not_modified() {
         blake3::hash(line.as_bytes()).to_hex()
     );
     fs::write(&path, &newer).unwrap();
-    let failure = dirs.try_start().err().unwrap();
+    let failure = dirs.try_start_witness().err().unwrap();
     assert!(failure.to_string().contains("schema is 2"), "{failure}");
     assert_eq!(fs::read_to_string(&path).unwrap(), newer);
 }
@@ -253,18 +265,21 @@ fn record_with_newer_schema_is_not_modified() {
 #[test]
 fn key_is_limited_to_its_own_cluster() {
     let dirs = WitnessDirs::new(&["one", "two"]);
-    let server = dirs.start();
-    let (one, two) = (dirs.client(&server, "one"), dirs.client(&server, "two"));
-    register(&one);
+    let server = dirs.start_witness();
+    let (one, two) = (
+        dirs.create_client(&server, "one"),
+        dirs.create_client(&server, "two"),
+    );
+    register_pair(&one);
     assert_eq!(
-        send(&two, &claim(2, 1, 2)),
+        send_witness_request(&two, &claim_request(2, 1, 2)),
         Reply::Blank,
         "a module with the same ID in another cluster must be unknown"
     );
-    assert_ne!(incarnation(&one), incarnation(&two));
+    assert_ne!(query_incarnation(&one), query_incarnation(&two));
     let unknown_cluster = WitnessDirs::new(&["three"]);
     let refused = unknown_cluster
-        .client(&server, "three")
+        .create_client(&server, "three")
         .send_request(MODULE, &WitnessRequest::Query, LONG)
         .unwrap_err();
     assert!(
@@ -276,9 +291,9 @@ fn key_is_limited_to_its_own_cluster() {
 #[test]
 fn keys_are_added_rotated_and_removed_without_restart() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
-    let old = dirs.client(&server, "one");
-    register(&old);
+    let server = dirs.start_witness();
+    let old = dirs.create_client(&server, "one");
+    register_pair(&old);
     let eventually = |description: &str, condition: &dyn Fn() -> bool| {
         let deadline = Instant::now() + LONG;
         while !condition() {
@@ -287,8 +302,8 @@ fn keys_are_added_rotated_and_removed_without_restart() {
         }
     };
     // Add another cluster.
-    KeyRing::generate_file(&dirs.keys().join("two")).unwrap();
-    let two = dirs.client(&server, "two");
+    KeyRing::generate_file(&dirs.keys_dir().join("two")).unwrap();
+    let two = dirs.create_client(&server, "two");
     eventually("the new cluster must be served", &|| {
         two.send_request(MODULE, &WitnessRequest::Query, LONG)
             .is_ok()
@@ -299,24 +314,24 @@ fn keys_are_added_rotated_and_removed_without_restart() {
         .unwrap()
         .into();
     let (first, second) = (
-        fs::read_to_string(dirs.keys().join("one")).unwrap(),
+        fs::read_to_string(dirs.keys_dir().join("one")).unwrap(),
         fs::read_to_string(dirs.dir.path().join("fresh")).unwrap(),
     );
     let second = second.lines().last().unwrap();
-    fs::write(dirs.keys().join("one"), format!("{first}{second}\n")).unwrap();
+    fs::write(dirs.keys_dir().join("one"), format!("{first}{second}\n")).unwrap();
     let new = WitnessClient::new(server.address().unwrap(), fresh.clone());
     eventually("the new key must be accepted", &|| {
         new.send_request(MODULE, &WitnessRequest::Query, LONG)
             .is_ok()
     });
     assert_eq!(
-        incarnation(&new),
-        incarnation(&old),
+        query_incarnation(&new),
+        query_incarnation(&old),
         "both keys must belong to the same cluster"
     );
     // Remove the first key.
     fs::write(
-        dirs.keys().join("one"),
+        dirs.keys_dir().join("one"),
         format!("understudy-keys 1\n{second}\n"),
     )
     .unwrap();
@@ -324,13 +339,19 @@ fn keys_are_added_rotated_and_removed_without_restart() {
         old.send_request(MODULE, &WitnessRequest::Query, LONG)
             .is_err()
     });
-    assert_eq!(send(&new, &claim(2, 1, 2)), granted(2));
+    assert_eq!(
+        send_witness_request(&new, &claim_request(2, 1, 2)),
+        granted_reply(2)
+    );
     // The rotation survives a restart.
     drop((server, new));
-    let server = dirs.start();
+    let server = dirs.start_witness();
     let new = WitnessClient::new(server.address().unwrap(), fresh);
-    assert_eq!(send(&new, &claim(2, 1, 2)), granted(2));
-    fs::remove_file(dirs.keys().join("one")).unwrap();
+    assert_eq!(
+        send_witness_request(&new, &claim_request(2, 1, 2)),
+        granted_reply(2)
+    );
+    fs::remove_file(dirs.keys_dir().join("one")).unwrap();
     eventually("a removed cluster must be rejected", &|| {
         new.send_request(MODULE, &WitnessRequest::Query, LONG)
             .is_err()
@@ -340,23 +361,23 @@ fn keys_are_added_rotated_and_removed_without_restart() {
 #[test]
 fn claim_is_not_granted_if_write_fails() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
-    let client = dirs.client(&server, "one");
-    register(&client);
+    let server = dirs.start_witness();
+    let client = dirs.create_client(&server, "one");
+    register_pair(&client);
     // Block the temporary file of the record with a directory.
-    let record = dirs.records().remove(0);
+    let record = dirs.list_record_files().remove(0);
     let mut blocked = record.clone().into_os_string();
     blocked.push(".new");
     fs::remove_file(&blocked).unwrap();
     fs::create_dir(&blocked).unwrap();
     assert!(matches!(
-        client.send_request(MODULE, &claim(2, 1, 2), LONG),
+        client.send_request(MODULE, &claim_request(2, 1, 2), LONG),
         Err(CallError::Interrupted(_))
     ));
     fs::remove_dir(&blocked).unwrap();
     assert_eq!(
-        send(&client, &claim(1, 1, 3)),
-        granted(3),
+        send_witness_request(&client, &claim_request(1, 1, 3)),
+        granted_reply(3),
         "the failed claim must not have been granted"
     );
 }
@@ -364,29 +385,29 @@ fn claim_is_not_granted_if_write_fails() {
 #[test]
 fn state_is_locked_and_file_errors_are_reported() {
     let dirs = WitnessDirs::new(&["one"]);
-    let server = dirs.start();
+    let server = dirs.start_witness();
     assert!(
-        dirs.try_start()
+        dirs.try_start_witness()
             .err()
             .unwrap()
             .to_string()
             .contains("another witness")
     );
     drop(server);
-    fs::write(dirs.keys().join("bad"), "no key").unwrap();
-    let server = dirs.start();
-    register(&dirs.client(&server, "one"));
+    fs::write(dirs.keys_dir().join("bad"), "no key").unwrap();
+    let server = dirs.start_witness();
+    register_pair(&dirs.create_client(&server, "one"));
     drop(server);
-    fs::remove_dir_all(dirs.keys()).unwrap();
+    fs::remove_dir_all(dirs.keys_dir()).unwrap();
     assert!(
-        dirs.try_start()
+        dirs.try_start_witness()
             .err()
             .unwrap()
             .to_string()
             .contains("--keys")
     );
     let taken: SocketAddr = "192.0.2.1:1".parse().unwrap();
-    assert!(WitnessServer::start(taken, &dirs.dir.path().join("none"), &dirs.state()).is_err());
+    assert!(WitnessServer::start(taken, &dirs.dir.path().join("none"), &dirs.state_dir()).is_err());
 }
 
 #[test]

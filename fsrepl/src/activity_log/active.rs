@@ -33,23 +33,23 @@ impl ActiveIndex {
         }
     }
 
-    fn shard(&self, key: RegionKey) -> &Mutex<ActiveShard> {
+    fn shard_for(&self, key: RegionKey) -> &Mutex<ActiveShard> {
         let mixed = (key.base ^ key.tail.rotate_left(29)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         &self.shards[(mixed >> 58) as usize]
     }
 
     /// Returns true if an active region covers `key`, and records its use in `epoch`.
-    pub fn hit(&self, key: RegionKey, epoch: Epoch) -> bool {
-        self.hit_exact(key, epoch)
+    pub fn record_hit(&self, key: RegionKey, epoch: Epoch) -> bool {
+        self.record_exact_hit(key, epoch)
             || Level::COARSER.iter().any(|l| {
                 *l > key.level()
                     && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.hit_exact(key.at_level(*l), epoch)
+                    && self.record_exact_hit(key.at_level(*l), epoch)
             })
     }
 
-    fn hit_exact(&self, key: RegionKey, epoch: Epoch) -> bool {
-        let mut shard = self.shard(key).lock();
+    fn record_exact_hit(&self, key: RegionKey, epoch: Epoch) -> bool {
+        let mut shard = self.shard_for(key).lock();
         let Some(last_used) = shard.regions.get_mut(&key) else {
             return false;
         };
@@ -59,8 +59,8 @@ impl ActiveIndex {
     }
 
     /// Adds a durable region to the index.
-    pub fn publish(&self, key: RegionKey, last_used: Epoch) {
-        let mut shard = self.shard(key).lock();
+    pub fn insert_durable(&self, key: RegionKey, last_used: Epoch) {
+        let mut shard = self.shard_for(key).lock();
         if let Some(existing) = shard.regions.get_mut(&key) {
             *existing = last_used.max(*existing);
             return;
@@ -76,14 +76,14 @@ impl ActiveIndex {
     }
 
     /// Returns the number of successful lookups so far.
-    pub fn hits(&self) -> u64 {
+    pub fn count_hits(&self) -> u64 {
         self.shards.iter().map(|s| s.lock().hits).sum()
     }
 }
 
 impl ActiveRegions for &ActiveIndex {
     fn take(&mut self, key: RegionKey) -> Option<Epoch> {
-        let last_used = self.shard(key).lock().regions.remove(&key);
+        let last_used = self.shard_for(key).lock().regions.remove(&key);
         if last_used.is_some() {
             self.levels[key.level() as usize].fetch_sub(1, SeqCst);
         }
@@ -91,7 +91,7 @@ impl ActiveRegions for &ActiveIndex {
     }
 
     fn take_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool {
-        let mut shard = self.shard(key).lock();
+        let mut shard = self.shard_for(key).lock();
         if shard
             .regions
             .get(&key)

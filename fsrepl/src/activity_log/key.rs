@@ -39,7 +39,7 @@ impl Level {
     /// The levels above `Extent`, from fine to coarse.
     pub const COARSER: [Level; 4] = [Level::Object, Level::Group, Level::LargeGroup, Level::All];
 
-    fn shift(self) -> u32 {
+    fn id_shift_bits(self) -> u32 {
         match self {
             Level::Extent | Level::Object => 0,
             Level::Group => 8,
@@ -65,7 +65,7 @@ impl RegionKey {
     pub const FREE: RegionKey = RegionKey { base: 0, tail: 0 };
 
     /// Returns the key of extent `index` of the object's content.
-    pub fn extent(object: ObjectId, index: u64) -> RegionKey {
+    pub fn for_extent(object: ObjectId, index: u64) -> RegionKey {
         debug_assert!(index >> EXTENT_BITS == 0);
         RegionKey {
             base: object.0,
@@ -74,21 +74,21 @@ impl RegionKey {
     }
 
     /// Returns the object if this key is its first extent, and `None` otherwise.
-    pub fn first_extent(self) -> Option<ObjectId> {
+    pub fn object_if_first_extent(self) -> Option<ObjectId> {
         (self.tail == 0 && !self.is_free()).then_some(ObjectId(self.base))
     }
 
     /// Returns the key for one aspect of one object.
-    pub fn object(aspect: Aspect, object: ObjectId) -> RegionKey {
-        RegionKey::span(aspect, Level::Object, object.0)
+    pub fn for_object(aspect: Aspect, object: ObjectId) -> RegionKey {
+        RegionKey::from_level_and_base(aspect, Level::Object, object.0)
     }
 
     /// Returns the key for one aspect of all objects.
-    pub fn all(aspect: Aspect) -> RegionKey {
-        RegionKey::span(aspect, Level::All, 0)
+    pub fn for_all_objects(aspect: Aspect) -> RegionKey {
+        RegionKey::from_level_and_base(aspect, Level::All, 0)
     }
 
-    fn span(aspect: Aspect, level: Level, base: u64) -> RegionKey {
+    fn from_level_and_base(aspect: Aspect, level: Level, base: u64) -> RegionKey {
         RegionKey {
             base,
             tail: (level as u64) << 56 | (aspect as u64) << EXTENT_BITS,
@@ -123,13 +123,13 @@ impl RegionKey {
     /// Returns the region at the coarser `level` that contains this one.
     pub fn at_level(self, level: Level) -> RegionKey {
         debug_assert!(level >= self.level() && level != Level::Extent);
-        let base = self.base << self.level().shift() >> level.shift();
-        RegionKey::span(self.aspect(), level, base)
+        let base = self.base << self.level().id_shift_bits() >> level.id_shift_bits();
+        RegionKey::from_level_and_base(self.aspect(), level, base)
     }
 
     /// Returns the first and last object ID covered.
-    pub fn objects(self) -> (ObjectId, ObjectId) {
-        let shift = self.level().shift();
+    pub fn object_id_range(self) -> (ObjectId, ObjectId) {
+        let shift = self.level().id_shift_bits();
         if self.level() == Level::All {
             return (ObjectId(0), ObjectId(u64::MAX));
         }
@@ -138,7 +138,7 @@ impl RegionKey {
     }
 
     /// Returns the offset and length of an extent in bytes, or `(0, u64::MAX)` for other levels.
-    pub fn bytes(self) -> (u64, u64) {
+    pub fn byte_range(self) -> (u64, u64) {
         match self.level() {
             Level::Extent => {
                 let size = limits::ACTIVITY_LOG_EXTENT;
@@ -150,7 +150,7 @@ impl RegionKey {
     }
 
     /// Validates a key read from disk or from the peer. Returns `None` if it is invalid.
-    pub(super) fn checked(base: u64, tail: u64) -> Option<RegionKey> {
+    pub(super) fn try_from_raw(base: u64, tail: u64) -> Option<RegionKey> {
         let (level, aspect, extent) = (
             tail >> 56,
             tail >> EXTENT_BITS & 0xff,
@@ -166,9 +166,9 @@ impl RegionKey {
                     && id_in_range(0)
                     && extent <= i64::MAX as u64 / limits::ACTIVITY_LOG_EXTENT
             }
-            1 => aspect <= 2 && extent == 0 && id_in_range(Level::Object.shift()),
-            2 => aspect <= 2 && extent == 0 && id_in_range(Level::Group.shift()),
-            3 => aspect <= 2 && extent == 0 && id_in_range(Level::LargeGroup.shift()),
+            1 => aspect <= 2 && extent == 0 && id_in_range(Level::Object.id_shift_bits()),
+            2 => aspect <= 2 && extent == 0 && id_in_range(Level::Group.id_shift_bits()),
+            3 => aspect <= 2 && extent == 0 && id_in_range(Level::LargeGroup.id_shift_bits()),
             4 => aspect <= 2 && extent == 0 && base == 0,
             _ => false,
         };
@@ -178,7 +178,11 @@ impl RegionKey {
 
 /// Returns the regions that cover `len` bytes at `offset`: the affected extents, or the entire
 /// content if there are too many.
-pub fn extents(object: ObjectId, offset: u64, len: u64) -> impl Iterator<Item = RegionKey> {
+pub fn covering_extent_keys(
+    object: ObjectId,
+    offset: u64,
+    len: u64,
+) -> impl Iterator<Item = RegionKey> {
     let size = limits::ACTIVITY_LOG_EXTENT;
     let first = offset / size;
     let last = offset.saturating_add(len.saturating_sub(1)) / size;
@@ -186,9 +190,9 @@ pub fn extents(object: ObjectId, offset: u64, len: u64) -> impl Iterator<Item = 
     let fully_dirty = count > limits::ACTIVITY_LOG_EXTENTS_PER_MARK;
     (0..if fully_dirty { 1 } else { count }).map(move |i| {
         if fully_dirty {
-            RegionKey::object(Aspect::Content, object)
+            RegionKey::for_object(Aspect::Content, object)
         } else {
-            RegionKey::extent(object, first + i)
+            RegionKey::for_extent(object, first + i)
         }
     })
 }

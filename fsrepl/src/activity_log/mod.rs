@@ -8,7 +8,7 @@
 //! high-water mark are implicitly dirty and cost one atomic load. A new region costs one flush,
 //! which is shared by all threads that need one at that time.
 //!
-//! An operation calls [`ActivityLog::begin`] and `mark_*`, makes its system call, obtains its
+//! An operation calls [`ActivityLog::begin_op`] and `mark_*`, makes its system call, obtains its
 //! sequence number, and calls [`LoggedOp::finish`]. A region is cleared only while the peer is in
 //! sync, and only when every operation that relied on it has a sequence number at or below the
 //! stable watermark (flushed on both disks).
@@ -80,7 +80,8 @@ pub struct Recovered {
     pub dirty: DirtySet,
     /// The ID high-water mark. Objects with a higher ID are entirely dirty.
     pub id_high_water: ObjectId,
-    /// The bytes stored with [`ActivityLog::set_note`]. Empty if the log could not be recovered.
+    /// The opaque replica metadata stored with [`ActivityLog::set_note`]. Empty if the log could
+    /// not be recovered.
     pub note: Vec<u8>,
 }
 
@@ -108,7 +109,7 @@ struct DrainedEpoch {
 
 struct Core {
     set: SlotTable,
-    /// The ticket of the last durable change.
+    /// The ticket (running number) of the last slot change that is durable.
     written: Ticket,
     /// True while a thread writes the log with this lock released.
     flushing: bool,
@@ -125,9 +126,10 @@ struct Core {
     /// its end.
     draining: Option<(Epoch, ObjectId)>,
     drained: VecDeque<DrainedEpoch>,
-    /// All operations up to and including this epoch are stable.
+    /// All operations up to and including this epoch are stable, that is, flushed on both nodes.
     stable_epoch: Option<Epoch>,
-    /// The high-water mark that may be written to disk. The published one can be higher.
+    /// The object ID high-water mark that may be written to disk. `published_high_water` can be
+    /// higher.
     high_water: ObjectId,
     high_water_written: ObjectId,
 }
@@ -150,8 +152,8 @@ impl ActivityLog {
     /// is dirty until a peer has been brought in sync.
     pub fn create(dir: impl AsFd, limits: Limits) -> io::Result<ActivityLog> {
         let (activity_log, log) =
-            ActivityLog::prepare(limits.slots(), &DirtySet::everything(), Vec::new());
-        activity_log.install(&ring::DiskDirectory(dir), log)
+            ActivityLog::build_in_memory(limits.slots(), &DirtySet::everything(), Vec::new());
+        activity_log.install_log_file(&ring::DiskDirectory(dir), log)
     }
 
     /// Clears all dirty regions, because this replica equals its peer and both have all objects up
@@ -177,9 +179,10 @@ impl ActivityLog {
         if written.is_err() {
             // The reset may have reached the disk despite the error, so no earlier region can be
             // relied on. Mark everything dirty; these changes are written with the next region.
-            Aspect::ALL
-                .into_iter()
-                .for_each(|aspect| core.set.restore(RegionKey::all(aspect), &mut &self.index));
+            Aspect::ALL.into_iter().for_each(|aspect| {
+                core.set
+                    .restore_region(RegionKey::for_all_objects(aspect), &mut &self.index)
+            });
         }
         written
     }
@@ -204,25 +207,26 @@ impl ActivityLog {
         dir: &impl ring::LogDirectory,
         limits: Limits,
     ) -> io::Result<(ActivityLog, Recovered)> {
-        let recovered = Recovered::from_loaded(ring::load(dir));
+        let recovered = Recovered::from_loaded(ring::load_log(dir));
         let (activity_log, log) =
-            ActivityLog::prepare(limits.slots(), &recovered.dirty, recovered.note.clone());
-        Ok((activity_log.install(dir, log)?, recovered))
+            ActivityLog::build_in_memory(limits.slots(), &recovered.dirty, recovered.note.clone());
+        Ok((activity_log.install_log_file(dir, log)?, recovered))
     }
 
     /// Builds an activity log that contains `dirty`, and a matching ring that has not been written
     /// yet.
-    fn prepare(slots: usize, dirty: &DirtySet, note: Vec<u8>) -> (ActivityLog, RingLog) {
+    fn build_in_memory(slots: usize, dirty: &DirtySet, note: Vec<u8>) -> (ActivityLog, RingLog) {
         let index = ActiveIndex::new();
         let mut set = SlotTable::new(slots);
         let mut keys: Vec<RegionKey> = dirty.keys().collect();
         keys.sort_by_key(|k| std::cmp::Reverse(k.level()));
-        keys.iter().for_each(|k| set.restore(*k, &mut &index));
+        keys.iter()
+            .for_each(|k| set.restore_region(*k, &mut &index));
         set.reset_burst_detection();
-        set.drain(usize::MAX);
-        set.regions()
-            .for_each(|(key, last)| index.publish(key, last));
-        let log = RingLog::new(set.image(), dirty.id_high_water, note);
+        set.take_queued_changes(usize::MAX);
+        set.active_regions()
+            .for_each(|(key, last)| index.insert_durable(key, last));
+        let log = RingLog::new(set.snapshot_slot_keys(), dirty.id_high_water, note);
         let core = Core {
             written: set.last_ticket(),
             set,
@@ -251,17 +255,21 @@ impl ActivityLog {
         (activity_log, log)
     }
 
-    fn install(self, dir: &impl ring::LogDirectory, mut log: RingLog) -> io::Result<ActivityLog> {
-        ring::replace(dir, &mut log)?;
+    fn install_log_file(
+        self,
+        dir: &impl ring::LogDirectory,
+        mut log: RingLog,
+    ) -> io::Result<ActivityLog> {
+        ring::replace_log_file(dir, &mut log)?;
         *self.log.lock() = log;
         Ok(self)
     }
 
     /// Begins an operation. Call this before marking any region for it.
-    pub fn begin(&self) -> LoggedOp<'_> {
+    pub fn begin_op(&self) -> LoggedOp<'_> {
         LoggedOp {
             activity_log: self,
-            epoch: self.open_ops.enter(),
+            epoch: self.open_ops.register_op(),
             seq: 0,
         }
     }
@@ -282,7 +290,7 @@ impl ActivityLog {
     /// Returns true if further checkpoints would clear regions even without new writes.
     pub fn is_clearable(&self) -> bool {
         let core = self.core.lock();
-        core.in_sync && core.set.used() > 0
+        core.in_sync && core.set.used_slot_count() > 0
     }
 
     /// Records that the peer is disconnected or being resynchronised. Regions are no longer cleared
@@ -305,15 +313,16 @@ impl ActivityLog {
             return;
         }
         let epoch = self.open_ops.current_epoch();
-        // Both steps take effect before the next epoch begins, so its operations cannot rely on a
-        // retiring region or on the previous high-water mark.
+        // The raised high-water mark and the retirement of regions take effect before the next
+        // epoch begins, so its operations cannot rely on a retiring region or on the previous
+        // high-water mark.
         let high_water = self
             .published_high_water
             .fetch_max(highest_id.0, SeqCst)
             .max(highest_id.0);
         let resynced = std::mem::take(&mut core.resynced);
-        core.set.retire(epoch, resynced, &mut &self.index);
-        self.open_ops.advance();
+        core.set.retire_regions(epoch, resynced, &mut &self.index);
+        self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
         self.collect_drained_epoch(&mut core);
     }
@@ -348,7 +357,8 @@ impl ActivityLog {
             .open_ops
             .current_epoch()
             .saturating_sub(limits::ACTIVITY_LOG_IDLE_CUTS);
-        core.set.clear(stable_epoch, idle, &mut &self.index);
+        core.set
+            .clear_stable_regions(stable_epoch, idle, &mut &self.index);
         self.flush_all(core)
     }
 
@@ -385,8 +395,8 @@ impl ActivityLog {
         core.closed = true;
         self.flush_all(core)?;
         let mut core = self.core.lock();
-        // Disable both fast paths, so that an operation that has not been counted yet reaches the
-        // table and finds it closed.
+        // Disable both fast paths (the active index and the high-water mark), so that an operation
+        // that is just beginning reaches the slot table and finds the log closed.
         self.index.clear();
         self.published_high_water.store(u64::MAX, SeqCst);
         if !self.open_ops.is_idle() {
@@ -412,9 +422,9 @@ impl ActivityLog {
     }
 
     /// Returns the regions that may currently differ from the peer.
-    pub fn dirty(&self) -> DirtySet {
+    pub fn dirty_regions(&self) -> DirtySet {
         let core = self.core.lock();
-        core.set.dirty(core.high_water)
+        core.set.to_dirty_set(core.high_water)
     }
 
     /// Returns the metrics collected since the log was opened.
@@ -422,10 +432,10 @@ impl ActivityLog {
         let core = self.core.lock();
         LogCounters {
             flushes: self.flushes.load(SeqCst),
-            active_hits: self.index.hits(),
+            active_hits: self.index.count_hits(),
             active_misses: self.active_misses.load(SeqCst),
             coarsenings: core.set.coarsenings,
-            slots_used: core.set.used() as u64,
+            slots_used: core.set.used_slot_count() as u64,
         }
     }
 
@@ -440,29 +450,31 @@ impl ActivityLog {
         self.log.lock().set_note(note)
     }
 
-    /// Durably adds the peer's dirty regions at their original granularity. They do not count as a
-    /// burst, so they are not widened.
+    /// Durably adds the peer's dirty regions at their original granularity. They bypass burst
+    /// detection, which would widen them to groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         crate::faults::step("log-adopt")?;
-        let op = self.begin();
+        let op = self.begin_op();
         let mut core = self.core.lock();
         if core.closed {
             return Err(io::Error::other("the activity log is closed"));
         }
         let mut required_ticket = 0;
-        for key in keys.filter(|key| !op.is_above_high_water(key.objects().0)) {
+        for key in keys.filter(|key| !op.is_above_high_water(key.object_id_range().0)) {
             core.set.reset_burst_detection();
             required_ticket = core
                 .set
-                .mark(key, op.epoch, None, &mut &self.index)
+                .mark_region(key, op.epoch, None, &mut &self.index)
                 .ticket
                 .max(required_ticket);
         }
         self.wait_until_durable(core, required_ticket)
     }
 
-    fn mark(&self, keys: impl Iterator<Item = RegionKey>, epoch: Epoch) -> io::Result<()> {
-        let mut misses = keys.filter(|k| !self.index.hit(*k, epoch)).peekable();
+    fn mark_durably(&self, keys: impl Iterator<Item = RegionKey>, epoch: Epoch) -> io::Result<()> {
+        let mut misses = keys
+            .filter(|k| !self.index.record_hit(*k, epoch))
+            .peekable();
         if misses.peek().is_none() {
             return Ok(());
         }
@@ -476,7 +488,9 @@ impl ActivityLog {
             let stable_epoch = core
                 .stable_epoch
                 .filter(|_| core.in_sync && !self.open_ops.has_unknown_outcome());
-            let marked = core.set.mark(key, epoch, stable_epoch, &mut &self.index);
+            let marked = core
+                .set
+                .mark_region(key, epoch, stable_epoch, &mut &self.index);
             self.activate_if_durable(&core, marked);
             required_ticket = marked.ticket.max(required_ticket);
         }
@@ -486,7 +500,7 @@ impl ActivityLog {
     /// Activates a region that is durable but not in the index, such as one that was retiring.
     fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
-            self.index.publish(marked.key, marked.last_used);
+            self.index.insert_durable(marked.key, marked.last_used);
         }
     }
 
@@ -501,7 +515,7 @@ impl ActivityLog {
             if core.flushing {
                 self.flushed.wait(&mut core);
             } else {
-                self.flush(&mut core)?;
+                self.flush_batch(&mut core)?;
             }
         }
         Ok(())
@@ -517,16 +531,17 @@ impl ActivityLog {
             if core.flushing {
                 self.flushed.wait(&mut core);
             } else {
-                self.flush(&mut core)?;
+                self.flush_batch(&mut core)?;
             }
         }
         Ok(())
     }
 
     /// Writes one batch of queued changes. The lock is released during the write.
-    fn flush(&self, core: &mut MutexGuard<'_, Core>) -> io::Result<()> {
+    fn flush_batch(&self, core: &mut MutexGuard<'_, Core>) -> io::Result<()> {
         let (changes, high_water) = (
-            core.set.drain(MAX_CHANGES * limits::ACTIVITY_LOG_BATCH),
+            core.set
+                .take_queued_changes(MAX_CHANGES * limits::ACTIVITY_LOG_BATCH),
             core.high_water,
         );
         core.flushing = true;
@@ -548,7 +563,7 @@ impl ActivityLog {
         for change in changes {
             core.written += 1;
             if let Some(last) = core.set.last_use_if_current(change, core.written) {
-                self.index.publish(change.key, last);
+                self.index.insert_durable(change.key, last);
             }
         }
         Ok(())
@@ -597,7 +612,7 @@ impl LoggedOp<'_> {
             return Ok(());
         }
         self.activity_log
-            .mark(key::extents(object, offset, len), self.epoch)
+            .mark_durably(key::covering_extent_keys(object, offset, len), self.epoch)
     }
 
     /// Durably marks the entries of a directory as dirty.
@@ -612,8 +627,8 @@ impl LoggedOp<'_> {
 
     /// Durably marks all of `keys` as dirty, sharing one flush.
     pub fn mark_keys(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
-        self.activity_log.mark(
-            keys.filter(|key| !self.is_above_high_water(key.objects().0)),
+        self.activity_log.mark_durably(
+            keys.filter(|key| !self.is_above_high_water(key.object_id_range().0)),
             self.epoch,
         )
     }
@@ -622,8 +637,8 @@ impl LoggedOp<'_> {
         if self.is_above_high_water(object) {
             return Ok(());
         }
-        self.activity_log.mark(
-            std::iter::once(RegionKey::object(aspect, object)),
+        self.activity_log.mark_durably(
+            std::iter::once(RegionKey::for_object(aspect, object)),
             self.epoch,
         )
     }
@@ -649,6 +664,8 @@ impl Drop for LoggedOp<'_> {
         if std::thread::panicking() && self.seq == 0 {
             self.activity_log.open_ops.record_unknown_outcome();
         }
-        self.activity_log.open_ops.leave(self.epoch, self.seq);
+        self.activity_log
+            .open_ops
+            .unregister_op(self.epoch, self.seq);
     }
 }

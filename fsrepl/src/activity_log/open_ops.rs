@@ -36,7 +36,7 @@ impl OpenOps {
     }
 
     /// Registers a new operation and returns its epoch.
-    pub fn enter(&self) -> Epoch {
+    pub fn register_op(&self) -> Epoch {
         loop {
             let epoch = self.epoch.load(SeqCst);
             let open = &self.open[(epoch & 1) as usize];
@@ -51,7 +51,7 @@ impl OpenOps {
     }
 
     /// Unregisters an operation. `seq` is its sequence number, or 0 if it modified nothing.
-    pub fn leave(&self, epoch: Epoch, seq: Seq) {
+    pub fn unregister_op(&self, epoch: Epoch, seq: Seq) {
         if seq != 0 {
             self.observe_seq(seq);
         }
@@ -82,7 +82,7 @@ impl OpenOps {
     }
 
     /// Ends the current epoch. The previous one must have been drained.
-    pub fn advance(&self) {
+    pub fn advance_epoch(&self) {
         self.epoch.fetch_add(1, SeqCst);
     }
 

@@ -49,7 +49,7 @@ impl DigestKey {
         DigestKey(blake3::derive_key("understudy dirty log superblock 1", &[]))
     }
 
-    fn digest(&self, position: u64, sector: usize, bytes: &[u8]) -> [u8; 8] {
+    fn compute_sector_digest(&self, position: u64, sector: usize, bytes: &[u8]) -> [u8; 8] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher
             .update(bytes)
@@ -66,7 +66,7 @@ impl DigestKey {
             let (bytes, digest) = sector.split_at_mut(SECTOR - 8);
             bytes[..SECTOR_DATA].copy_from_slice(&data[i * SECTOR_DATA..][..SECTOR_DATA]);
             bytes[SECTOR_DATA..].copy_from_slice(&number.to_le_bytes());
-            digest.copy_from_slice(&self.digest(position, i, bytes));
+            digest.copy_from_slice(&self.compute_sector_digest(position, i, bytes));
         }
         block
     }
@@ -76,7 +76,7 @@ impl DigestKey {
         let mut numbers = [0; SECTORS];
         for (i, sector) in block.0.chunks_exact(SECTOR).enumerate() {
             let (bytes, digest) = sector.split_at(SECTOR - 8);
-            if digest != self.digest(position, i, bytes) {
+            if digest != self.compute_sector_digest(position, i, bytes) {
                 return DecodedBlock::Damaged;
             }
             data[i * SECTOR_DATA..][..SECTOR_DATA].copy_from_slice(&bytes[..SECTOR_DATA]);
@@ -105,14 +105,15 @@ fn u32_at(bytes: &[u8], offset: usize) -> u32 {
     u32::from_le_bytes(std::array::from_fn(|i| bytes[offset + i]))
 }
 
-fn put(data: &mut [u8], offset: &mut usize, bytes: &[u8]) {
+fn write_and_advance(data: &mut [u8], offset: &mut usize, bytes: &[u8]) {
     data[*offset..*offset + bytes.len()].copy_from_slice(bytes);
     *offset += bytes.len();
 }
 
 /// The maximum number of slot changes in one record.
 pub const MAX_CHANGES: usize = 64;
-/// The maximum number of slots whose content a record repeats.
+/// The maximum number of context slots in one record. Each record repeats a window of the slot
+/// table, so that the ring always contains the whole table.
 pub const MAX_CONTEXT_SLOTS: usize = 160;
 const HEADER: usize = 48;
 const _: () = assert!(HEADER + MAX_CHANGES * 20 + MAX_CONTEXT_SLOTS * 16 <= DATA);
@@ -120,8 +121,8 @@ const _: () = assert!(HEADER + MAX_CHANGES * 20 + MAX_CONTEXT_SLOTS * 16 <= DATA
 const FLAG_CLEAN: u32 = 1;
 const FLAG_RESET: u32 = 2;
 
-/// The number of low bits of a sector's number that hold the record number. The remaining bits hold
-/// the attempt.
+/// The number of low bits of a sector's stamp that hold the record number. The remaining bits count
+/// retries of a failed write.
 const NUMBER_BITS: u32 = 48;
 const NUMBER_MASK: u64 = (1 << NUMBER_BITS) - 1;
 
@@ -155,30 +156,30 @@ impl RingRecord {
         let mut data = [0; DATA];
         let offset = &mut 0;
         let flags = (u32::from(self.clean) * FLAG_CLEAN) | (u32::from(self.reset) * FLAG_RESET);
-        put(&mut data, offset, &self.number.to_le_bytes());
-        put(&mut data, offset, &self.first.to_le_bytes());
-        put(&mut data, offset, &self.high_water.0.to_le_bytes());
-        put(&mut data, offset, &flags.to_le_bytes());
-        put(
+        write_and_advance(&mut data, offset, &self.number.to_le_bytes());
+        write_and_advance(&mut data, offset, &self.first.to_le_bytes());
+        write_and_advance(&mut data, offset, &self.high_water.0.to_le_bytes());
+        write_and_advance(&mut data, offset, &flags.to_le_bytes());
+        write_and_advance(
             &mut data,
             offset,
             &(self.changes.len() as u32).to_le_bytes(),
         );
-        put(&mut data, offset, &self.context_start.to_le_bytes());
-        put(
+        write_and_advance(&mut data, offset, &self.context_start.to_le_bytes());
+        write_and_advance(
             &mut data,
             offset,
             &(self.context.len() as u32).to_le_bytes(),
         );
         *offset = HEADER;
         for change in &self.changes {
-            put(&mut data, offset, &change.slot.to_le_bytes());
-            put(&mut data, offset, &change.key.base.to_le_bytes());
-            put(&mut data, offset, &change.key.tail.to_le_bytes());
+            write_and_advance(&mut data, offset, &change.slot.to_le_bytes());
+            write_and_advance(&mut data, offset, &change.key.base.to_le_bytes());
+            write_and_advance(&mut data, offset, &change.key.tail.to_le_bytes());
         }
         for key in &self.context {
-            put(&mut data, offset, &key.base.to_le_bytes());
-            put(&mut data, offset, &key.tail.to_le_bytes());
+            write_and_advance(&mut data, offset, &key.base.to_le_bytes());
+            write_and_advance(&mut data, offset, &key.tail.to_le_bytes());
         }
         digest_key.encode_block(
             self.number % ring,
@@ -197,7 +198,7 @@ impl RingRecord {
         if !fits {
             return None;
         }
-        let key = |offset| RegionKey::checked(u64_at(data, offset), u64_at(data, offset + 8));
+        let key = |offset| RegionKey::try_from_raw(u64_at(data, offset), u64_at(data, offset + 8));
         let change = |i| {
             let offset = HEADER + i * 20;
             let change = SlotChange {
@@ -225,7 +226,8 @@ impl RingRecord {
     }
 }
 
-/// The fixed parameters of a log and the replica's note. The file contains two copies.
+/// The fixed parameters of a log and the replica's note (opaque metadata). The file contains two
+/// copies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Superblock {
     pub log: uuid::Uuid,
@@ -247,12 +249,12 @@ impl Superblock {
         assert!(self.note.len() <= limits::ACTIVITY_LOG_NOTE_BYTES);
         let mut data = [0; DATA];
         let offset = &mut 0;
-        put(&mut data, offset, &MAGIC.to_le_bytes());
-        put(&mut data, offset, self.log.as_bytes());
-        put(&mut data, offset, &self.slots.to_le_bytes());
-        put(&mut data, offset, &self.ring.to_le_bytes());
-        put(&mut data, offset, &(self.note.len() as u32).to_le_bytes());
-        put(&mut data, offset, &self.note);
+        write_and_advance(&mut data, offset, &MAGIC.to_le_bytes());
+        write_and_advance(&mut data, offset, self.log.as_bytes());
+        write_and_advance(&mut data, offset, &self.slots.to_le_bytes());
+        write_and_advance(&mut data, offset, &self.ring.to_le_bytes());
+        write_and_advance(&mut data, offset, &(self.note.len() as u32).to_le_bytes());
+        write_and_advance(&mut data, offset, &self.note);
         DigestKey::for_superblock().encode_block(copy, self.number, &data)
     }
 
@@ -333,7 +335,7 @@ pub struct RebuiltState {
 
 /// Rebuilds the state as of the last complete write. Only the newest write may be incomplete,
 /// because it was never acknowledged. Any other missing record is an error.
-pub fn rebuild(
+pub fn rebuild_state(
     blocks: &[Block],
     digest_key: &DigestKey,
     slots: usize,
@@ -399,10 +401,14 @@ pub fn rebuild(
     let run = (start..=end)
         .map(|n| record(n).ok_or(LogLoadError::Records))
         .collect::<Result<Vec<_>, _>>()?;
-    Ok(replay(&run, slots, end == newest && torn.is_empty()))
+    Ok(replay_records(
+        &run,
+        slots,
+        end == newest && torn.is_empty(),
+    ))
 }
 
-fn replay(records: &[&RingRecord], slots: usize, is_complete: bool) -> RebuiltState {
+fn replay_records(records: &[&RingRecord], slots: usize, is_complete: bool) -> RebuiltState {
     let mut state = RebuiltState {
         slots: vec![RegionKey::FREE; slots],
         high_water: ObjectId(0),

@@ -9,7 +9,7 @@ use super::record::{
     BLOCK, Block, DigestKey, LogLoadError, MAX_CHANGES, MAX_CONTEXT_SLOTS, RebuiltState,
     RingRecord, Superblock,
 };
-use super::record::{rebuild, ring_len};
+use super::record::{rebuild_state, ring_len};
 use super::set::SlotChange;
 use crate::id::ObjectId;
 use crate::limits;
@@ -174,12 +174,12 @@ impl<D: AsFd> LogDirectory for DiskDirectory<D> {
 }
 
 /// Reads the log in `dir` and returns its superblock and recovered state.
-pub fn load(dir: &impl LogDirectory) -> Result<(Superblock, RebuiltState), LogLoadError> {
-    parse(&dir.read(FILE_NAME, ring_len(limits::ACTIVITY_LOG_SLOTS_MAX) + 2)?)
+pub fn load_log(dir: &impl LogDirectory) -> Result<(Superblock, RebuiltState), LogLoadError> {
+    parse_log(&dir.read(FILE_NAME, ring_len(limits::ACTIVITY_LOG_SLOTS_MAX) + 2)?)
 }
 
-/// Like [`load`], for blocks in memory.
-pub fn parse(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoadError> {
+/// Like [`load_log`], for blocks in memory.
+pub fn parse_log(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoadError> {
     let (Some((a, rest)), true) = (blocks.split_first(), blocks.len() >= 3) else {
         return Err(LogLoadError::Size);
     };
@@ -196,7 +196,7 @@ pub fn parse(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoadErro
     if ring.len() != superblock.ring as usize {
         return Err(LogLoadError::Size);
     }
-    let state = rebuild(
+    let state = rebuild_state(
         ring,
         &DigestKey::for_log(superblock.log),
         superblock.slots as usize,
@@ -206,8 +206,8 @@ pub fn parse(blocks: &[Block]) -> Result<(Superblock, RebuiltState), LogLoadErro
 
 /// Writes `log` to a new file and atomically replaces the old one, so that torn blocks from an
 /// earlier run cannot reappear.
-pub fn replace(dir: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
-    let blocks = log.initial_blocks();
+pub fn replace_log_file(dir: &impl LogDirectory, log: &mut RingLog) -> io::Result<()> {
+    let blocks = log.build_initial_blocks();
     let disk = match create_and_rename(dir, &blocks) {
         Err(err)
             if matches!(
@@ -262,8 +262,8 @@ pub struct RingLog {
     disk: Option<Box<dyn Disk>>,
     digest_key: DigestKey,
     superblock: Superblock,
-    /// The slot contents after the records written so far. A record's context must not include
-    /// changes that have not been written yet.
+    /// The slot contents after the records written so far. The window of slots that a record
+    /// repeats must not include changes that have not been written yet.
     image: Vec<RegionKey>,
     high_water: ObjectId,
     next_number: u64,
@@ -297,13 +297,13 @@ impl RingLog {
     }
 
     /// Returns all blocks of a new log file in order, with enough records to fill the ring.
-    pub fn initial_blocks(&mut self) -> Vec<Block> {
+    pub fn build_initial_blocks(&mut self) -> Vec<Block> {
         let ring = u64::from(self.superblock.ring);
         let mut blocks = vec![Block::default(); ring as usize + 2];
         // Start numbering at `ring`, so that subtracting a ring length cannot underflow.
         self.next_number = ring;
         for _ in 0..ring {
-            let record = self.next_record(self.next_number, &[], WriteKind::Append);
+            let record = self.build_next_record(self.next_number, &[], WriteKind::Append);
             blocks[1 + (record.number % ring) as usize] = record.encode(&self.digest_key, ring);
         }
         blocks[0] = self.superblock.encode(0);
@@ -369,7 +369,7 @@ impl RingLog {
         };
         for part in parts {
             blocks.push(
-                self.next_record(first, part, kind)
+                self.build_next_record(first, part, kind)
                     .encode(&self.digest_key, ring),
             );
         }
@@ -386,7 +386,12 @@ impl RingLog {
         disk.write(1 + first % ring, &blocks[..until_end])
     }
 
-    fn next_record(&mut self, first: u64, changes: &[SlotChange], kind: WriteKind) -> RingRecord {
+    fn build_next_record(
+        &mut self,
+        first: u64,
+        changes: &[SlotChange],
+        kind: WriteKind,
+    ) -> RingRecord {
         changes
             .iter()
             .for_each(|c| self.image[c.slot as usize] = c.key);
@@ -412,7 +417,7 @@ impl RingLog {
         record
     }
 
-    /// Returns the replica's note.
+    /// Returns the replica's note, the opaque metadata stored in the superblock.
     pub fn note(&self) -> &[u8] {
         &self.superblock.note
     }
@@ -422,20 +427,20 @@ impl RingLog {
         if note.len() > limits::ACTIVITY_LOG_NOTE_BYTES {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
-        let next_number = Superblock {
+        let updated = Superblock {
             note: note.to_vec(),
             number: self.superblock.number + 1,
             ..self.superblock.clone()
         };
         // Never reuse this number for another note, even if the write fails.
-        self.superblock.number = next_number.number;
+        self.superblock.number = updated.number;
         let disk = self
             .disk
             .as_mut()
             .expect("the log has a disk before it is written");
-        disk.write(0, &[next_number.encode(0)])?;
-        disk.write(1 + u64::from(next_number.ring), &[next_number.encode(1)])?;
-        self.superblock = next_number;
+        disk.write(0, &[updated.encode(0)])?;
+        disk.write(1 + u64::from(updated.ring), &[updated.encode(1)])?;
+        self.superblock = updated;
         Ok(())
     }
 }

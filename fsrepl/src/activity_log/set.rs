@@ -57,7 +57,8 @@ struct Slot {
     last_used: Epoch,
     /// The change that stored the key in this slot.
     ticket: Ticket,
-    /// True if the region covers no new operations and is freed as soon as its uses are stable.
+    /// True if new operations no longer rely on the region, which is freed once its past operations
+    /// are flushed on both nodes.
     retiring: bool,
 }
 
@@ -82,7 +83,8 @@ pub struct SlotTable {
     /// The stable epoch for which a full scan found no idle slot. The scan is skipped until the
     /// stable epoch advances.
     no_idle_slots_at: Option<Epoch>,
-    /// The number of regions added in this epoch. `recent` counts them per group and large group.
+    /// The number of regions added in this epoch, for burst detection. `recent` counts them per
+    /// range of object IDs.
     new_regions: u32,
     recent: FxHashMap<RegionKey, u32>,
     /// The last object whose first extent was marked, and the length of the current run of closely
@@ -120,7 +122,7 @@ impl SlotTable {
     /// proceed once the returned ticket is durable.
     ///
     /// Slots not used after `stable_epoch` may be evicted. `None` forbids eviction.
-    pub fn mark(
+    pub fn mark_region(
         &mut self,
         key: RegionKey,
         epoch: Epoch,
@@ -131,26 +133,26 @@ impl SlotTable {
         let mut counted = false;
         loop {
             if let Some(slot) = self.find_covering_slot(key) {
-                return self.touch(slot, epoch);
+                return self.record_use(slot, epoch);
             }
             if !counted {
                 counted = true;
                 key = self.widen_in_burst(key);
                 continue;
             }
-            if let Some(slot) = self.reactivate(key) {
-                return self.touch(slot, epoch);
+            if let Some(slot) = self.reactivate_retiring(key) {
+                return self.record_use(slot, epoch);
             }
             if let Some(slot) = self.allocate_slot(stable_epoch, active) {
-                self.store(slot, key, epoch);
-                self.mark_ahead(key, epoch);
-                return self.touch(slot, epoch);
+                self.store_in_slot(slot, key, epoch);
+                self.premark_following_files(key, epoch);
+                return self.record_use(slot, epoch);
             }
-            self.coarsen(epoch, active);
+            self.coarsen_regions(epoch, active);
         }
     }
 
-    fn touch(&mut self, slot: u32, epoch: Epoch) -> MarkedRegion {
+    fn record_use(&mut self, slot: u32, epoch: Epoch) -> MarkedRegion {
         let slot = &mut self.slots[slot as usize];
         slot.last_used = slot.last_used.max(epoch);
         MarkedRegion {
@@ -171,14 +173,14 @@ impl SlotTable {
     }
 
     /// Reactivates a retiring region. It is still on disk, so this needs no write.
-    fn reactivate(&mut self, key: RegionKey) -> Option<u32> {
+    fn reactivate_retiring(&mut self, key: RegionKey) -> Option<u32> {
         let slot = self.retiring.remove(&key)?;
         self.slots[slot as usize].retiring = false;
         self.slot_by_key.insert(key, slot);
         Some(slot)
     }
 
-    fn store(&mut self, slot: u32, key: RegionKey, epoch: Epoch) {
+    fn store_in_slot(&mut self, slot: u32, key: RegionKey, epoch: Epoch) {
         let ticket = self.queue_change(slot, key);
         self.slots[slot as usize] = Slot {
             key,
@@ -195,7 +197,7 @@ impl SlotTable {
         self.last_ticket
     }
 
-    fn release(&mut self, slot: u32) {
+    fn release_slot(&mut self, slot: u32) {
         let old = std::mem::replace(&mut self.slots[slot as usize], EMPTY);
         if old.retiring {
             self.retiring.remove(&old.key);
@@ -222,7 +224,7 @@ impl SlotTable {
         for _ in 0..self.slots.len() {
             self.clock_hand = (self.clock_hand + 1) % self.slots.len();
             if self.deactivate_if_idle(self.clock_hand, stable_epoch, active) {
-                self.release(self.clock_hand as u32);
+                self.release_slot(self.clock_hand as u32);
                 return self.free.pop();
             }
         }
@@ -266,8 +268,8 @@ impl SlotTable {
     /// Marks the next files in advance when files are written in creation order, so that one flush
     /// covers several. Only first extents are marked, which limits needless resync reads, and only
     /// while enough slots are free.
-    fn mark_ahead(&mut self, key: RegionKey, epoch: Epoch) {
-        let Some(object) = key.first_extent() else {
+    fn premark_following_files(&mut self, key: RegionKey, epoch: Epoch) {
+        let Some(object) = key.object_if_first_extent() else {
             return;
         };
         let is_sequential = object
@@ -290,13 +292,13 @@ impl SlotTable {
             self.sequential_run.0 = ObjectId(last);
             self.mark_first_extents(object.0 + 1..=last, epoch);
         } else {
-            self.mark_neighbours(object, epoch);
+            self.premark_neighbouring_files(object, epoch);
         }
     }
 
     /// Marks the first extents of a whole range of neighbouring IDs once enough of them have been
     /// written in any order, because the others are likely to follow.
-    fn mark_neighbours(&mut self, object: ObjectId, epoch: Epoch) {
+    fn premark_neighbouring_files(&mut self, object: ObjectId, epoch: Epoch) {
         let first = object.0 - object.0 % limits::ACTIVITY_LOG_NEIGHBOURS;
         let count = self.neighbour_counts.entry(first).or_default();
         *count += 1;
@@ -310,7 +312,7 @@ impl SlotTable {
     }
 
     fn mark_first_extents(&mut self, objects: std::ops::RangeInclusive<u64>, epoch: Epoch) {
-        for key in objects.map(|id| RegionKey::extent(ObjectId(id), 0)) {
+        for key in objects.map(|id| RegionKey::for_extent(ObjectId(id), 0)) {
             if self.find_covering_slot(key).is_some() || self.retiring.contains_key(&key) {
                 continue;
             }
@@ -318,13 +320,13 @@ impl SlotTable {
                 return;
             }
             let Some(slot) = self.free.pop() else { return };
-            self.store(slot, key, epoch);
+            self.store_in_slot(slot, key, epoch);
         }
     }
 
     /// Frees a substantial part of the table by merging regions at the finest level that achieves
     /// this.
-    fn coarsen(&mut self, epoch: Epoch, active: &mut impl ActiveRegions) {
+    fn coarsen_regions(&mut self, epoch: Epoch, active: &mut impl ActiveRegions) {
         self.coarsenings += 1;
         let min_gain = (self.slots.len() / 16).max(1);
         for level in Level::COARSER {
@@ -336,7 +338,7 @@ impl SlotTable {
             let largest = groups.values().map(Vec::len).max().unwrap_or(0);
             for (parent, members) in groups {
                 if members.len() > 1 && members.len() >= largest / 2 {
-                    self.merge(parent, &members, epoch, active);
+                    self.merge_into_parent(parent, &members, epoch, active);
                 }
             }
             return;
@@ -359,7 +361,7 @@ impl SlotTable {
         groups
     }
 
-    fn merge(
+    fn merge_into_parent(
         &mut self,
         parent: RegionKey,
         members: &[u32],
@@ -397,14 +399,14 @@ impl SlotTable {
         };
         self.slot_by_key.insert(parent, parent_slot);
         for slot in members.iter().filter(|s| **s != parent_slot) {
-            self.release(*slot);
+            self.release_slot(*slot);
         }
     }
 
     /// Retires coarse regions at the end of `epoch`. Objects that remain in use then get finer
     /// regions, and the coarse ones can eventually be cleared. `all` retires every region, which is
     /// used after a resync.
-    pub fn retire(&mut self, epoch: Epoch, all: bool, active: &mut impl ActiveRegions) {
+    pub fn retire_regions(&mut self, epoch: Epoch, all: bool, active: &mut impl ActiveRegions) {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
             let coarse = key.level() > Level::Object
@@ -420,7 +422,7 @@ impl SlotTable {
         }
     }
 
-    /// Resets burst detection.
+    /// Resets the counters that detect a burst of new regions.
     pub fn reset_burst_detection(&mut self) {
         self.new_regions = 0;
         self.recent.clear();
@@ -429,7 +431,7 @@ impl SlotTable {
 
     /// Frees retiring regions whose uses are stable, and other regions that are stable and unused
     /// since `idle_epoch`.
-    pub fn clear(
+    pub fn clear_stable_regions(
         &mut self,
         stable_epoch: Epoch,
         idle_epoch: Epoch,
@@ -443,19 +445,19 @@ impl SlotTable {
                 idle_epoch
             };
             if self.deactivate_if_idle(i, limit, active) {
-                self.release(i as u32);
+                self.release_slot(i as u32);
             }
         }
     }
 
     /// Restores a region that was recovered from disk.
-    pub fn restore(&mut self, key: RegionKey, active: &mut impl ActiveRegions) {
+    pub fn restore_region(&mut self, key: RegionKey, active: &mut impl ActiveRegions) {
         self.reset_burst_detection();
-        self.mark(key, 0, None, active);
+        self.mark_region(key, 0, None, active);
     }
 
     /// Takes up to `max` changes for writing, in order.
-    pub fn drain(&mut self, max: usize) -> Vec<SlotChange> {
+    pub fn take_queued_changes(&mut self, max: usize) -> Vec<SlotChange> {
         let n = self.queue.len().min(max);
         self.queue.drain(..n).collect()
     }
@@ -490,24 +492,24 @@ impl SlotTable {
     }
 
     /// Returns the contents of all slots.
-    pub fn image(&self) -> Vec<RegionKey> {
+    pub fn snapshot_slot_keys(&self) -> Vec<RegionKey> {
         self.slots.iter().map(|s| s.key).collect()
     }
 
     /// Returns the regions on which new operations may rely, each with its last use.
-    pub fn regions(&self) -> impl Iterator<Item = (RegionKey, Epoch)> + '_ {
+    pub fn active_regions(&self) -> impl Iterator<Item = (RegionKey, Epoch)> + '_ {
         self.slot_by_key
             .iter()
             .map(|(key, slot)| (*key, self.slots[*slot as usize].last_used))
     }
 
     /// Returns the number of slots in use.
-    pub fn used(&self) -> usize {
+    pub fn used_slot_count(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
     /// Returns all dirty regions. Objects above `high_water` are included implicitly.
-    pub fn dirty(&self, high_water: ObjectId) -> DirtySet {
+    pub fn to_dirty_set(&self, high_water: ObjectId) -> DirtySet {
         DirtySet::new(self.slots.iter().map(|s| s.key), high_water)
     }
 }
@@ -530,7 +532,7 @@ impl DirtySet {
     }
 
     pub fn everything() -> DirtySet {
-        DirtySet::new(Aspect::ALL.map(RegionKey::all), ObjectId(0))
+        DirtySet::new(Aspect::ALL.map(RegionKey::for_all_objects), ObjectId(0))
     }
 
     /// Returns the union of both sets.
@@ -573,7 +575,7 @@ impl DirtySet {
     ) -> DirtySet {
         let keys: Option<Vec<RegionKey>> = keys
             .into_iter()
-            .map(|(base, tail)| RegionKey::checked(base, tail))
+            .map(|(base, tail)| RegionKey::try_from_raw(base, tail))
             .collect();
         keys.map_or_else(DirtySet::everything, |keys| {
             DirtySet::new(keys, id_high_water)
@@ -583,7 +585,7 @@ impl DirtySet {
     /// Returns true if `key` is dirty, directly, through a coarser region, or because it is above
     /// the high-water mark.
     pub fn covers(&self, key: RegionKey) -> bool {
-        key.objects().0 > self.id_high_water
+        key.object_id_range().0 > self.id_high_water
             || self.keys.contains(&key)
             || Level::COARSER
                 .iter()
@@ -599,7 +601,7 @@ impl DirtySet {
     pub fn is_everything(&self) -> bool {
         Aspect::ALL
             .iter()
-            .all(|a| self.keys.contains(&RegionKey::all(*a)))
+            .all(|a| self.keys.contains(&RegionKey::for_all_objects(*a)))
     }
 
     /// Returns the regions in arbitrary order. Coarse regions and finer ones inside them may both

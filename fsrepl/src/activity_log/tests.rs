@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used)] // tests may panic on failure
 
 use super::record::{BLOCK, Block};
-use super::ring::{Disk, parse};
+use super::ring::{Disk, parse_log};
 use super::*;
 use proptest::prelude::*;
 use std::sync::Arc;
@@ -50,12 +50,12 @@ impl Disk for Recorder {
 }
 
 impl Recorder {
-    fn writes(&self) -> usize {
+    fn write_count(&self) -> usize {
         self.0.lock().writes.len()
     }
 
     /// Returns the number of blocks in the given write, or 0 past the last write.
-    fn blocks(&self, write: usize) -> usize {
+    fn block_count_of_write(&self, write: usize) -> usize {
         self.0
             .lock()
             .writes
@@ -65,7 +65,11 @@ impl Recorder {
 
     /// Returns the device's content after `completed` writes, plus those sectors of the next write
     /// for which `persists` returns true.
-    fn image_after(&self, completed: usize, mut persists: impl FnMut() -> bool) -> Vec<Block> {
+    fn build_image_after(
+        &self,
+        completed: usize,
+        mut persists: impl FnMut() -> bool,
+    ) -> Vec<Block> {
         let history = self.0.lock();
         let mut blocks = history.base.clone();
         for (i, (first, data)) in history.writes.iter().enumerate().take(completed + 1) {
@@ -82,44 +86,46 @@ impl Recorder {
     }
 
     fn recover(&self) -> Recovered {
-        Recovered::from_loaded(parse(&self.image_after(self.writes(), || true)))
+        Recovered::from_loaded(parse_log(
+            &self.build_image_after(self.write_count(), || true),
+        ))
     }
 }
 
 /// Creates an activity log without dirty regions on a recording disk.
-fn recording_log(slots: usize, high_water: u64) -> (ActivityLog, Recorder) {
+fn create_recording_log(slots: usize, high_water: u64) -> (ActivityLog, Recorder) {
     let none = DirtySet::new([], ObjectId(high_water));
-    let (activity_log, mut log) = ActivityLog::prepare(slots, &none, Vec::new());
+    let (activity_log, mut log) = ActivityLog::build_in_memory(slots, &none, Vec::new());
     let recorder = Recorder::default();
-    recorder.0.lock().base = log.initial_blocks();
+    recorder.0.lock().base = log.build_initial_blocks();
     log.set_disk(Box::new(recorder.clone()));
     *activity_log.log.lock() = log;
     (activity_log, recorder)
 }
 
-fn touch(activity_log: &ActivityLog, object: u64, seq: Seq) {
-    let op = activity_log.begin();
+fn mark_attrs_and_finish(activity_log: &ActivityLog, object: u64, seq: Seq) {
+    let op = activity_log.begin_op();
     op.mark_attrs(ObjectId(object)).unwrap();
     op.finish(seq);
 }
 
-fn attrs(object: u64) -> RegionKey {
-    RegionKey::object(Aspect::Attrs, ObjectId(object))
+fn attrs_key(object: u64) -> RegionKey {
+    RegionKey::for_object(Aspect::Attrs, ObjectId(object))
 }
 
 /// Regression test: `EIO` was treated as "nothing changed", so the next checkpoint cleared the
 /// region of a partly written file.
 #[test]
 fn disk_error_prevents_clearing_regions() {
-    let (activity_log, _) = recording_log(64, 1000);
+    let (activity_log, _) = create_recording_log(64, 1000);
     activity_log.set_in_sync(1);
-    let op = activity_log.begin();
+    let op = activity_log.begin_op();
     op.mark_attrs(ObjectId(7)).unwrap();
     op.report_unknown_outcome();
     drop(op);
     for seq in 2..2 + 2 * limits::ACTIVITY_LOG_IDLE_CUTS {
-        touch(&activity_log, 9, seq);
+        mark_attrs_and_finish(&activity_log, 9, seq);
         activity_log.checkpoint(seq, ObjectId(1000)).unwrap();
     }
-    assert!(activity_log.dirty().covers(attrs(7)));
+    assert!(activity_log.dirty_regions().covers(attrs_key(7)));
 }

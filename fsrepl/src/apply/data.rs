@@ -87,22 +87,23 @@ impl ReplicatedDir {
                 self.send_failure_side_effects(id, tracked, err, Box::new(move |_| done(Err(err))))
             }
             Ok((file, written, had_set_id)) => {
-                let modified_at = self.mtime_after_write(id, &file);
+                let modified_at = self.compute_mtime_after_write(id, &file);
                 let complete: Completion =
                     Box::new(move |result| done(result.map(|()| written as u32)));
                 let complete = self.flush_if_ack_disk(&file, complete);
                 let build_op = |resync_epoch: Option<u32>| {
-                    let sent = self.replicated_len(resync_epoch, id, offset, written)?;
+                    let sent = self.compute_replicated_len(resync_epoch, id, offset, written)?;
                     Some(Op {
                         offset,
                         payload: &data[..sent],
                         ..Op::new(kind::WRITE, id).mtime(modified_at)
                     })
                 };
-                let seq = self.send_data(self.is_unreplicated(id), complete, &build_op);
+                let seq =
+                    self.submit_op_with_payload(self.is_unreplicated(id), complete, &build_op);
                 tracked.finish(seq);
                 if kill_suidgid && had_set_id {
-                    self.send_mode(id, &file);
+                    self.send_owner_and_mode(id, &file);
                 }
             }
         }
@@ -112,7 +113,7 @@ impl ReplicatedDir {
     /// Returns how many leading bytes of a write must be replicated, or `None` if nothing is sent.
     /// Normally that is all `length` bytes. While the file is being resynced, it is only the part
     /// before the resync cursor, because the resync reads the rest later.
-    fn replicated_len(
+    fn compute_replicated_len(
         &self,
         resync_epoch: Option<u32>,
         id: ObjectId,
@@ -121,15 +122,15 @@ impl ReplicatedDir {
     ) -> Option<usize> {
         match resync_epoch {
             Some(epoch) if !self.can_replicate_data(id, epoch) => {
-                self.cursors.replicated_length(id, offset, length)
+                self.cursors.count_bytes_before_cursor(id, offset, length)
             }
             _ => Some(length),
         }
     }
 
     /// Returns true if a change to the file's layout (size, holes) must be replicated. If the file
-    /// is currently being resynced, the change is replicated and comparisons beyond the cursor are
-    /// invalidated.
+    /// is currently being resynced, the change is replicated and the secondary's digests beyond the
+    /// resync cursor are invalidated.
     pub(super) fn should_replicate_layout(&self, resync_epoch: Option<u32>, id: ObjectId) -> bool {
         match resync_epoch {
             Some(epoch) if !self.can_replicate_data(id, epoch) => {
@@ -149,13 +150,17 @@ impl ReplicatedDir {
     ) -> Sys<(Arc<OpenObject>, usize, bool)> {
         let file = self.objects.get_or_open(id)?;
         let fd = file.writable_fd()?;
-        if file.append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
+        if file.is_append_only() && rustix::fs::fstat(fd)?.st_size as u64 != offset {
             return Err(Errno::PERM);
         }
-        let had_set_id = caller.uid != 0 && file.has_set_id();
+        let had_set_id = caller.uid != 0 && file.has_set_id_bits();
         tracked.mark_extent(id, offset, data.len() as u64)?;
-        let written =
-            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &file, || {
+        let written = credentials::with_caller_credentials(
+            caller.uid,
+            caller.gid,
+            caller.pid,
+            &file,
+            || {
                 self.objects.retry_on_no_space(|| {
                     loop {
                         match rustix::io::pwrite(fd, data, offset) {
@@ -164,18 +169,19 @@ impl ReplicatedDir {
                         }
                     }
                 })
-            })?;
+            },
+        )?;
         Ok((file, written, had_set_id))
     }
 
     /// Returns the modification time for a write that has just been applied.
-    fn mtime_after_write(&self, id: ObjectId, file: &OpenObject) -> Timestamp {
+    fn compute_mtime_after_write(&self, id: ObjectId, file: &OpenObject) -> Timestamp {
         let kernel = || rustix::fs::fstat(file).ok().map(|stat| mtime(&stat));
-        if file.append_only() {
+        if file.is_append_only() {
             // The timestamps of an append-only file cannot be set, so use those of the kernel.
             return kernel().unwrap_or_default();
         }
-        self.objects.times.advance(id, kernel)
+        self.objects.times.advance_mtime(id, kernel)
     }
 
     /// In `ack = disk` mode, flushes the object locally and returns a callback that also reports a
@@ -185,25 +191,25 @@ impl ReplicatedDir {
             .sink
             .as_ref()
             .is_some_and(|sink| sink.acks_are_durable())
-            || self.objects.table.is_local(file.id)
+            || self.objects.table.is_excluded(file.id)
         {
             return done;
         }
-        // Flush before sending, with the lock held. This is simple, and this mode waits for both
-        // disks anyway.
+        // Flush before sending, with the object's lock held. This is simple, and `ack = disk` waits
+        // for both disks anyway.
         let flushed = flush_object(file, false);
         Box::new(move |result| done(result.and(flushed)))
     }
 
     /// Replicates the current owner and mode after the kernel may have cleared the set-ID bits.
-    fn send_mode(&self, id: ObjectId, file: &Arc<OpenObject>) {
+    fn send_owner_and_mode(&self, id: ObjectId, file: &Arc<OpenObject>) {
         let Ok(mut stat) = rustix::fs::fstat(&**file) else {
             return;
         };
-        self.objects.times.overlay(id, &mut stat);
-        self.send(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
+        self.objects.times.apply_pending_mtime(id, &mut stat);
+        self.submit_op(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
             resync_epoch
-                .is_none_or(|epoch| self.content_in_sync(id, epoch))
+                .is_none_or(|epoch| self.is_content_in_sync(id, epoch))
                 .then(|| super::meta::build_setattr_op(id, &stat, op::ATTR_OWNER_MODE))
         });
     }
@@ -227,11 +233,13 @@ impl ReplicatedDir {
         else {
             return complete(Ok(()));
         };
-        if let Some(pending) = self.objects.times.take(id) {
-            self.objects.times.set(id, pending.max(mtime(&stat)));
-            self.objects.times.overlay(id, &mut stat);
+        if let Some(pending) = self.objects.times.take_pending_mtime(id) {
+            self.objects
+                .times
+                .set_pending_mtime(id, pending.max(mtime(&stat)));
+            self.objects.times.apply_pending_mtime(id, &mut stat);
         }
-        let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+        let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
             self.should_replicate_layout(resync_epoch, id).then(|| {
                 super::meta::build_setattr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE)
             })
@@ -261,7 +269,7 @@ impl ReplicatedDir {
                 .update(id, |entry| entry.flushed_locally = true);
         }
         let (local_done, remote_done) = split_completion(Box::new(done));
-        self.send(is_local, remote_done, |resync_epoch| {
+        self.submit_op(is_local, remote_done, |resync_epoch| {
             let flags = op::STABLE | if data_only { op::VARIANT } else { 0 };
             resync_epoch.is_none().then(|| Op {
                 flags,
@@ -293,20 +301,27 @@ impl ReplicatedDir {
         let outcome = (|| {
             let file = self.objects.get_or_open(id)?;
             let fd = file.writable_fd()?;
-            // Shifted data may end up beyond the current end of the file.
+            // Collapsing or inserting a range shifts data, which may end up beyond the current end
+            // of the file.
             let touched = if shifts_data(mode) {
                 rustix::fs::fstat(fd)?.st_size as u64 + length
             } else {
                 0
             };
             tracked.mark_extent(id, offset, length.max(touched.saturating_sub(offset)))?;
-            let had_set_id = caller.uid != 0 && file.has_set_id();
-            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &file, || {
-                self.objects
-                    .retry_on_no_space(|| sys::fallocate(fd, mode, offset, length))
-            })?;
+            let had_set_id = caller.uid != 0 && file.has_set_id_bits();
+            credentials::with_caller_credentials(
+                caller.uid,
+                caller.gid,
+                caller.pid,
+                &file,
+                || {
+                    self.objects
+                        .retry_on_no_space(|| sys::fallocate(fd, mode, offset, length))
+                },
+            )?;
             let stat = rustix::fs::fstat(fd)?;
-            self.objects.times.take(id);
+            self.objects.times.take_pending_mtime(id);
             Ok((file, stat, had_set_id))
         })();
         match outcome {
@@ -318,9 +333,9 @@ impl ReplicatedDir {
             }
             Ok((file, stat, had_set_id)) => {
                 let complete = self.flush_if_ack_disk(&file, Box::new(done));
-                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     if let Some(epoch) = resync_epoch
-                        .filter(|epoch| shifts_data(mode) && !self.content_in_sync(id, *epoch))
+                        .filter(|epoch| shifts_data(mode) && !self.is_content_in_sync(id, *epoch))
                     {
                         self.restart_file_resync(id, epoch);
                         return None;
@@ -337,7 +352,7 @@ impl ReplicatedDir {
                 });
                 tracked.finish(seq);
                 if had_set_id {
-                    self.send_mode(id, &file);
+                    self.send_owner_and_mode(id, &file);
                 }
             }
         }
@@ -365,12 +380,13 @@ impl ReplicatedDir {
         let (mut offset, mut budget, mut buffer) =
             (range.start, MAX_STAGED_RENAME_BYTES, Vec::new());
         while offset < end {
-            let data_start = sys::next_data(&*file, offset)?.map_or(end, |start| start.min(end));
+            let data_start =
+                sys::find_next_data(&*file, offset)?.map_or(end, |start| start.min(end));
             if data_start > offset {
                 let hole = Fallocate {
                     length: data_start - offset,
                 };
-                self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
+                self.submit_op_with_payload(false, Box::new(|_| ()), &|resync_epoch| {
                     self.should_replicate_layout(resync_epoch, id).then(|| Op {
                         offset,
                         aux: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
@@ -380,15 +396,15 @@ impl ReplicatedDir {
                 offset = data_start;
                 continue;
             }
-            let data_end = sys::next_hole(&*file, offset)?.min(end);
+            let data_end = sys::find_next_hole(&*file, offset)?.min(end);
             let length = (data_end - offset).min(COPY_CHUNK as u64);
             if length == 0 || length > budget {
                 return Ok(false);
             }
             buffer.resize(length as usize, 0);
             let read = sys::read_fully(file.as_fd(), offset, &mut buffer)?;
-            self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
-                let sent = self.replicated_len(resync_epoch, id, offset, read)?;
+            self.submit_op_with_payload(false, Box::new(|_| ()), &|resync_epoch| {
+                let sent = self.compute_replicated_len(resync_epoch, id, offset, read)?;
                 Some(Op {
                     offset,
                     payload: &buffer[..sent],
@@ -407,7 +423,7 @@ impl ReplicatedDir {
 
     /// Copies up to `COPY_CHUNK` bytes locally with copy_file_range(2), and replicates the copied
     /// data as a write. Passes the number of bytes copied to `done`.
-    pub fn copy(
+    pub fn copy_range(
         &self,
         caller: Caller,
         from: FilePosition,
@@ -425,7 +441,7 @@ impl ReplicatedDir {
                 Box::new(move |_| done(Err(err))),
             ),
             Ok((file, data)) => {
-                let modified_at = self.mtime_after_write(to.id, &file);
+                let modified_at = self.compute_mtime_after_write(to.id, &file);
                 let copied = data.len() as u32;
                 let complete = self.flush_if_ack_disk(
                     &file,
@@ -433,7 +449,7 @@ impl ReplicatedDir {
                 );
                 let build_op = |resync_epoch: Option<u32>| {
                     let sent = self
-                        .replicated_len(resync_epoch, to.id, to.offset, data.len())
+                        .compute_replicated_len(resync_epoch, to.id, to.offset, data.len())
                         .filter(|sent| *sent > 0)?;
                     Some(Op {
                         offset: to.offset,
@@ -441,7 +457,8 @@ impl ReplicatedDir {
                         ..Op::new(kind::WRITE, to.id).mtime(modified_at)
                     })
                 };
-                let seq = self.send_data(self.is_unreplicated(to.id), complete, &build_op);
+                let seq =
+                    self.submit_op_with_payload(self.is_unreplicated(to.id), complete, &build_op);
                 tracked.finish(seq);
             }
         }
@@ -464,8 +481,12 @@ impl ReplicatedDir {
         let fd = target.writable_fd()?;
         tracked.mark_extent(to.id, to.offset, length as u64)?;
         let (mut off_in, mut off_out) = (from.offset, to.offset);
-        let copied =
-            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &target, || {
+        let copied = credentials::with_caller_credentials(
+            caller.uid,
+            caller.gid,
+            caller.pid,
+            &target,
+            || {
                 rustix::fs::copy_file_range(
                     &*source,
                     Some(&mut off_in),
@@ -473,7 +494,8 @@ impl ReplicatedDir {
                     Some(&mut off_out),
                     length,
                 )
-            })?;
+            },
+        )?;
         let mut data = vec![0; copied];
         if self.sink.is_some() {
             let bytes_read = self.read(to.id, to.offset, &mut data)?;

@@ -5,7 +5,7 @@ use super::volume::ReplicatedDir;
 use crate::id::ObjectId;
 use crate::limits::DIRECTORY_BUFFER;
 use crate::objects::{DirCursor, DirEntry, OpenObject};
-use crate::sys::{self, Sys, cstr};
+use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{RawDir, Stat};
 use rustix::io::Errno;
@@ -114,7 +114,7 @@ impl ReplicatedDir {
                 return Ok(());
             }
             while let Some(entry) = chunk.front() {
-                if !self.add_entry(dir, &open_dir, entry, plus, &mut add)? {
+                if !self.add_readdir_entry(dir, &open_dir, entry, plus, &mut add)? {
                     cursor.buffer_entries(next_offset, chunk);
                     return Ok(());
                 }
@@ -124,7 +124,7 @@ impl ReplicatedDir {
         }
     }
 
-    fn add_entry(
+    fn add_readdir_entry(
         &self,
         dir: ObjectId,
         open_dir: &OpenObject,
@@ -153,7 +153,7 @@ impl ReplicatedDir {
         if dir == ObjectId::ROOT && entry.name == META_DIR {
             return Ok(true);
         }
-        match self.identify(dir, open_dir, &entry.name, &cstr(&entry.name)?) {
+        match self.identify_entry(dir, open_dir, &entry.name, &to_cstring(&entry.name)?) {
             Ok((id, stat)) => Ok(!add(
                 entry.next_offset,
                 id,
@@ -177,7 +177,7 @@ mod tests {
 
     /// Reads up to `max_entries` names from `offset`. Returns them with the offset at which to
     /// continue.
-    fn read(volume: &ReplicatedDir, offset: u64, max_entries: usize) -> (Vec<OsString>, u64) {
+    fn read_names(volume: &ReplicatedDir, offset: u64, max_entries: usize) -> (Vec<OsString>, u64) {
         let (mut names, mut next_offset) = (Vec::new(), offset);
         let add = |next, _, _: Option<&Stat>, _, name: &OsStr| {
             if names.len() == max_entries {
@@ -191,7 +191,7 @@ mod tests {
         (names, next_offset)
     }
 
-    fn volume(path: &std::path::Path) -> ReplicatedDir {
+    fn open_replicated_dir(path: &std::path::Path) -> ReplicatedDir {
         testbed::require_root();
         use rustix::fs::{Mode, OFlags};
         let root =
@@ -203,14 +203,14 @@ mod tests {
     fn rewind_works_after_first_read_at_end() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "").unwrap();
-        let volume = volume(temp.path());
-        let (names, end) = read(&volume, 0, usize::MAX);
+        let volume = open_replicated_dir(temp.path());
+        let (names, end) = read_names(&volume, 0, usize::MAX);
         assert_eq!(names.len(), 3);
         volume.objects.close(ObjectId::ROOT);
-        assert_eq!(read(&volume, end, usize::MAX).0.len(), 0);
-        assert_eq!(read(&volume, 0, usize::MAX).0.len(), 3);
+        assert_eq!(read_names(&volume, end, usize::MAX).0.len(), 0);
+        assert_eq!(read_names(&volume, 0, usize::MAX).0.len(), 3);
         volume.objects.close(ObjectId::ROOT);
-        assert_eq!(read(&volume, end, usize::MAX).0.len(), 0);
+        assert_eq!(read_names(&volume, end, usize::MAX).0.len(), 0);
         assert_eq!(
             read_directory(&volume.objects.get_or_open(ObjectId::ROOT).unwrap())
                 .unwrap()
@@ -225,11 +225,11 @@ mod tests {
         for n in 0..1000 {
             std::fs::write(temp.path().join(format!("file-{n}")), "").unwrap();
         }
-        let volume = volume(temp.path());
+        let volume = open_replicated_dir(temp.path());
         for other_limit in [7, 100, usize::MAX] {
             let (mut seen, mut offset) = (Vec::new(), 0);
             loop {
-                let (names, next_offset) = read(&volume, offset, 10);
+                let (names, next_offset) = read_names(&volume, offset, 10);
                 if names.is_empty() {
                     break;
                 }
@@ -237,7 +237,7 @@ mod tests {
                 offset = next_offset;
                 // Interleave another reader that starts at offset 0 with a smaller or larger
                 // buffer.
-                read(&volume, 0, other_limit);
+                read_names(&volume, 0, other_limit);
             }
             assert_eq!(seen.len(), 1002);
             assert_eq!(seen.iter().collect::<BTreeSet<_>>().len(), 1002);

@@ -90,14 +90,14 @@ impl Exclude {
 
     /// Returns true if `name` in `dir`, or one of its ancestors, is excluded. `dir` must be open on
     /// the private mount.
-    pub fn matches(&self, dir: BorrowedFd<'_>, name: &OsStr) -> bool {
-        !self.is_empty() && self.covers_path(&self.path_of(dir).join(name))
+    pub fn is_entry_excluded(&self, dir: BorrowedFd<'_>, name: &OsStr) -> bool {
+        !self.is_empty() && self.is_path_excluded(&self.resolve_relative_path(dir).join(name))
     }
 
     /// Returns the path of `dir` relative to the replicated directory. `dir` must be open on the
     /// private mount.
-    pub(super) fn path_of(&self, dir: BorrowedFd<'_>) -> PathBuf {
-        let path = path_of(dir);
+    pub(super) fn resolve_relative_path(&self, dir: BorrowedFd<'_>) -> PathBuf {
+        let path = resolve_relative_path(dir);
         path.strip_prefix(&self.root)
             .map(Path::to_owned)
             .unwrap_or(path)
@@ -105,7 +105,7 @@ impl Exclude {
 
     /// Returns the same patterns for a replicated directory at `root` that has no private mount.
     #[cfg(test)]
-    pub fn rooted_at(&self, root: &Path) -> Exclude {
+    pub fn with_root(&self, root: &Path) -> Exclude {
         Exclude {
             root: root.strip_prefix("/").unwrap().to_owned(),
             ..self.clone()
@@ -114,12 +114,12 @@ impl Exclude {
 
     /// Returns true if `path` or one of its ancestors is excluded. The path is relative to the
     /// replicated directory, and a leading `/` is ignored.
-    pub fn covers(&self, path: &str) -> bool {
-        !self.is_empty() && self.covers_path(Path::new(path.trim_start_matches('/')))
+    pub fn is_excluded(&self, path: &str) -> bool {
+        !self.is_empty() && self.is_path_excluded(Path::new(path.trim_start_matches('/')))
     }
 
-    /// Like [`Exclude::covers`], but `path` must not begin with `/`.
-    pub fn covers_path(&self, path: &Path) -> bool {
+    /// Like [`Exclude::is_excluded`], but `path` must not begin with `/`.
+    pub fn is_path_excluded(&self, path: &Path) -> bool {
         path.ancestors().any(|ancestor| self.matches_path(ancestor))
     }
 
@@ -179,7 +179,7 @@ fn match_subtree(patterns: &[Vec<Segment>], path: &Path) -> SubtreeMatch {
 
 /// Returns the path of a directory relative to the root of the private mount, as reported by
 /// `/proc/self/fd`.
-fn path_of(dir: BorrowedFd<'_>) -> PathBuf {
+fn resolve_relative_path(dir: BorrowedFd<'_>) -> PathBuf {
     use rustix::fd::AsRawFd;
     let link = format!("/proc/self/fd/{}", dir.as_raw_fd());
     let path = std::fs::read_link(link).unwrap_or_default();
@@ -236,7 +236,7 @@ mod tests {
         }
         for path in &paths {
             let all = match_subtree(exclude.segments.as_ref().unwrap(), path) == SubtreeMatch::All;
-            assert_eq!(all, exclude.covers_path(path), "{path:?}");
+            assert_eq!(all, exclude.is_path_excluded(path), "{path:?}");
         }
         let same_exclusions =
             |from: &str, to: &str| exclude.has_same_exclusions(Path::new(from), Path::new(to));

@@ -26,7 +26,7 @@ use crate::id::{ObjectId, Seq};
 use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::objects::{Kind, OpenObject, credentials};
 use crate::op::{Name, Op, Rename, kind};
-use crate::sys::{Sys, cstr};
+use crate::sys::{Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use std::ffi::OsStr;
@@ -37,8 +37,8 @@ use std::sync::atomic::Ordering::SeqCst;
 /// A directory entry involved in a rename or link: the parent directory and the name.
 type EntryRef<'a> = (ObjectId, &'a OsStr);
 
-/// The disconnect reason that is reported when a directory tree or a large file crosses the
-/// boundary.
+/// The disconnect reason that is reported when a directory tree or a large file moves between an
+/// excluded and a replicated path.
 const RESYNC_REQUIRED_REASON: &str = "a directory or large file was moved between an excluded \
      and a replicated path; the secondary will be resynced";
 
@@ -65,35 +65,35 @@ impl ReplicatedDir {
         self.sink.is_some() && !self.exclude.is_empty()
     }
 
-    /// Records that `id` was found under an excluded name. A previously replicated file becomes
-    /// local if all its remaining names are excluded.
+    /// Records that `id` was found under an excluded name. A previously replicated file stops being
+    /// replicated if all its remaining names are excluded.
     pub(crate) fn record_excluded_name(&self, (id, stat): &ObjectStat, (dir, name): EntryRef<'_>) {
         let objects = &self.objects;
         if !is_file(&(*id, *stat)) {
-            return objects.table.set_local(*id);
+            return objects.table.mark_excluded(*id);
         }
-        objects.outside.insert(*id, dir, name);
+        objects.excluded_names.insert(*id, dir, name);
         self.make_local_if_fully_excluded(*id);
     }
 
     /// Stops replicating the file if all its remaining names are excluded.
     pub(super) fn make_local_if_fully_excluded(&self, id: ObjectId) {
         let objects = &self.objects;
-        while !objects.table.is_local(id) {
-            let crossed = objects.outside.crossing_count();
+        while !objects.table.is_excluded(id) {
+            let crossed = objects.excluded_names.new_replicated_name_count();
             if !self.has_only_excluded_names(id) {
                 return;
             }
             // The file may be gaining a replicated name concurrently, so retry if the crossing
             // counter has changed.
-            objects
-                .table
-                .set_local_if(id, || objects.outside.crossing_count() == crossed);
+            objects.table.mark_excluded_if(id, || {
+                objects.excluded_names.new_replicated_name_count() == crossed
+            });
         }
     }
 
     fn has_only_excluded_names(&self, id: ObjectId) -> bool {
-        credentials::as_root();
+        credentials::switch_to_root();
         let stat = self
             .objects
             .open_for_metadata(id)
@@ -103,12 +103,12 @@ impl ReplicatedDir {
             let Ok(open_dir) = self.objects.get_or_open(*dir) else {
                 return false;
             };
-            let found = cstr(name)
+            let found = to_cstring(name)
                 .and_then(|path| rustix::fs::statat(&*open_dir, &*path, AtFlags::SYMLINK_NOFOLLOW));
             found.is_ok_and(|found| found.st_ino == stat.st_ino)
                 && self.is_name_excluded(*dir, open_dir.as_fd(), name)
         };
-        let names = self.objects.outside.names_of(id);
+        let names = self.objects.excluded_names.names_of(id);
         stat.st_nlink > 0
             && names.len() as u64 >= stat.st_nlink
             && names.iter().filter(|name| excluded(name)).count() as u64 >= stat.st_nlink
@@ -117,7 +117,7 @@ impl ReplicatedDir {
     /// Records that the object has a name that is not excluded. The caller holds the lock of the
     /// object or of its directory.
     pub(crate) fn mark_replicated(&self, id: ObjectId) {
-        self.objects.outside.record_crossing();
+        self.objects.excluded_names.record_new_replicated_name();
         self.objects.table.update(id, |entry| entry.local = false);
     }
 
@@ -133,12 +133,12 @@ impl ReplicatedDir {
                 Aspect::Content
             };
             [
-                RegionKey::object(aspect, *id),
-                RegionKey::object(Aspect::Attrs, *id),
+                RegionKey::for_object(aspect, *id),
+                RegionKey::for_object(Aspect::Attrs, *id),
             ]
         });
         let tracked = self.begin_op();
-        tracked.mark_keys(&keys.collect::<Vec<_>>())?;
+        tracked.mark_regions_dirty(&keys.collect::<Vec<_>>())?;
         tracked.finish(0);
         found.iter().for_each(|(id, _)| self.mark_replicated(*id));
         Ok(())
@@ -157,8 +157,8 @@ impl ReplicatedDir {
         let stat = self.objects.stat(id)?;
         let can_stage = self.resync_state.supports_staging.load(SeqCst);
         let keys = vec![
-            RegionKey::object(Aspect::Content, id),
-            RegionKey::object(Aspect::Attrs, id),
+            RegionKey::for_object(Aspect::Content, id),
+            RegionKey::for_object(Aspect::Attrs, id),
         ];
         Ok((
             keys,
@@ -170,7 +170,7 @@ impl ReplicatedDir {
 
     /// Determines how a rename crosses the exclusion boundary. Returns `None` if it does not. The
     /// caller holds the locks of the objects involved.
-    pub(super) fn classify_crossing(
+    pub(super) fn classify_boundary_crossing(
         &self,
         from: EntryRef<'_>,
         to: EntryRef<'_>,
@@ -182,7 +182,7 @@ impl ReplicatedDir {
         }
         // Objects in a directory that entered the replicated set count as excluded until a resync
         // reaches them.
-        let is_local = |found: &ObjectStat| self.objects.table.is_local(found.0);
+        let is_local = |found: &ObjectStat| self.objects.table.is_excluded(found.0);
         let excluded = (
             self.is_excluded_entry(from)? || is_local(moved),
             self.is_excluded_entry(to)? || other.is_some_and(is_local),
@@ -196,7 +196,7 @@ impl ReplicatedDir {
         let path = |(dir, name): EntryRef<'_>| -> Sys<PathBuf> {
             Ok(self
                 .exclude
-                .path_of(self.objects.get_or_open(dir)?.as_fd())
+                .resolve_relative_path(self.objects.get_or_open(dir)?.as_fd())
                 .join(name))
         };
         let (old, new) = (path(from)?, path(to)?);
@@ -208,7 +208,7 @@ impl ReplicatedDir {
             match excluded {
                 (true, true) => {}
                 (true, false) if is_file(found) => {
-                    if self.objects.table.is_local(found.0) {
+                    if self.objects.table.is_excluded(found.0) {
                         let (keys, needs_resync) = self.plan_inbound_transfer(found.0)?;
                         crossing.dirty_keys.extend(keys);
                         crossing.needs_resync |= needs_resync;
@@ -232,7 +232,7 @@ impl ReplicatedDir {
                     crossing.needs_resync = true;
                     crossing
                         .dirty_keys
-                        .push(RegionKey::object(Aspect::Entries, found.0));
+                        .push(RegionKey::for_object(Aspect::Entries, found.0));
                 }
                 (false, true) => {
                     crossing.needs_resync = true;
@@ -252,7 +252,7 @@ impl ReplicatedDir {
         new_path: &Path,
         keys: &mut Vec<RegionKey>,
     ) -> Sys<()> {
-        credentials::as_root();
+        credentials::switch_to_root();
         let mut pending = vec![(top, old_path.to_owned(), new_path.to_owned())];
         while let Some((dir, old_path, new_path)) = pending.pop() {
             let open_dir = self.objects.open_for_reading(dir)?;
@@ -260,8 +260,8 @@ impl ReplicatedDir {
             for entry in read_directory(&open_dir)? {
                 let (old_path, new_path) = (old_path.join(&entry.name), new_path.join(&entry.name));
                 let excluded = (
-                    self.exclude.covers_path(&old_path),
-                    self.exclude.covers_path(&new_path),
+                    self.exclude.is_path_excluded(&old_path),
+                    self.exclude.is_path_excluded(&new_path),
                 );
                 differs |= excluded.0 != excluded.1;
                 if excluded != (false, false)
@@ -269,21 +269,21 @@ impl ReplicatedDir {
                 {
                     continue;
                 }
-                let path = cstr(&entry.name)?;
+                let path = to_cstring(&entry.name)?;
                 let Ok(stat) = rustix::fs::statat(&*open_dir, &*path, AtFlags::SYMLINK_NOFOLLOW)
                 else {
                     continue;
                 };
                 if Kind::from_mode(stat.st_mode) == Kind::Directory {
                     pending.push((
-                        self.identify(dir, &open_dir, &entry.name, &path)?.0,
+                        self.identify_entry(dir, &open_dir, &entry.name, &path)?.0,
                         old_path,
                         new_path,
                     ));
                 }
             }
             if differs {
-                keys.push(RegionKey::object(Aspect::Entries, dir));
+                keys.push(RegionKey::for_object(Aspect::Entries, dir));
             }
         }
         Ok(())
@@ -292,7 +292,7 @@ impl ReplicatedDir {
     /// Replicates a rename that crosses the exclusion boundary. `from` and `to` are the parent
     /// directories. `replaced` is the object that had the destination name. After an exchange, it
     /// has the source name.
-    pub(super) fn send_crossing(
+    pub(super) fn send_boundary_rename(
         &self,
         (body, from, to): (&Rename, &OpenObject, &OpenObject),
         moved: &ObjectStat,
@@ -302,8 +302,8 @@ impl ReplicatedDir {
     ) -> Seq {
         let exchanged = replaced.filter(|_| body.flags & libc::RENAME_EXCHANGE != 0);
         let time = self
-            .send_dir_time(crossing.excluded.0, from.id, from)
-            .max(self.send_dir_time(crossing.excluded.1, to.id, to));
+            .send_dir_mtime(crossing.excluded.0, from.id, from)
+            .max(self.send_dir_mtime(crossing.excluded.1, to.id, to));
         let seq = if crossing.needs_resync {
             let entering = [
                 (!crossing.excluded.1).then_some(moved),
@@ -316,10 +316,12 @@ impl ReplicatedDir {
             self.defer_to_resync(done)
         } else {
             match (crossing.excluded, exchanged) {
-                ((true, false), _) => self.send_inbound(moved, &body.to, done),
-                ((false, true), Some(other)) => self.send_inbound(other, &body.from, done),
-                ((false, true), None) => self.send_outbound(moved, &body.from, done),
-                _ => self.send(true, done, |_| None),
+                ((true, false), _) => self.send_newly_included_file(moved, &body.to, done),
+                ((false, true), Some(other)) => {
+                    self.send_newly_included_file(other, &body.from, done)
+                }
+                ((false, true), None) => self.send_unlink_of_excluded_file(moved, &body.from, done),
+                _ => self.submit_op(true, done, |_| None),
             }
         };
         let (old, new) = (
@@ -327,7 +329,7 @@ impl ReplicatedDir {
             OsStr::from_bytes(&body.to.name),
         );
         if crossing.excluded.0 {
-            self.objects.outside.remove(moved.0, from.id, old);
+            self.objects.excluded_names.remove(moved.0, from.id, old);
             exchanged
                 .into_iter()
                 .for_each(|other| self.record_excluded_name(other, (from.id, old)));
@@ -335,7 +337,7 @@ impl ReplicatedDir {
         if crossing.excluded.1 {
             replaced
                 .into_iter()
-                .for_each(|(id, _)| self.objects.outside.remove(*id, to.id, new));
+                .for_each(|(id, _)| self.objects.excluded_names.remove(*id, to.id, new));
             self.record_excluded_name(moved, (to.id, new));
         }
         seq.max(time)
@@ -349,7 +351,7 @@ impl ReplicatedDir {
         done: Completion,
     ) -> Seq {
         match self.plan_inbound_transfer(found.0) {
-            Ok((_, false)) => self.send_inbound(found, at, done),
+            Ok((_, false)) => self.send_newly_included_file(found, at, done),
             _ => {
                 self.mark_replicated(found.0);
                 self.defer_to_resync(done)
@@ -363,13 +365,13 @@ impl ReplicatedDir {
         if let Some(sink) = &self.sink {
             sink.disconnect(RESYNC_REQUIRED_REASON, "excluded_renamed");
         }
-        self.send(false, done, |_| None)
+        self.submit_op(false, done, |_| None)
     }
 
     /// Updates the exclusion state of the cached objects below the directories that a rename moved.
     /// The caller must not hold any object lock.
     pub(super) fn refresh_subtree_exclusions(&self, crossing: &BoundaryCrossing) {
-        credentials::as_root();
+        credentials::switch_to_root();
         let mut pending = crossing.subtrees.clone();
         while let Some(dir) = pending.pop() {
             let Ok(open_dir) = self.objects.get_or_open(dir) else {
@@ -383,7 +385,7 @@ impl ReplicatedDir {
             };
             for entry in entries {
                 // An object that is not cached is classified by its new path on its first lookup.
-                let Some(id) = self.objects.table.cached_by_inode(entry.inode) else {
+                let Some(id) = self.objects.table.find_cached_by_inode(entry.inode) else {
                     continue;
                 };
                 let Ok(stat) = self.objects.stat(id) else {
@@ -401,22 +403,30 @@ impl ReplicatedDir {
 
     /// Replicates the name `at`, which is not excluded, of a file that comes from an excluded name.
     /// Any file that had the name is replaced.
-    pub(super) fn send_inbound(&self, found: &ObjectStat, at: &Name, done: Completion) -> Seq {
+    pub(super) fn send_newly_included_file(
+        &self,
+        found: &ObjectStat,
+        at: &Name,
+        done: Completion,
+    ) -> Seq {
         let id = found.0;
-        let is_new = self.objects.table.is_local(id);
+        let is_new = self.objects.table.is_excluded(id);
         self.mark_replicated(id);
         if is_new {
             return self.send_new_object(id, at, done);
         }
         self.send_if_in_sync(&|| Op::new(kind::LINK, id).body(&staging_name(id)));
-        self.name_staged((id, &found.1), at, false, done)
+        self.rename_staged_into_place((id, &found.1), at, false, done)
     }
 
     /// Sends an object that the secondary does not have and names it `at`. The caller holds the
     /// locks of the object and the directory.
     pub(super) fn send_new_object(&self, id: ObjectId, at: &Name, done: Completion) -> Seq {
-        match self.stage(id).and_then(|()| self.objects.stat(id)) {
-            Ok(stat) => self.name_staged((id, &stat), at, true, done),
+        match self
+            .stage_whole_object(id)
+            .and_then(|()| self.objects.stat(id))
+        {
+            Ok(stat) => self.rename_staged_into_place((id, &stat), at, true, done),
             Err(err) => {
                 tracing::warn!(
                     %id,
@@ -429,16 +439,21 @@ impl ReplicatedDir {
     }
 
     /// Replicates the removal of the name `at` from a file that was renamed to an excluded name.
-    fn send_outbound(&self, (id, _): &ObjectStat, at: &Name, done: Completion) -> Seq {
+    fn send_unlink_of_excluded_file(
+        &self,
+        (id, _): &ObjectStat,
+        at: &Name,
+        done: Completion,
+    ) -> Seq {
         let name = Name {
             parent: at.parent,
             name: name_to_bytes(OsStr::from_bytes(&at.name)),
             parent_mtime: at.parent_mtime,
         };
-        self.send(false, done, |sync| match sync {
+        self.submit_op(false, done, |sync| match sync {
             None => Some(Op::new(kind::UNLINK, *id).body(&name)),
             Some(epoch) => self
-                .entries_in_sync(at.parent, epoch)
+                .are_entries_in_sync(at.parent, epoch)
                 .then(|| Op::new(kind::PARK, *id).body(&name)),
         })
     }

@@ -5,7 +5,7 @@ use crate::id::ObjectId;
 use crate::limits::XATTR_LIST;
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Bytes, Create, Flags, Op, SetAttr, Xattr, kind};
-use crate::sys::{self, Sys, cstr};
+use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, BorrowedFd};
 use rustix::fs::{AtFlags, Stat, Timespec, Timestamps};
 use rustix::io::Errno;
@@ -36,7 +36,7 @@ pub(super) fn name_to_bytes(name: &OsStr) -> Bytes {
     Bytes::from(name.as_bytes().to_vec())
 }
 
-pub(crate) fn build_create(
+pub(crate) fn build_create_body(
     parent: ObjectId,
     name: &OsStr,
     stat: &Stat,
@@ -107,14 +107,14 @@ impl ReplicatedDir {
                 } else {
                     0
                 } | op::ATTR_OWNER_MODE;
-                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     // An object that has not been resynced yet receives its attributes together
                     // with its content.
                     let replicate = match resync_epoch {
                         Some(_) if request.size.is_some() => {
                             self.should_replicate_layout(resync_epoch, id)
                         }
-                        Some(epoch) => self.content_in_sync(id, epoch),
+                        Some(epoch) => self.is_content_in_sync(id, epoch),
                         None => true,
                     };
                     replicate.then(|| build_setattr_op(id, &stat, fields))
@@ -163,10 +163,14 @@ impl ReplicatedDir {
             let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
             tracked.mark_extent(id, old.min(size), old.abs_diff(size).max(1))?;
-            credentials::with_credentials(caller.uid, caller.gid, caller.pid, &object, || {
-                rustix::fs::ftruncate(fd, size)
-            })?;
-            self.objects.times.take(id);
+            credentials::with_caller_credentials(
+                caller.uid,
+                caller.gid,
+                caller.pid,
+                &object,
+                || rustix::fs::ftruncate(fd, size),
+            )?;
+            self.objects.times.take_pending_mtime(id);
         } else {
             tracked.mark_attrs(id)?;
         }
@@ -175,17 +179,17 @@ impl ReplicatedDir {
         let is_empty_request =
             request.mode.is_none() && request.size.is_none() && request.times.is_none();
         if is_empty_request || request.uid.is_some() || request.gid.is_some() {
-            chown_as(caller, &object, request)?;
+            chown_as_caller(caller, &object, request)?;
         }
         if let Some(mode) = request.mode {
-            credentials::as_root();
+            credentials::switch_to_root();
             self.objects.invalidate_mode(id);
             sys::chmod(object.as_fd(), mode & 0o7777)?;
         }
         if let Some((last_access, last_modification)) = request.times {
-            credentials::as_root();
+            credentials::switch_to_root();
             if request.sets_mtime {
-                self.objects.times.take(id);
+                self.objects.times.take_pending_mtime(id);
             }
             rustix::fs::utimensat(
                 &*object,
@@ -198,17 +202,17 @@ impl ReplicatedDir {
             )?;
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.overlay(id, &mut stat);
+        self.objects.adjust_stat_for_application(id, &mut stat);
         Ok((object, stat))
     }
 
     /// Reads an extended attribute and returns its size in bytes. With an empty buffer, only
     /// returns the size.
     pub fn getxattr(&self, id: ObjectId, name: &OsStr, buffer: &mut [u8]) -> Sys<usize> {
-        credentials::as_root();
+        credentials::switch_to_root();
         sys::get_xattr(
             self.objects.open_for_metadata(id)?.as_fd(),
-            &cstr(name)?,
+            &to_cstring(name)?,
             buffer,
         )
     }
@@ -216,7 +220,7 @@ impl ReplicatedDir {
     /// Lists the extended attributes and returns the size of the list in bytes. With an empty
     /// buffer, only returns the size.
     pub fn listxattr(&self, id: ObjectId, buffer: &mut [u8]) -> Sys<usize> {
-        credentials::as_root();
+        credentials::switch_to_root();
         sys::list_xattr(self.objects.open_for_metadata(id)?.as_fd(), buffer)
     }
 
@@ -251,7 +255,7 @@ impl ReplicatedDir {
                     kind::REMOVEXATTR
                 };
                 let build_op = |resync_epoch: Option<u32>| {
-                    if resync_epoch.is_some_and(|epoch| !self.content_in_sync(id, epoch)) {
+                    if resync_epoch.is_some_and(|epoch| !self.is_content_in_sync(id, epoch)) {
                         return None;
                     }
                     let body = Xattr {
@@ -263,7 +267,8 @@ impl ReplicatedDir {
                         ..Op::new(code, id).mtime(mtime(&stat)).body(&body)
                     })
                 };
-                let seq = self.send_data(self.is_unreplicated(id), complete, &build_op);
+                let seq =
+                    self.submit_op_with_payload(self.is_unreplicated(id), complete, &build_op);
                 tracked.finish(seq);
             }
         }
@@ -288,12 +293,12 @@ impl ReplicatedDir {
             self.objects.open_for_metadata(id)?
         };
         tracked.mark_attrs(id)?;
-        let path = cstr(name)?;
+        let path = to_cstring(name)?;
         let set = || match value {
             Some(value) => sys::set_xattr(object.as_fd(), &path, value, flags),
             None => sys::remove_xattr(object.as_fd(), &path),
         };
-        credentials::as_root();
+        credentials::switch_to_root();
         // Setting an ACL clears the set-GID bit unless the caller is in the file's group. The
         // backing file system makes that decision.
         let acl = path.as_bytes().starts_with(b"system.posix_acl_");
@@ -303,17 +308,19 @@ impl ReplicatedDir {
         match before.filter(|stat| stat.st_mode & 0o2000 != 0) {
             // Act as the owner. The kernel has already verified that the caller has the owner's
             // rights, but the caller's UID can differ on an idmapped mount.
-            Some(stat) => credentials::with_groups(stat.st_uid, caller.gid, caller.pid, set)?,
+            Some(stat) => {
+                credentials::with_caller_groups(stat.st_uid, caller.gid, caller.pid, set)?
+            }
             None => set()?,
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.times.overlay(id, &mut stat);
+        self.objects.times.apply_pending_mtime(id, &mut stat);
         Ok((object, stat))
     }
 
     /// Gets or sets inode flags with one of the four ioctls of [`sys::inode_flags_ioctl`]. `data`
     /// is the argument structure of the ioctl.
-    pub fn inode_flags(
+    pub fn get_or_set_inode_flags(
         &self,
         id: ObjectId,
         call: u32,
@@ -321,7 +328,7 @@ impl ReplicatedDir {
         done: impl FnOnce(Sys<Vec<u8>>) + Send + 'static,
     ) {
         if matches!(call, sys::GET_FLAGS | sys::GET_FSXATTR) {
-            credentials::as_root();
+            credentials::switch_to_root();
             let queried = self
                 .objects
                 .get_or_open(id)
@@ -336,7 +343,7 @@ impl ReplicatedDir {
             // The timestamps of an immutable file cannot be set, so write the pending modification
             // time first.
             self.objects.write_mtime_locked(id)?;
-            credentials::as_root();
+            credentials::switch_to_root();
             sys::inode_flags_ioctl(object.as_fd(), call, &mut data)?;
             // The append-only and immutable flags restrict how the file can be opened, so close the
             // cached descriptor.
@@ -359,9 +366,9 @@ impl ReplicatedDir {
                     &object,
                     Box::new(move |result| done(result.map(|()| Vec::new()))),
                 );
-                let seq = self.send(self.is_unreplicated(id), complete, |resync_epoch| {
+                let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     resync_epoch
-                        .is_none_or(|epoch| self.content_in_sync(id, epoch))
+                        .is_none_or(|epoch| self.is_content_in_sync(id, epoch))
                         .then(|| Op::new(kind::FLAGS, id).body(&body))
                 });
                 tracked.finish(seq);
@@ -375,17 +382,17 @@ impl ReplicatedDir {
 ///
 /// Whether a set-GID bit without group execute permission survives depends on the caller's groups.
 /// In that case, the call runs with the caller's credentials.
-fn chown_as(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sys<()> {
+fn chown_as_caller(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sys<()> {
     let (uid, gid) = (
         request.uid.map(rustix::fs::Uid::from_raw),
         request.gid.map(rustix::fs::Gid::from_raw),
     );
     let chown = || rustix::fs::chownat(object, c"", uid, gid, AtFlags::EMPTY_PATH);
-    credentials::as_root();
+    credentials::switch_to_root();
     if caller.uid != 0
         && rustix::fs::statat(object, c"", AtFlags::EMPTY_PATH)?.st_mode & 0o2010 == 0o2000
     {
-        match credentials::with_groups(caller.uid, caller.gid, caller.pid, chown) {
+        match credentials::with_caller_groups(caller.uid, caller.gid, caller.pid, chown) {
             // The caller was authorised by a capability that the FUSE request does not carry. Retry
             // as root.
             Err(Errno::PERM) => {}
@@ -396,7 +403,7 @@ fn chown_as(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sy
 }
 
 /// Returns the names of all extended attributes of an object.
-pub fn xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
+pub fn list_xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
     // Most objects have none, so try a small buffer first. Zeroing a 64 KiB buffer for each object
     // would dominate the cost.
     let mut small_buffer = [0; 512];
@@ -419,7 +426,7 @@ pub fn xattr_names(fd: BorrowedFd<'_>) -> Sys<Vec<CString>> {
 
 /// Returns the names and values of all extended attributes of an object.
 pub fn read_xattrs(fd: BorrowedFd<'_>) -> Sys<Vec<(Bytes, Bytes)>> {
-    let names = xattr_names(fd)?;
+    let names = list_xattr_names(fd)?;
     if names.is_empty() {
         return Ok(Vec::new());
     }

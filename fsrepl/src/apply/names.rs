@@ -2,12 +2,12 @@
 
 use super::META_DIR;
 use super::exclusion_boundary::BoundaryCrossing;
-use super::meta::{ObjectStat, build_create, chown, name_to_bytes};
+use super::meta::{ObjectStat, build_create_body, chown, name_to_bytes};
 use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{Entry, Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Name, Op, Rename, kind};
-use crate::sys::{self, Sys, cstr};
+use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Stat};
 use rustix::io::Errno;
@@ -37,7 +37,7 @@ struct RenameOutcome {
     dirs: (Arc<OpenObject>, Arc<OpenObject>),
     /// The replaced object, if it still has other hard links.
     still_linked: Option<ObjectId>,
-    /// The whiteout that was left behind, if it is replicated.
+    /// The whiteout entry that `RENAME_WHITEOUT` left at the source name, if it is replicated.
     whiteout: Option<ObjectStat>,
 }
 
@@ -56,12 +56,12 @@ impl ReplicatedDir {
             return Err(Errno::NOENT);
         }
         let dir = self.objects.get_or_open(parent)?;
-        let path = cstr(name)?;
-        let found = self.identify(parent, &dir, name, &path)?;
+        let path = to_cstring(name)?;
+        let found = self.identify_entry(parent, &dir, name, &path)?;
         Ok(found)
     }
 
-    pub(super) fn identify(
+    pub(super) fn identify_entry(
         &self,
         parent: ObjectId,
         dir: &OpenObject,
@@ -70,25 +70,25 @@ impl ReplicatedDir {
     ) -> Sys<ObjectStat> {
         let mut stat = match rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::ACCESS) => {
-                credentials::as_root();
+                credentials::switch_to_root();
                 rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW)?
             }
             other => other?,
         };
-        // A newly assigned ID is above the high-water mark, so changes to the object are not
-        // logged, and a crash may lose the ID. Mark the directory first, so that a resync finds the
-        // object through it.
+        // A newly assigned ID is above the activity log's ID high-water mark, so changes to the
+        // object are not logged, and a crash may lose the ID. Mark the directory dirty first, so
+        // that a resync finds the object through it.
         let tracked = self.begin_op();
         let is_excluded = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
-        let id = self
-            .objects
-            .identify_with_hook(dir.as_fd(), parent, path, &stat, || {
-                tracked.mark_entries(parent).map(|()| is_excluded)
-            })?;
+        let id =
+            self.objects
+                .find_or_assign_id_with_hook(dir.as_fd(), parent, path, &stat, || {
+                    tracked.mark_entries(parent).map(|()| is_excluded)
+                })?;
         if is_excluded {
             self.record_excluded_name(&(id, stat), (parent, name));
         }
-        self.objects.times.overlay(id, &mut stat);
+        self.objects.times.apply_pending_mtime(id, &mut stat);
         Ok((id, stat))
     }
 
@@ -115,7 +115,7 @@ impl ReplicatedDir {
                     &dir,
                     Box::new(move |result| done(result.map(|()| (id, stat)))),
                 );
-                let on_ack = match self.child_to_flush(id, &stat) {
+                let on_ack = match self.open_child_for_flush(id, &stat) {
                     Some(child) => self.flush_if_ack_disk(&child, on_ack),
                     None => on_ack,
                 };
@@ -134,16 +134,16 @@ impl ReplicatedDir {
         is_excluded: bool,
         on_ack: Completion,
     ) -> Seq {
-        let parent_mtime = self.dir_mtime(dir);
-        let time_seq = self.send_dir_time(is_excluded, new.parent, dir);
-        let seq = self.send(is_excluded, on_ack, |resync_epoch| {
+        let parent_mtime = self.read_dir_mtime(dir);
+        let time_seq = self.send_dir_mtime(is_excluded, new.parent, dir);
+        let seq = self.submit_op(is_excluded, on_ack, |resync_epoch| {
             if let Some(epoch) = resync_epoch {
-                if !self.entries_in_sync(new.parent, epoch) {
+                if !self.are_entries_in_sync(new.parent, epoch) {
                     return None;
                 }
                 self.mark_created_in_sync(id, new.parent, epoch);
             }
-            let create = build_create(
+            let create = build_create_body(
                 new.parent,
                 new.name,
                 &stat,
@@ -161,7 +161,7 @@ impl ReplicatedDir {
     /// The secondary's copy inherits the same default ACLs and flags only if the directory's
     /// attributes are in sync. Otherwise the object is queued for the resync.
     fn mark_created_in_sync(&self, id: ObjectId, parent: ObjectId, epoch: u32) {
-        let parent_in_sync = self.content_in_sync(parent, epoch);
+        let parent_in_sync = self.is_content_in_sync(parent, epoch);
         self.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) =
                 (epoch, if parent_in_sync { epoch } else { 0 })
@@ -171,7 +171,7 @@ impl ReplicatedDir {
         }
     }
 
-    fn child_to_flush(&self, id: ObjectId, stat: &Stat) -> Option<Arc<OpenObject>> {
+    fn open_child_for_flush(&self, id: ObjectId, stat: &Stat) -> Option<Arc<OpenObject>> {
         let stable = self
             .sink
             .as_ref()
@@ -188,7 +188,7 @@ impl ReplicatedDir {
         tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
         let dir = self.objects.get_or_open(new.parent)?;
-        let path = cstr(new.name)?;
+        let path = to_cstring(new.name)?;
         tracked.mark_entries(new.parent)?;
         let fd = self.objects.retry_on_no_space(|| {
             create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
@@ -197,7 +197,7 @@ impl ReplicatedDir {
         let ((id, stat), is_excluded) =
             self.register_new_object((new.parent, new.name), &dir, &fd)?;
         if Kind::from_mode(stat.st_mode) == Kind::File {
-            self.objects.adopt(id, Kind::File, fd);
+            self.objects.cache_new_descriptor(id, Kind::File, fd);
         }
         Ok((dir, id, stat, is_excluded))
     }
@@ -214,9 +214,9 @@ impl ReplicatedDir {
         let mut entry = Entry::new(sys::name_to_handle(fd.as_fd(), c"")?, &stat, parent);
         entry.local = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
         let is_excluded = entry.local;
-        let id = self.objects.table.add(entry)?;
+        let id = self.objects.table.insert_with_new_id(entry)?;
         if is_excluded && Kind::from_mode(stat.st_mode) != Kind::Directory {
-            self.objects.outside.insert(id, parent, name);
+            self.objects.excluded_names.insert(id, parent, name);
         }
         Ok(((id, stat), is_excluded))
     }
@@ -250,16 +250,21 @@ impl ReplicatedDir {
                 let remote_name = Name {
                     parent,
                     name: name_to_bytes(name),
-                    parent_mtime: self.dir_mtime(&dir),
+                    parent_mtime: self.read_dir_mtime(&dir),
                 };
-                let time_seq = self.send_dir_time(is_excluded, parent, &dir);
-                let seq = if !is_excluded && self.objects.table.is_local(id) {
+                let time_seq = self.send_dir_mtime(is_excluded, parent, &dir);
+                let seq = if !is_excluded && self.objects.table.is_excluded(id) {
                     self.send_link_from_excluded(&(id, stat), &remote_name, on_ack)
                 } else {
-                    self.send(is_excluded, on_ack, |resync_epoch| match resync_epoch {
-                        Some(epoch) => {
-                            self.place_op(epoch, id, parent, name, &stat, remote_name.parent_mtime)
-                        }
+                    self.submit_op(is_excluded, on_ack, |resync_epoch| match resync_epoch {
+                        Some(epoch) => self.build_place_op(
+                            epoch,
+                            id,
+                            parent,
+                            name,
+                            &stat,
+                            remote_name.parent_mtime,
+                        ),
                         None => Some(Op::new(kind::LINK, id).body(&remote_name)),
                     })
                 };
@@ -282,17 +287,23 @@ impl ReplicatedDir {
         );
         let is_excluded = self.is_excluded_entry((parent, name))?;
         tracked.mark_entries(parent)?;
-        if !is_excluded && self.objects.table.is_local(id) {
-            tracked.mark_keys(&self.plan_inbound_transfer(id)?.0)?;
+        if !is_excluded && self.objects.table.is_excluded(id) {
+            tracked.mark_regions_dirty(&self.plan_inbound_transfer(id)?.0)?;
         }
-        credentials::as_root();
-        rustix::fs::linkat(&*object, c"", &*dir, &*cstr(name)?, AtFlags::EMPTY_PATH)?;
+        credentials::switch_to_root();
+        rustix::fs::linkat(
+            &*object,
+            c"",
+            &*dir,
+            &*to_cstring(name)?,
+            AtFlags::EMPTY_PATH,
+        )?;
         dir.invalidate_entries();
         if is_excluded {
-            self.objects.outside.insert(id, parent, name);
+            self.objects.excluded_names.insert(id, parent, name);
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.times.overlay(id, &mut stat);
+        self.objects.times.apply_pending_mtime(id, &mut stat);
         Ok((dir, stat, is_excluded))
     }
 
@@ -319,11 +330,11 @@ impl ReplicatedDir {
             }
             Ok((dir, was_last_link)) => {
                 let on_ack = self.flush_if_ack_disk(&dir, Box::new(done));
-                let parent_mtime = self.dir_mtime(&dir);
-                let is_unreplicated = is_excluded || self.objects.table.is_local(id);
-                let time_seq = self.send_dir_time(is_unreplicated, parent, &dir);
-                let seq = self.send(is_unreplicated, on_ack, |resync_epoch| {
-                    if resync_epoch.is_some_and(|epoch| !self.entries_in_sync(parent, epoch)) {
+                let parent_mtime = self.read_dir_mtime(&dir);
+                let is_unreplicated = is_excluded || self.objects.table.is_excluded(id);
+                let time_seq = self.send_dir_mtime(is_unreplicated, parent, &dir);
+                let seq = self.submit_op(is_unreplicated, on_ack, |resync_epoch| {
+                    if resync_epoch.is_some_and(|epoch| !self.are_entries_in_sync(parent, epoch)) {
                         return None;
                     }
                     let body = Name {
@@ -331,8 +342,9 @@ impl ReplicatedDir {
                         name: name_to_bytes(name),
                         parent_mtime,
                     };
-                    // Park the object instead of deleting it, because its other links may be in
-                    // directories that are not in sync yet.
+                    // Have the secondary park the object (keep it outside the tree) instead of
+                    // deleting it, because its other links may be in directories that are not in
+                    // sync yet.
                     if resync_epoch.is_some() && !was_last_link {
                         return Some(Op::new(kind::PARK, id).body(&body));
                     }
@@ -344,7 +356,7 @@ impl ReplicatedDir {
                 });
                 tracked.finish(seq.max(time_seq));
                 if is_excluded {
-                    self.objects.outside.remove(id, parent, name);
+                    self.objects.excluded_names.remove(id, parent, name);
                 } else if !was_last_link && self.has_exclusions() {
                     self.make_local_if_fully_excluded(id);
                 }
@@ -363,9 +375,9 @@ impl ReplicatedDir {
         tracked: &TrackedOp<'_>,
     ) -> Sys<(Arc<OpenObject>, bool)> {
         let dir = self.objects.get_or_open(parent)?;
-        let path = cstr(name)?;
+        let path = to_cstring(name)?;
         tracked.mark_entries(parent)?;
-        credentials::as_root();
+        credentials::switch_to_root();
         let pin = open_path(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
         let flags = if directory {
@@ -414,7 +426,7 @@ impl ReplicatedDir {
                 Ok(())
             });
         }
-        credentials::as_root();
+        credentials::switch_to_root();
         let exchanged = replaced
             .filter(|_| flags & libc::RENAME_EXCHANGE != 0)
             .is_some_and(|(id, _)| self.is_directory(id));
@@ -422,8 +434,9 @@ impl ReplicatedDir {
         let move_guard = moves_directory.then(|| self.resync_state.lock_moves());
         let unplaced = if moves_directory {
             (
-                self.nearest_unplaced_dir(from.0).filter(|_| exchanged),
-                self.nearest_unplaced_dir(to.0),
+                self.find_nearest_dir_with_dirty_parent(from.0)
+                    .filter(|_| exchanged),
+                self.find_nearest_dir_with_dirty_parent(to.0),
             )
         } else {
             (None, None)
@@ -434,7 +447,7 @@ impl ReplicatedDir {
             moved.0,
             replaced.map_or(moved.0, |(id, _)| id),
         ]);
-        let crossing = match self.classify_crossing(
+        let crossing = match self.classify_boundary_crossing(
             from,
             to,
             &moved,
@@ -472,7 +485,7 @@ impl ReplicatedDir {
                 let name = |(parent, name): (ObjectId, &OsStr), dir: &Arc<OpenObject>| Name {
                     parent,
                     name: name_to_bytes(name),
-                    parent_mtime: self.dir_mtime(dir),
+                    parent_mtime: self.read_dir_mtime(dir),
                 };
                 let body = Rename {
                     from: name(from, &from_dir),
@@ -480,7 +493,7 @@ impl ReplicatedDir {
                     flags,
                 };
                 let mut seq = match &crossing {
-                    Some(crossing) => self.send_crossing(
+                    Some(crossing) => self.send_boundary_rename(
                         (&body, &from_dir, &to_dir),
                         &moved,
                         replaced.as_ref(),
@@ -537,8 +550,10 @@ impl ReplicatedDir {
         );
         tracked.mark_entries(from.0)?;
         tracked.mark_entries(to.0)?;
-        crossing.map_or(Ok(()), |crossing| tracked.mark_keys(&crossing.dirty_keys))?;
-        credentials::as_root();
+        crossing.map_or(Ok(()), |crossing| {
+            tracked.mark_regions_dirty(&crossing.dirty_keys)
+        })?;
+        credentials::switch_to_root();
         let exchange = flags & libc::RENAME_EXCHANGE != 0;
         if exchange {
             [Some(moved), replaced]
@@ -550,7 +565,7 @@ impl ReplicatedDir {
         let overwritten = replaced.filter(|_| !exchange);
         let overwritten = match overwritten {
             Some((id, _)) => {
-                let pin = open_path(&to_dir, &cstr(to.1)?)?;
+                let pin = open_path(&to_dir, &to_cstring(to.1)?)?;
                 let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
                 Some((id, stat, pin))
             }
@@ -564,9 +579,9 @@ impl ReplicatedDir {
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,
-            &*cstr(from.1)?,
+            &*to_cstring(from.1)?,
             &*to_dir,
-            &*cstr(to.1)?,
+            &*to_cstring(to.1)?,
             RenameFlags::from_bits_retain(flags),
         );
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
@@ -591,8 +606,11 @@ impl ReplicatedDir {
         }
         let mut whiteout = None;
         if flags & libc::RENAME_WHITEOUT != 0 {
-            let (found, is_excluded) =
-                self.register_new_object(from, &from_dir, &open_path(&from_dir, &cstr(from.1)?)?)?;
+            let (found, is_excluded) = self.register_new_object(
+                from,
+                &from_dir,
+                &open_path(&from_dir, &to_cstring(from.1)?)?,
+            )?;
             whiteout = (!is_excluded).then_some(found);
         }
         Ok(RenameOutcome {
@@ -635,11 +653,11 @@ impl ReplicatedDir {
     ) -> Seq {
         let (from, to) = (body.from.parent, body.to.parent);
         let exchange = body.flags & libc::RENAME_EXCHANGE != 0;
-        let is_excluded = self.objects.table.is_local(moved.0);
+        let is_excluded = self.objects.table.is_excluded(moved.0);
         let dirs_in_sync = |epoch: u32| {
             (
-                self.entries_in_sync(from, epoch),
-                self.entries_in_sync(to, epoch),
+                self.are_entries_in_sync(from, epoch),
+                self.are_entries_in_sync(to, epoch),
             )
         };
         let name = |name: &Name| std::ffi::OsString::from(OsStr::from_bytes(&name.name));
@@ -648,12 +666,12 @@ impl ReplicatedDir {
         // An exchange between an in-sync and a dirty directory is split: first handle the object
         // that enters the source directory, then the one that leaves it.
         if exchange && let Some(other) = replaced {
-            self.send(
+            self.submit_op(
                 is_excluded,
                 Box::new(|_| ()),
                 |resync_epoch| match dirs_in_sync(resync_epoch?) {
                     (true, false) => {
-                        let op = self.place_op(
+                        let op = self.build_place_op(
                             resync_epoch?,
                             other.0,
                             from,
@@ -672,12 +690,12 @@ impl ReplicatedDir {
         }
         // The replaced object may have other links in directories that are not in sync yet.
         if let Some(still_linked) = still_linked {
-            self.send(is_excluded, Box::new(|_| ()), |resync_epoch| {
+            self.submit_op(is_excluded, Box::new(|_| ()), |resync_epoch| {
                 (dirs_in_sync(resync_epoch?) == (true, true))
                     .then(|| Op::new(kind::PARK, still_linked).body(&body.to))
             });
         }
-        self.send(is_excluded, on_ack, |resync_epoch| {
+        self.submit_op(is_excluded, on_ack, |resync_epoch| {
             match resync_epoch.map(dirs_in_sync) {
                 None => Some(Op::new(kind::RENAME, moved.0).body(&body)),
                 Some((true, true)) => {
@@ -691,7 +709,7 @@ impl ReplicatedDir {
                 Some((true, false)) if exchange => None,
                 Some((true, false)) => Some(Op::new(kind::PARK, moved.0).body(&body.from)),
                 Some((false, true)) => {
-                    let op = self.place_op(
+                    let op = self.build_place_op(
                         resync_epoch?,
                         moved.0,
                         to,
@@ -710,7 +728,7 @@ impl ReplicatedDir {
 
     /// Replicates the modification time of `dir` after a change to an excluded entry, which is not
     /// replicated itself. The caller holds the directory's lock.
-    pub(super) fn send_dir_time(
+    pub(super) fn send_dir_mtime(
         &self,
         is_excluded: bool,
         dir: ObjectId,
@@ -718,11 +736,11 @@ impl ReplicatedDir {
     ) -> Seq {
         let stat = rustix::fs::fstat(open_dir)
             .ok()
-            .filter(|_| is_excluded && !self.objects.table.is_local(dir));
+            .filter(|_| is_excluded && !self.objects.table.is_excluded(dir));
         let Some(stat) = stat else { return 0 };
-        self.send(false, Box::new(|_| ()), |resync_epoch| {
+        self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             resync_epoch
-                .is_none_or(|epoch| self.content_in_sync(dir, epoch))
+                .is_none_or(|epoch| self.is_content_in_sync(dir, epoch))
                 .then(|| super::meta::build_setattr_op(dir, &stat, 0))
         })
     }
@@ -736,9 +754,9 @@ impl ReplicatedDir {
             .ok()
             .filter(|stat| is_directory(&(id, before)) && mtime(stat) != mtime(&before));
         let Some(stat) = stat else { return 0 };
-        self.send(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
+        self.submit_op(self.is_unreplicated(id), Box::new(|_| ()), |resync_epoch| {
             resync_epoch
-                .is_none_or(|epoch| self.content_in_sync(id, epoch))
+                .is_none_or(|epoch| self.is_content_in_sync(id, epoch))
                 .then(|| super::meta::build_setattr_op(id, &stat, op::ATTR_OWNER_MODE))
         })
     }
@@ -746,7 +764,7 @@ impl ReplicatedDir {
     /// Builds the PLACE operation that gives an object a name in `parent` during resync `epoch`,
     /// and queues the object for the resync. Returns `None` if the entries of `parent` are not in
     /// sync.
-    pub(super) fn place_op(
+    pub(super) fn build_place_op(
         &self,
         epoch: u32,
         id: ObjectId,
@@ -755,14 +773,14 @@ impl ReplicatedDir {
         stat: &Stat,
         parent_mtime: crate::id::Timestamp,
     ) -> Option<Op<'static>> {
-        if !self.entries_in_sync(parent, epoch) {
+        if !self.are_entries_in_sync(parent, epoch) {
             return None;
         }
         let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id).ok())
             .flatten();
         let target = target.as_deref().map(OsStr::from_bytes);
-        let create = build_create(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
+        let create = build_create_body(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
         self.resync_queue.lock().push(id);
         Some(Op::new(kind::PLACE, id).mtime(mtime(stat)).body(&create))
     }
@@ -773,7 +791,7 @@ impl ReplicatedDir {
         Ok(rustix::fs::readlinkat(&*object, c"", Vec::new())?.into_bytes())
     }
 
-    pub(super) fn dir_mtime(&self, dir: &OpenObject) -> crate::id::Timestamp {
+    pub(super) fn read_dir_mtime(&self, dir: &OpenObject) -> crate::id::Timestamp {
         rustix::fs::fstat(dir)
             .map(|stat| mtime(&stat))
             .unwrap_or_default()
@@ -789,7 +807,7 @@ pub(super) fn open_path(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
     )
 }
 
-/// Runs `make`, which creates an inode in `dir`, as the caller. The kernel has already authorised
+/// Runs `create`, which creates an inode in `dir`, as the caller. The kernel has already authorised
 /// the request, so a refusal can only come from credentials that the request does not carry. It is
 /// retried with the caller's supplementary groups, and then as root.
 pub(super) fn create_as_caller(
@@ -803,18 +821,18 @@ pub(super) fn create_as_caller(
     let first = if groups_matter {
         Err(Errno::ACCESS)
     } else {
-        credentials::as_caller(caller.uid, caller.gid);
+        credentials::switch_to_caller(caller.uid, caller.gid);
         create()
     };
     match first {
         Err(Errno::ACCESS) => {}
         other => return other,
     }
-    match credentials::with_groups(caller.uid, caller.gid, caller.pid, &create) {
+    match credentials::with_caller_groups(caller.uid, caller.gid, caller.pid, &create) {
         Err(Errno::ACCESS | Errno::PERM) => {}
         other => return other,
     }
-    credentials::as_root();
+    credentials::switch_to_root();
     let fd = create()?;
     let parent = rustix::fs::fstat(dir)?;
     let gid = if parent.st_mode & 0o2000 != 0 {
@@ -840,7 +858,9 @@ pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -
             return rustix::fs::openat(dir, path, flags, mode);
         }
         Kind::Directory => rustix::fs::mkdirat(dir, path, mode)?,
-        Kind::Symlink => rustix::fs::symlinkat(&*cstr(new.target.unwrap_or_default())?, dir, path)?,
+        Kind::Symlink => {
+            rustix::fs::symlinkat(&*to_cstring(new.target.unwrap_or_default())?, dir, path)?
+        }
         Kind::Special => rustix::fs::mknodat(
             dir,
             path,
@@ -849,6 +869,6 @@ pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -
             new.rdev,
         )?,
     }
-    credentials::as_root();
+    credentials::switch_to_root();
     open_path(dir, path)
 }

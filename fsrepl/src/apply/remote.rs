@@ -9,7 +9,7 @@ use super::names::{NewObject, create_inode, open_path};
 use crate::id::{ObjectId, Timestamp};
 use crate::objects::{Entry, Kind, Objects, OpenObject, credentials, flags, set_mtime};
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
-use crate::sys::{self, Sys, cstr};
+use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, RenameFlags, Stat};
 use rustix::io::Errno;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// One received frame of an operation.
 #[derive(Clone, Copy)]
 pub struct Incoming<'a> {
-    /// One of [`kind`].
+    /// The operation type: one of the constants in [`kind`].
     pub kind: u8,
     /// The frame flags.
     pub flags: u8,
@@ -28,7 +28,7 @@ pub struct Incoming<'a> {
     pub offset: u64,
     /// The modification time of the object.
     pub mtime: Timestamp,
-    /// See [`op::Op`].
+    /// An extra argument whose meaning depends on the operation type; see [`op::Op`].
     pub aux: u32,
     pub body: &'a [u8],
     /// The data, such as written bytes or an attribute value.
@@ -51,7 +51,7 @@ pub enum ApplyError {
     ProtocolError(String),
 }
 
-/// The objects that must be flushed before an operation is stable.
+/// The objects that must be flushed to make an operation durable.
 #[derive(Clone)]
 pub enum FlushSet {
     /// No additional flush is needed.
@@ -94,30 +94,30 @@ pub(crate) fn validate_name_in(dir: ObjectId, name: &[u8]) -> Result<CString, Ap
 
 /// Applies one frame. The caller is responsible for ordering.
 pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
-    credentials::as_root();
+    credentials::switch_to_root();
     match op.kind {
-        kind::WRITE => write(objects, op),
-        kind::FALLOCATE => fallocate(objects, op),
-        kind::CREATE => create(objects, op),
-        kind::LINK => link(objects, op),
-        kind::UNLINK => unlink(objects, op),
-        kind::RENAME => rename(objects, op),
-        kind::SETATTR => setattr(objects, op),
-        kind::SETXATTR | kind::REMOVEXATTR => xattr(objects, op),
-        kind::FLAGS => flags(objects, op),
-        kind::FSYNC => fsync(objects, op),
+        kind::WRITE => apply_write(objects, op),
+        kind::FALLOCATE => apply_fallocate(objects, op),
+        kind::CREATE => apply_create(objects, op),
+        kind::LINK => apply_link(objects, op),
+        kind::UNLINK => apply_unlink(objects, op),
+        kind::RENAME => apply_rename(objects, op),
+        kind::SETATTR => apply_setattr(objects, op),
+        kind::SETXATTR | kind::REMOVEXATTR => apply_xattr(objects, op),
+        kind::FLAGS => apply_inode_flags(objects, op),
+        kind::FSYNC => apply_fsync(objects, op),
         other => Err(ApplyError::ProtocolError(format!(
             "unknown operation {other}"
         ))),
     }
 }
 
-fn write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let open_object = with_context("write", objects.get_or_open(op.object))?;
     let fd = with_context("write", open_object.writable_fd())?;
     with_context(
         "pre-resync snapshot",
-        objects.before_content(
+        objects.snapshot_before_content_change(
             &*open_object,
             op.offset,
             op.offset + op.payload.len() as u64,
@@ -135,12 +135,12 @@ fn write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     }
     // A resync sends the modification time later, with the attributes.
     if op.flags & op::MORE == 0 && op.mtime != Timestamp::default() {
-        objects.times.set(op.object, op.mtime);
+        objects.times.set_pending_mtime(op.object, op.mtime);
     }
     Ok(FlushSet::Objects(vec![open_object]))
 }
 
-fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let length = decode_body::<Fallocate>(op)?.length;
     let open_object = with_context("fallocate", objects.get_or_open(op.object))?;
     let fd = with_context("fallocate", open_object.writable_fd())?;
@@ -154,14 +154,14 @@ fn fallocate(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyErro
     };
     with_context(
         "pre-resync snapshot",
-        objects.before_content(&*open_object, op.offset, to),
+        objects.snapshot_before_content_change(&*open_object, op.offset, to),
     )?;
     with_context(
         "fallocate",
         sys::fallocate(fd, op.aux as i32, op.offset, length),
     )?;
     if op.mtime != Timestamp::default() {
-        objects.times.set(op.object, op.mtime);
+        objects.times.set_pending_mtime(op.object, op.mtime);
     }
     Ok(FlushSet::Objects(vec![open_object]))
 }
@@ -189,7 +189,10 @@ pub(crate) fn create_object(
         rdev: create.rdev,
         target,
     };
-    with_context("pre-resync snapshot", objects.before_name(dir, &path))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.snapshot_before_name_change(dir, &path),
+    )?;
     with_context("create", crate::faults::step("apply-create"))?;
     let created = match create_inode(dir, &path, &new) {
         Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path(dir, &path),
@@ -208,7 +211,7 @@ pub(crate) fn create_object(
         .insert(id, Entry::new(handle, &stat, create.parent));
     if Kind::from_mode(stat.st_mode) == Kind::File {
         objects.close(id);
-        objects.adopt(id, Kind::File, fd);
+        objects.cache_new_descriptor(id, Kind::File, fd);
     }
     Ok(())
 }
@@ -223,12 +226,14 @@ fn has_whiteout(objects: &Objects, dir: &OpenObject, path: &CString, create: &Cr
         && present.is_ok_and(|stat| is_whiteout(stat.st_mode, stat.st_rdev) && is_new(&stat))
 }
 
-fn create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let create: Create = decode_body(op)?;
     let dir = with_context("create", objects.get_or_open(create.parent))?;
     create_object(objects, &dir, op.object, &create)?;
-    objects.times.set(op.object, op.mtime);
-    objects.times.set(create.parent, create.parent_mtime);
+    objects.times.set_pending_mtime(op.object, op.mtime);
+    objects
+        .times
+        .set_pending_mtime(create.parent, create.parent_mtime);
     let mut touched = vec![dir];
     if op.flags & op::STABLE != 0
         && matches!(Kind::from_mode(create.mode), Kind::File | Kind::Directory)
@@ -238,35 +243,40 @@ fn create(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> 
     Ok(FlushSet::Objects(touched))
 }
 
-fn link(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_link(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let name: Name = decode_body(op)?;
     let dir = with_context("link", objects.get_or_open(name.parent))?;
-    link_into(
+    link_into_dir(
         objects,
         op.object,
         &dir,
         &validate_name_in(dir.id, &name.name)?,
     )?;
-    objects.times.set(name.parent, name.parent_mtime);
+    objects
+        .times
+        .set_pending_mtime(name.parent, name.parent_mtime);
     Ok(FlushSet::Objects(vec![dir]))
 }
 
 /// Creates a hard link to an existing object.
-pub(crate) fn link_into(
+pub(crate) fn link_into_dir(
     objects: &Objects,
     id: ObjectId,
     dir: &OpenObject,
     path: &CString,
 ) -> Result<(), ApplyError> {
     let object = with_context("link", objects.open_for_metadata(id))?;
-    with_context("pre-resync snapshot", objects.before_name(dir, path))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.snapshot_before_name_change(dir, path),
+    )?;
     with_context(
         "link",
         rustix::fs::linkat(&*object, c"", dir, &**path, AtFlags::EMPTY_PATH),
     )
 }
 
-fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let name: Name = decode_body(op)?;
     let dir = with_context("unlink", objects.get_or_open(name.parent))?;
     let path = validate_name_in(dir.id, &name.name)?;
@@ -275,16 +285,18 @@ fn unlink(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> 
         "unlink",
         rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
     )?;
-    remove(objects, &dir, &path, &stat, directory)?;
+    remove_entry(objects, &dir, &path, &stat, directory)?;
     if directory || stat.st_nlink <= 1 {
         objects.record_removal(op.object, stat.st_ino);
     }
-    objects.times.set(name.parent, name.parent_mtime);
+    objects
+        .times
+        .set_pending_mtime(name.parent, name.parent_mtime);
     Ok(FlushSet::Objects(vec![dir]))
 }
 
 /// Removes a name. The pre-resync snapshot, if there is one, preserves the object first.
-fn remove(
+fn remove_entry(
     objects: &Objects,
     dir: &OpenObject,
     path: &CString,
@@ -295,16 +307,17 @@ fn remove(
         return match with_context("unlink", objects.move_directory_to_snapshot(dir, path))? {
             true => Ok(()),
             false => match rustix::fs::unlinkat(dir, &**path, AtFlags::REMOVEDIR) {
-                Err(Errno::NOTEMPTY | Errno::EXIST) => {
-                    with_context("unlink", objects.remove_leftovers(dir, path))
-                }
+                Err(Errno::NOTEMPTY | Errno::EXIST) => with_context(
+                    "unlink",
+                    objects.remove_dir_with_excluded_entries(dir, path),
+                ),
                 other => with_context("unlink", other),
             },
         };
     }
     with_context(
         "pre-resync snapshot",
-        objects.before_removal(dir, path, stat),
+        objects.snapshot_before_removal(dir, path, stat),
     )?;
     with_context(
         "unlink",
@@ -313,20 +326,29 @@ fn remove(
 }
 
 /// Saves both names and the `replaced` object in the pre-resync snapshot, if there is one.
-fn before_rename(
+fn preserve_before_rename(
     objects: &Objects,
     (from, old): (&OpenObject, &CString),
     (to, new): (&OpenObject, &CString),
     replaced: Option<&Stat>,
 ) -> Result<(), ApplyError> {
-    with_context("pre-resync snapshot", objects.before_name(from, old))?;
-    with_context("pre-resync snapshot", objects.before_name(to, new))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.snapshot_before_name_change(from, old),
+    )?;
+    with_context(
+        "pre-resync snapshot",
+        objects.snapshot_before_name_change(to, new),
+    )?;
     let Some(stat) = replaced else { return Ok(()) };
     if Kind::from_mode(stat.st_mode) != Kind::Directory {
-        return with_context("pre-resync snapshot", objects.before_removal(to, new, stat));
+        return with_context(
+            "pre-resync snapshot",
+            objects.snapshot_before_removal(to, new, stat),
+        );
     }
-    // Saving a directory moves it out of the way. Do that only if the source is another directory,
-    // because the rename must fail otherwise.
+    // Saving a directory in the pre-resync snapshot moves it out of the way. Do that only if the
+    // source is another directory, because the rename must fail otherwise.
     let source = rustix::fs::statat(from, &**old, AtFlags::SYMLINK_NOFOLLOW).ok();
     let can_replace = source.is_some_and(|source| {
         Kind::from_mode(source.st_mode) == Kind::Directory && source.st_ino != stat.st_ino
@@ -338,7 +360,7 @@ fn before_rename(
     }
 }
 
-fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let rename: Rename = decode_body(op)?;
     let (from, to) = (
         with_context("rename", objects.get_or_open(rename.from.parent))?,
@@ -357,7 +379,7 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> 
     });
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
     let replaces = !flags.intersects(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE);
-    before_rename(
+    preserve_before_rename(
         objects,
         (&from, &old),
         (&to, &new),
@@ -366,13 +388,19 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> 
     let try_rename = || rustix::fs::renameat_with(&*from, &*old, &*to, &*new, flags);
     match try_rename() {
         Err(Errno::NOTEMPTY | Errno::EXIST) if replaces => {
-            with_context("rename", objects.remove_leftovers(&*to, &new))?;
+            with_context(
+                "rename",
+                objects.remove_dir_with_excluded_entries(&*to, &new),
+            )?;
             with_context("rename", try_rename())?;
         }
         // A directory with a project quota accepts only files of its own project.
         Err(Errno::XDEV) if rename.from.parent == ObjectId::STAGING => {
             let file = with_context("rename", objects.get_or_open(op.object))?;
-            with_context("rename", flags::inherit_project(file.as_fd(), to.as_fd()))?;
+            with_context(
+                "rename",
+                flags::inherit_project_id(file.as_fd(), to.as_fd()),
+            )?;
             with_context("rename", try_rename())?;
         }
         other => with_context("rename", other)?,
@@ -391,13 +419,15 @@ fn rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> 
     } else {
         objects
             .times
-            .set(rename.from.parent, rename.from.parent_mtime);
+            .set_pending_mtime(rename.from.parent, rename.from.parent_mtime);
     }
-    objects.times.set(rename.to.parent, rename.to.parent_mtime);
+    objects
+        .times
+        .set_pending_mtime(rename.to.parent, rename.to.parent_mtime);
     Ok(FlushSet::Objects(vec![from, to]))
 }
 
-fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let attr: SetAttr = decode_body(op)?;
     let _guard = objects.locks.lock_one(op.object);
     let sets_size = op.aux & op::ATTR_SIZE != 0;
@@ -411,7 +441,7 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError>
     )?;
     with_context(
         "pre-resync snapshot",
-        objects.before_attributes(&*open_object),
+        objects.snapshot_before_attribute_change(&*open_object),
     )?;
     if sets_size {
         // The update that follows a failed call also carries the size, even for files that cannot
@@ -422,7 +452,7 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError>
             let fd = with_context("truncate", open_object.writable_fd())?;
             with_context(
                 "pre-resync snapshot",
-                objects.before_size(&*open_object, current_size, attr.size),
+                objects.snapshot_before_resize(&*open_object, current_size, attr.size),
             )?;
             with_context("truncate", rustix::fs::ftruncate(fd, attr.size))?;
         }
@@ -438,17 +468,17 @@ fn setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError>
         )?;
     }
     if op.aux & op::ATTR_MTIME != 0 {
-        objects.times.take(op.object);
+        objects.times.take_pending_mtime(op.object);
         with_context("utimens", set_mtime(open_object.as_fd(), op.mtime))?;
     } else {
-        objects.times.set(op.object, op.mtime);
+        objects.times.set_pending_mtime(op.object, op.mtime);
     }
-    flush_set_for_attrs(objects, op)
+    build_attr_flush_set(objects, op)
 }
 
-/// Returns the object to flush for a stable operation. Symbolic links and device nodes cannot be
-/// flushed individually; they are persisted with their directory.
-fn flush_set_for_attrs(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+/// Returns the object to flush for an attribute change that must be durable (`STABLE`). Symbolic
+/// links and device nodes cannot be flushed individually; they are persisted with their directory.
+fn build_attr_flush_set(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let kind = objects.table.with_entry(op.object, |entry| entry.kind);
     if op.flags & op::STABLE != 0 && matches!(kind, Some(Kind::File | Kind::Directory)) {
         return Ok(FlushSet::Objects(vec![with_context(
@@ -459,11 +489,14 @@ fn flush_set_for_attrs(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet,
     Ok(FlushSet::Nothing)
 }
 
-fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let xattr: Xattr = decode_body(op)?;
     let object = with_context("xattr", objects.open_for_metadata(op.object))?;
-    let name = with_context("xattr", cstr(OsStr::from_bytes(&xattr.name)))?;
-    with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
+    let name = with_context("xattr", to_cstring(OsStr::from_bytes(&xattr.name)))?;
+    with_context(
+        "pre-resync snapshot",
+        objects.snapshot_before_attribute_change(&*object),
+    )?;
     if op.kind == kind::SETXATTR {
         with_context(
             "setxattr",
@@ -487,17 +520,17 @@ fn xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
             update_owner_and_mode(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
         )?;
     }
-    flush_set_for_attrs(objects, op)
+    build_attr_flush_set(objects, op)
 }
 
-fn flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let flags: Flags = decode_body(op)?;
     let _guard = objects.locks.lock_one(op.object);
     with_context("flags", objects.write_mtime_locked(op.object))?;
     let open_object = with_context("flags", objects.get_or_open(op.object))?;
     with_context(
         "pre-resync snapshot",
-        objects.before_attributes(&*open_object),
+        objects.snapshot_before_attribute_change(&*open_object),
     )?;
     let mut data = flags.data.into_vec();
     data.resize(data.len().max(28), 0);
@@ -507,10 +540,10 @@ fn flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
         sys::inode_flags_ioctl(open_object.as_fd(), flags.call, &mut data),
     )?;
     objects.close(op.object);
-    flush_set_for_attrs(objects, op)
+    build_attr_flush_set(objects, op)
 }
 
-fn fsync(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn apply_fsync(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     if op.flags & op::VARIANT == 0 {
         with_context("fsync", objects.write_mtime(op.object))?;
     }
@@ -542,7 +575,7 @@ mod tests {
         let objects = Objects::new(open(temp.path())).unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
         let file = objects
-            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .find_or_assign_id(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
         let mut target = ResyncTarget::new(
             &objects,
@@ -620,7 +653,7 @@ mod tests {
                 }
                 _ => vec![
                     apply(&objects, &incoming).map(drop),
-                    target.apply_live(&objects, &incoming).map(drop),
+                    target.apply_live_op(&objects, &incoming).map(drop),
                 ],
             };
             for outcome in outcomes {

@@ -31,7 +31,7 @@ pub struct Plan {
 
 impl Plan {
     /// Returns a plan that compares all names and attributes, and the content of all files.
-    pub fn everything() -> Plan {
+    pub fn compare_everything() -> Plan {
         Plan {
             dirty: DirtySet::everything(),
             hash: true,
@@ -40,7 +40,7 @@ impl Plan {
 
     /// Returns a plan that compares the regions that either node has marked dirty since they were
     /// last in sync.
-    pub fn changed(local: &DirtySet, peer: &DirtySet) -> Plan {
+    pub fn from_dirty_regions(local: &DirtySet, peer: &DirtySet) -> Plan {
         Plan {
             dirty: local.union(peer),
             hash: true,
@@ -48,7 +48,8 @@ impl Plan {
     }
 }
 
-/// The objects covered by the dirty regions of one aspect.
+/// The objects covered by the dirty regions of one aspect (content, attributes or directory
+/// entries).
 #[derive(Debug, Default)]
 struct DirtyObjects {
     all: bool,
@@ -59,7 +60,7 @@ struct DirtyObjects {
 
 impl DirtyObjects {
     fn add(&mut self, key: RegionKey) {
-        let (first, last) = key.objects();
+        let (first, last) = key.object_id_range();
         match key.level() {
             Level::Extent | Level::Object => drop(self.objects.insert(first.0)),
             Level::All => self.all = true,
@@ -88,10 +89,10 @@ impl DirtyObjects {
     }
 }
 
-/// The plan of one session, plus the objects that were later found to differ.
+/// The resync plan of one replication session, plus the objects that were later found to differ.
 #[derive(Debug)]
 pub struct Scope {
-    /// The epoch of the session.
+    /// The number that identifies the replication session to which this scope belongs.
     pub epoch: u32,
     /// True if everything is dirty at the start.
     pub everything: bool,
@@ -124,9 +125,9 @@ impl Scope {
             match (key.aspect(), key.level()) {
                 (Aspect::Content, Level::Extent) => scope
                     .extents
-                    .entry(key.objects().0.0)
+                    .entry(key.object_id_range().0.0)
                     .or_default()
-                    .push(key.bytes().0),
+                    .push(key.byte_range().0),
                 (Aspect::Content, _) => scope.content.add(key),
                 (Aspect::Entries, _) => scope.entries.add(key),
                 (Aspect::Attrs, _) => scope.attrs.add(key),
@@ -139,7 +140,7 @@ impl Scope {
         scope
     }
 
-    fn is_new_or_added(&self, id: ObjectId) -> bool {
+    fn is_new_or_marked_dirty(&self, id: ObjectId) -> bool {
         id > self.id_high_water || self.was_marked_fully_dirty(id)
     }
 
@@ -156,12 +157,12 @@ impl Scope {
 
     /// Returns true if the entries of this directory may differ.
     pub fn has_dirty_entries(&self, dir: ObjectId) -> bool {
-        self.is_new_or_added(dir) || self.entries.contains(dir)
+        self.is_new_or_marked_dirty(dir) || self.entries.contains(dir)
     }
 
     /// Returns true if any of the file's data may differ, or the secondary may not have the file.
     pub fn is_fully_dirty(&self, id: ObjectId) -> bool {
-        self.is_new_or_added(id) || self.content.contains(id)
+        self.is_new_or_marked_dirty(id) || self.content.contains(id)
     }
 
     /// Returns true if the content or attributes of this object may differ. A change to entries or
@@ -172,7 +173,7 @@ impl Scope {
             Kind::Directory => self.entries.contains(id),
             Kind::Symlink | Kind::Special => false,
         };
-        by_kind || self.is_new_or_added(id) || self.attrs.contains(id)
+        by_kind || self.is_new_or_marked_dirty(id) || self.attrs.contains(id)
     }
 
     /// Returns the offsets of the dirty extents of a partially dirty file.
@@ -198,14 +199,14 @@ pub struct ResyncState {
 impl ResyncState {
     /// Installs or replaces the scope of a resync. Until the first call in a session, everything is
     /// considered dirty.
-    pub fn begin(&self, scope: Scope) -> Arc<Scope> {
+    pub fn install_scope(&self, scope: Scope) -> Arc<Scope> {
         let scope = Arc::new(scope);
         *self.scope.write() = Some(scope.clone());
         scope
     }
 
     /// Removes the scope when the resync ends.
-    pub fn end(&self) {
+    pub fn clear_scope(&self) {
         *self.scope.write() = None;
     }
 
@@ -269,9 +270,14 @@ impl Cursors {
         self.files.lock().get(&id.0).copied()
     }
 
-    /// Returns how many bytes of a write lie before the cursor and must be replicated, or `None` if
-    /// none do.
-    pub fn replicated_length(&self, id: ObjectId, offset: u64, length: usize) -> Option<usize> {
+    /// Returns how many bytes of a write lie before the resync cursor and must be replicated, or
+    /// `None` if none do.
+    pub fn count_bytes_before_cursor(
+        &self,
+        id: ObjectId,
+        offset: u64,
+        length: usize,
+    ) -> Option<usize> {
         let cursor = self.get(id)?.offset;
         (offset < cursor).then(|| length.min((cursor - offset) as usize))
     }
@@ -294,7 +300,7 @@ mod tests {
     const FILE: ObjectId = ObjectId(100);
     const DIR: ObjectId = ObjectId(5000);
 
-    fn scope(keys: &[RegionKey]) -> Scope {
+    fn build_scope(keys: &[RegionKey]) -> Scope {
         Scope::new(
             1,
             &Plan {
@@ -306,10 +312,10 @@ mod tests {
 
     #[test]
     fn region_covers_only_its_own_objects() {
-        let scope = scope(&[
-            RegionKey::extent(FILE, 3),
-            RegionKey::object(Aspect::Entries, DIR).at_level(Level::Group),
-            RegionKey::object(Aspect::Attrs, ObjectId(7)),
+        let scope = build_scope(&[
+            RegionKey::for_extent(FILE, 3),
+            RegionKey::for_object(Aspect::Entries, DIR).at_level(Level::Group),
+            RegionKey::for_object(Aspect::Attrs, ObjectId(7)),
         ]);
         assert!(
             scope.has_dirty_content(FILE, Kind::File)
@@ -337,7 +343,7 @@ mod tests {
 
     #[test]
     fn new_and_explicitly_marked_objects_are_fully_dirty() {
-        let scope = scope(&[]);
+        let scope = build_scope(&[]);
         assert!(
             !scope.is_fully_dirty(ObjectId(10_000))
                 && scope.is_fully_dirty(ObjectId(10_001))
@@ -350,7 +356,7 @@ mod tests {
 
     #[test]
     fn full_plan_makes_everything_dirty() {
-        let scope = Scope::new(1, &Plan::everything());
+        let scope = Scope::new(1, &Plan::compare_everything());
         assert!(
             scope.everything
                 && scope.has_dirty_entries(ObjectId::ROOT)

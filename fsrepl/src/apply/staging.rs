@@ -9,27 +9,27 @@
 //! before it creates the name, so the next resync repairs an interrupted transfer.
 
 use super::data::split_completion;
-use super::meta::{self, build_create};
+use super::meta::{self, build_create_body};
 use super::read_xattrs;
 use super::volume::{Completion, ReplicatedDir};
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::FUSE_MAX_WRITE;
 use crate::objects::{Kind, credentials, flags, mtime};
 use crate::op::{self, Bytes, Flags, Name, Op, Rename, Xattr, kind};
-use crate::sys::{self, Sys, next_data, next_hole, read_fully};
+use crate::sys::{self, Sys, find_next_data, find_next_hole, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::Stat;
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
-/// The result of [`ReplicatedDir::stage_chunk`].
+/// The result of [`ReplicatedDir::send_staged_chunk`].
 pub(super) enum Chunk {
     /// A chunk was sent; the next one starts at this offset.
     Sent(u64),
     /// The file has no further data.
     End,
-    /// The pair is no longer in sync, so the staged copy is incomplete.
+    /// The pair is no longer in sync, so the secondary's staged copy of the file is incomplete.
     Aborted,
 }
 
@@ -44,26 +44,27 @@ pub(super) fn staging_name(id: ObjectId) -> Name {
 
 impl ReplicatedDir {
     /// Sends an operation if the pair is in sync, without waiting for its acknowledgement. Returns
-    /// whether `make` was called, which happens under the stream lock.
-    pub(super) fn send_if_in_sync<'a>(&self, make: &dyn Fn() -> Op<'a>) -> bool {
+    /// whether `build_op` was called, which happens under the stream lock.
+    pub(super) fn send_if_in_sync<'a>(&self, build_op: &dyn Fn() -> Op<'a>) -> bool {
         let in_sync = Cell::new(false);
-        self.send_data(false, Box::new(|_| ()), &|resync_epoch| {
+        self.submit_op_with_payload(false, Box::new(|_| ()), &|resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            resync_epoch.is_none().then(make)
+            resync_epoch.is_none().then(build_op)
         });
         in_sync.get()
     }
 
-    /// Stages a whole object, if the pair is in sync. The caller holds the object's lock.
-    pub(super) fn stage(&self, id: ObjectId) -> Sys<()> {
-        if !self.stage_inode(id, || ())? {
+    /// Copies a whole object into the secondary's staging directory, if the pair is in sync. The
+    /// caller holds the object's lock.
+    pub(super) fn stage_whole_object(&self, id: ObjectId) -> Sys<()> {
+        if !self.create_staged_object(id, || ())? {
             return Ok(());
         }
         let (mut offset, mut buffer) = (0, Vec::new());
         loop {
-            match self.stage_chunk(id, offset, &mut buffer)? {
+            match self.send_staged_chunk(id, offset, &mut buffer)? {
                 Chunk::Sent(next) => offset = next,
-                Chunk::End => return self.stage_attributes(id),
+                Chunk::End => return self.send_staged_attributes(id),
                 Chunk::Aborted => return Ok(()),
             }
         }
@@ -71,12 +72,12 @@ impl ReplicatedDir {
 
     /// Creates the empty object in the staging directory and calls `on_send` under the stream lock.
     /// Returns false if the pair is not in sync. The caller holds the object's lock.
-    pub(super) fn stage_inode(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
+    pub(super) fn create_staged_object(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
         let (stat, staged) = (self.objects.stat(id)?, staging_name(id));
         let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
             .then(|| self.readlink(id))
             .transpose()?;
-        let create = build_create(
+        let create = build_create_body(
             staged.parent,
             OsStr::from_bytes(&staged.name),
             &stat,
@@ -92,7 +93,7 @@ impl ReplicatedDir {
 
     /// Sends the first data at or after `offset`, at most [`FUSE_MAX_WRITE`] bytes. Holes are
     /// skipped. The caller holds the object's lock.
-    pub(super) fn stage_chunk(
+    pub(super) fn send_staged_chunk(
         &self,
         id: ObjectId,
         offset: u64,
@@ -102,10 +103,10 @@ impl ReplicatedDir {
             return Ok(Chunk::End);
         }
         let file = self.objects.get_or_open(id)?;
-        let Some(start) = next_data(&*file, offset)? else {
+        let Some(start) = find_next_data(&*file, offset)? else {
             return Ok(Chunk::End);
         };
-        let length = (next_hole(&*file, start)? - start).min(FUSE_MAX_WRITE as u64);
+        let length = (find_next_hole(&*file, start)? - start).min(FUSE_MAX_WRITE as u64);
         buffer.resize(length as usize, 0);
         let length = read_fully(file.as_fd(), start, buffer)?;
         if length == 0 {
@@ -125,10 +126,11 @@ impl ReplicatedDir {
 
     /// Completes the staged copy with size, times, extended attributes and inode flags. The caller
     /// holds the object's lock.
-    pub(super) fn stage_attributes(&self, id: ObjectId) -> Sys<()> {
+    pub(super) fn send_staged_attributes(&self, id: ObjectId) -> Sys<()> {
         let stat = self.objects.stat(id)?;
         let is_file = Kind::from_mode(stat.st_mode) == Kind::File;
-        // The size goes first, because changing it removes `security.capability`.
+        // Send the size before the extended attributes, because changing it removes
+        // `security.capability`.
         let object = if is_file {
             let fields = op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME;
             self.send_if_in_sync(&|| meta::build_setattr_op(id, &stat, fields));
@@ -136,7 +138,7 @@ impl ReplicatedDir {
         } else {
             self.objects.open_for_metadata(id)?
         };
-        credentials::as_root();
+        credentials::switch_to_root();
         for (name, value) in read_xattrs(object.as_fd())? {
             let mode = stat.st_mode & 0o7777;
             let body = Xattr { name, mode };
@@ -145,7 +147,7 @@ impl ReplicatedDir {
                 ..Op::new(kind::SETXATTR, id).mtime(mtime(&stat)).body(&body)
             });
         }
-        if is_file && flags::get(&object).is_some_and(|flags| flags != 0) {
+        if is_file && flags::get_flags(&object).is_some_and(|flags| flags != 0) {
             let mut data = vec![0; 8];
             sys::inode_flags_ioctl(object.as_fd(), sys::GET_FLAGS, &mut data)?;
             let body = Flags {
@@ -159,7 +161,7 @@ impl ReplicatedDir {
 
     /// Makes `done` also wait until the secondary has flushed the staged copy, if the application
     /// relies on the content being durable: it has flushed the file, or the `ack` mode is `disk`.
-    fn flush_staged(&self, id: ObjectId, done: Completion) -> Completion {
+    fn flush_staged_if_required(&self, id: ObjectId, done: Completion) -> Completion {
         let must_flush = self.objects.table.with_entry(id, |entry| {
             entry.kind == Kind::File
                 && (entry.flushed_locally
@@ -172,7 +174,7 @@ impl ReplicatedDir {
             return done;
         }
         let (flushed, rest) = split_completion(done);
-        self.send(false, flushed, |resync_epoch| {
+        self.submit_op(false, flushed, |resync_epoch| {
             resync_epoch.is_none().then(|| Op {
                 flags: op::STABLE,
                 ..Op::new(kind::FSYNC, id)
@@ -184,7 +186,7 @@ impl ReplicatedDir {
     /// Gives a staged object the name `destination` on the secondary, replacing any file of that
     /// name. `is_new` means that the secondary did not have the object before it was staged. The
     /// caller holds the locks of the object and the directory.
-    pub(super) fn name_staged(
+    pub(super) fn rename_staged_into_place(
         &self,
         (id, stat): (ObjectId, &Stat),
         destination: &Name,
@@ -200,18 +202,19 @@ impl ReplicatedDir {
             flags: 0,
         };
         let done = if is_new {
-            self.flush_staged(id, done)
+            self.flush_staged_if_required(id, done)
         } else {
             done
         };
-        self.send(false, done, |resync_epoch| match resync_epoch {
+        self.submit_op(false, done, |resync_epoch| match resync_epoch {
             None => Some(Op::new(kind::RENAME, id).body(&body)),
-            Some(epoch) => self.place_unstaged(epoch, (id, stat), destination, is_new),
+            Some(epoch) => self.build_place_op_for_resync(epoch, (id, stat), destination, is_new),
         })
     }
 
-    /// Returns the operation that replaces staging during resync `epoch`, if one is needed.
-    pub(super) fn place_unstaged(
+    /// Returns the PLACE operation that announces the name during resync `epoch`, if one is needed.
+    /// The file is not staged then, because the resync sends its content.
+    pub(super) fn build_place_op_for_resync(
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),
@@ -222,7 +225,7 @@ impl ReplicatedDir {
             self.mark_fully_dirty(id, epoch);
         }
         let name = OsStr::from_bytes(&destination.name);
-        self.place_op(
+        self.build_place_op(
             epoch,
             id,
             destination.parent,

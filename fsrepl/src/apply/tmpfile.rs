@@ -11,7 +11,7 @@ use super::volume::{Caller, Completion, ReplicatedDir, TrackedOp};
 use crate::id::{ObjectId, Seq};
 use crate::objects::{OpenObject, credentials, flags};
 use crate::op::{Name, Op, kind};
-use crate::sys::{Sys, cstr};
+use crate::sys::{Sys, to_cstring};
 use rustix::fs::{AtFlags, Mode, OFlags, Stat};
 use rustix::io::Errno;
 use std::cell::Cell;
@@ -57,10 +57,10 @@ impl ReplicatedDir {
         (parent, name): (ObjectId, &OsStr),
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        // The link would be refused, and the secondary could not remove a staged copy with these
-        // flags.
+        // An immutable or append-only file cannot be linked. Fail before staging, because the
+        // secondary could not remove a staged copy with these flags.
         let is_locked =
-            |file: Arc<OpenObject>| flags::get(&file).unwrap_or(0) & flags::LOCKING != 0;
+            |file: Arc<OpenObject>| flags::get_flags(&file).unwrap_or(0) & flags::LOCKING != 0;
         if self.objects.get_or_open(id).is_ok_and(is_locked) {
             return done(Err(Errno::PERM));
         }
@@ -68,7 +68,8 @@ impl ReplicatedDir {
             && self.is_excluded_entry((parent, name)) == Ok(false)
             && self.stage_tmpfile(id) != Ok(true)
         {
-            // A read error is reported when the link below tries again.
+            // Staging failed. If the cause was a read error, it is reported when the link below
+            // stages the file again.
             let _guard = self.objects.locks.lock_one(id);
             self.discard_staged(id);
         }
@@ -86,22 +87,22 @@ impl ReplicatedDir {
         let done = self.flush_if_ack_disk(&dir, done);
         let seq = if is_excluded {
             self.discard_staged(id);
-            let seq = self.send_dir_time(true, parent, &dir);
+            let seq = self.send_dir_mtime(true, parent, &dir);
             done(Ok(()));
             seq
         } else {
             let destination = Name {
                 parent,
                 name: name_to_bytes(name),
-                parent_mtime: self.dir_mtime(&dir),
+                parent_mtime: self.read_dir_mtime(&dir),
             };
             self.send_first_link((id, &stat), &destination, done)
         };
         tracked.finish(seq);
     }
 
-    /// Stages the file without blocking other operations for longer than one chunk. Returns false
-    /// if the pair was not in sync throughout.
+    /// Copies the file into the secondary's staging directory without blocking other operations for
+    /// longer than one chunk. Returns false if the pair was not in sync throughout.
     ///
     /// The object's lock is shared with unrelated objects, so it is released between chunks.
     /// Changes in between, such as the writeback of a mapping, are replicated because the file is
@@ -109,7 +110,7 @@ impl ReplicatedDir {
     fn stage_tmpfile(&self, id: ObjectId) -> Sys<bool> {
         {
             let _guard = self.objects.locks.lock_one(id);
-            self.stage_inode(id, || {
+            self.create_staged_object(id, || {
                 self.resync_state.staged.lock().insert(id);
             })?;
         }
@@ -119,9 +120,9 @@ impl ReplicatedDir {
             if !self.is_staged(id) {
                 return Ok(false);
             }
-            match self.stage_chunk(id, offset, &mut buffer)? {
+            match self.send_staged_chunk(id, offset, &mut buffer)? {
                 Chunk::Sent(next) => offset = next,
-                Chunk::End => return self.stage_attributes(id).map(|()| true),
+                Chunk::End => return self.send_staged_attributes(id).map(|()| true),
                 Chunk::Aborted => return Ok(false),
             }
             drop(guard);
@@ -154,24 +155,25 @@ impl ReplicatedDir {
             self.objects.open_for_metadata(id)?,
             self.objects.get_or_open(parent)?,
         );
-        let (path, is_excluded) = (cstr(name)?, self.is_excluded_entry((parent, name))?);
+        let (path, is_excluded) = (to_cstring(name)?, self.is_excluded_entry((parent, name))?);
         tracked.mark_entries(parent)?;
         if !is_excluded {
-            tracked.mark_keys(&self.plan_inbound_transfer(id)?.0)?;
+            tracked.mark_regions_dirty(&self.plan_inbound_transfer(id)?.0)?;
         }
-        credentials::as_root();
+        credentials::switch_to_root();
         self.objects.link_orphan(id, parent, is_excluded, || {
             rustix::fs::linkat(&*file, c"", &*dir, &*path, AtFlags::EMPTY_PATH)
         })?;
         dir.invalidate_entries();
         if is_excluded {
-            self.objects.outside.insert(id, parent, name);
+            self.objects.excluded_names.insert(id, parent, name);
         }
         Ok((dir, self.objects.stat(id)?, is_excluded))
     }
 
-    /// Replicates the first link. The caller holds the locks of the file and the directory and has
-    /// marked both, so a resync that starts from here on cannot complete before this returns.
+    /// Replicates the first link of an `O_TMPFILE` file. The caller holds the locks of the file and
+    /// the directory and has marked both dirty in the activity log, so a resync that starts from
+    /// here on cannot complete before this returns.
     fn send_first_link(
         &self,
         (id, stat): (ObjectId, &Stat),
@@ -180,17 +182,18 @@ impl ReplicatedDir {
     ) -> Seq {
         let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
-            return self.name_staged((id, stat), destination, true, done);
+            return self.rename_staged_into_place((id, stat), destination, true, done);
         }
         let in_sync = Cell::new(false);
-        self.send(false, Box::new(|_| ()), |resync_epoch| {
+        self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            self.place_unstaged(resync_epoch?, (id, stat), destination, true)
+            self.build_place_op_for_resync(resync_epoch?, (id, stat), destination, true)
         });
         if !in_sync.get() {
-            return self.send(false, done, |_| None);
+            return self.submit_op(false, done, |_| None);
         }
-        // A resync completed after the attempt to stage, or that attempt failed.
+        // The pair is in sync but the file is not staged: a resync completed after the attempt to
+        // stage it, or that attempt failed.
         if matches!(self.plan_inbound_transfer(id), Ok((_, false))) {
             self.send_new_object(id, destination, done)
         } else {

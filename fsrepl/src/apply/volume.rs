@@ -41,8 +41,8 @@ impl Caller {
         if self.uid != Caller::INVALID_ID {
             return self;
         }
-        let (uid, gid) =
-            crate::objects::credentials::thread_fs_ids(self.pid).unwrap_or(Caller::UNPRIVILEGED);
+        let (uid, gid) = crate::objects::credentials::read_thread_fs_ids(self.pid)
+            .unwrap_or(Caller::UNPRIVILEGED);
         Caller { uid, gid, ..self }
     }
 }
@@ -92,35 +92,35 @@ pub struct ReplicatedDir {
 pub(super) struct TrackedOp<'a>(Option<activity_log::LoggedOp<'a>>);
 
 impl TrackedOp<'_> {
-    fn mark(
+    fn mark_dirty_with(
         &self,
-        mark: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
+        mark_regions: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
     ) -> Sys<()> {
         let Some(op) = &self.0 else { return Ok(()) };
-        mark(op).map_err(|err| {
+        mark_regions(op).map_err(|err| {
             tracing::error!(%err, "failed to write the activity log: the change is refused");
             Errno::IO
         })
     }
 
     pub(super) fn mark_extent(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
-        self.mark(|op| op.mark_extent(id, offset, length))
+        self.mark_dirty_with(|op| op.mark_extent(id, offset, length))
     }
 
     pub(super) fn mark_entries(&self, directory: ObjectId) -> Sys<()> {
-        self.mark(|op| op.mark_entries(directory))
+        self.mark_dirty_with(|op| op.mark_entries(directory))
     }
 
-    pub(super) fn mark_keys(&self, keys: &[RegionKey]) -> Sys<()> {
+    pub(super) fn mark_regions_dirty(&self, keys: &[RegionKey]) -> Sys<()> {
         if keys.is_empty() {
             Ok(())
         } else {
-            self.mark(|op| op.mark_keys(keys.iter().copied()))
+            self.mark_dirty_with(|op| op.mark_keys(keys.iter().copied()))
         }
     }
 
     pub(super) fn mark_attrs(&self, id: ObjectId) -> Sys<()> {
-        self.mark(|op| op.mark_attrs(id))
+        self.mark_dirty_with(|op| op.mark_attrs(id))
     }
 
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
@@ -133,7 +133,7 @@ impl TrackedOp<'_> {
         }
     }
 
-    /// Completes the operation with its sequence number.
+    /// Completes the operation in the activity log, recording its replication sequence number.
     pub(super) fn finish(self, seq: Seq) {
         if let Some(op) = self.0 {
             op.finish(seq);
@@ -142,8 +142,8 @@ impl TrackedOp<'_> {
 }
 
 impl ReplicatedDir {
-    /// Creates a directory without replication and without an activity log. Both can be set
-    /// afterwards.
+    /// Creates a `ReplicatedDir` without a replication stream and without an activity log. Both can
+    /// be set afterwards.
     pub fn new(objects: Objects, exclude: Exclude) -> ReplicatedDir {
         let (resync_queue, cursors, resync_state) = Default::default();
         ReplicatedDir {
@@ -163,7 +163,7 @@ impl ReplicatedDir {
         TrackedOp(
             self.activity_log
                 .as_ref()
-                .map(|activity_log| activity_log.begin()),
+                .map(|activity_log| activity_log.begin_op()),
         )
     }
 
@@ -175,17 +175,17 @@ impl ReplicatedDir {
 
     /// Submits the outcome of a local change for replication, unless `is_excluded` is set. The
     /// caller holds the locks of the affected objects.
-    pub(super) fn send(
+    pub(super) fn submit_op(
         &self,
         is_excluded: bool,
         done: Completion,
         build_op: impl Fn(Option<u32>) -> Option<Op<'static>>,
     ) -> Seq {
-        self.send_data(is_excluded, done, &build_op)
+        self.submit_op_with_payload(is_excluded, done, &build_op)
     }
 
-    /// Like [`ReplicatedDir::send`], for operations that carry borrowed data.
-    pub(super) fn send_data<'a>(
+    /// Like [`ReplicatedDir::submit_op`], for operations that carry borrowed data.
+    pub(super) fn submit_op_with_payload<'a>(
         &self,
         is_excluded: bool,
         done: Completion,
@@ -203,7 +203,7 @@ impl ReplicatedDir {
     /// Returns true if changes to this object are not replicated: it is excluded, or it has no name
     /// and is not being staged for its first link.
     pub(crate) fn is_unreplicated(&self, id: ObjectId) -> bool {
-        self.objects.table.is_local(id) || self.objects.is_orphan(id) && !self.is_staged(id)
+        self.objects.table.is_excluded(id) || self.objects.is_orphan(id) && !self.is_staged(id)
     }
 
     /// Returns true if `name` in `parent` is excluded from replication, whether or not it exists.
@@ -213,11 +213,11 @@ impl ReplicatedDir {
         dir: BorrowedFd<'_>,
         name: &OsStr,
     ) -> bool {
-        self.objects.table.is_local(parent) || self.exclude.matches(dir, name)
+        self.objects.table.is_excluded(parent) || self.exclude.is_entry_excluded(dir, name)
     }
 
     /// Returns true if the entries of `dir` are in sync in session `epoch`.
-    pub(crate) fn entries_in_sync(&self, dir: ObjectId, epoch: u32) -> bool {
+    pub(crate) fn are_entries_in_sync(&self, dir: ObjectId, epoch: u32) -> bool {
         match self
             .objects
             .table
@@ -233,7 +233,7 @@ impl ReplicatedDir {
     }
 
     /// Returns true if the content and attributes of `id` are in sync in session `epoch`.
-    pub(crate) fn content_in_sync(&self, id: ObjectId, epoch: u32) -> bool {
+    pub(crate) fn is_content_in_sync(&self, id: ObjectId, epoch: u32) -> bool {
         match self
             .objects
             .table
@@ -251,7 +251,7 @@ impl ReplicatedDir {
     /// Returns true if the secondary of session `epoch` has the file `id` and can apply data
     /// changes to it, even if some extents are still dirty.
     pub(crate) fn can_replicate_data(&self, id: ObjectId, epoch: u32) -> bool {
-        self.content_in_sync(id, epoch)
+        self.is_content_in_sync(id, epoch)
             || self
                 .resync_state
                 .with_scope(epoch, |scope| !scope.is_fully_dirty(id))
@@ -259,7 +259,7 @@ impl ReplicatedDir {
     }
 
     /// Marks an object that the secondary of session `epoch` lacks as fully dirty, regardless of
-    /// the plan, and queues it for the resync.
+    /// the resync plan, and queues it for the resync.
     pub(super) fn mark_fully_dirty(&self, id: ObjectId, epoch: u32) {
         self.resync_state
             .with_scope(epoch, |scope| scope.mark_fully_dirty(id));
@@ -279,7 +279,7 @@ impl ReplicatedDir {
     /// date.
     pub(crate) fn parent_of(&self, dir: ObjectId) -> Sys<ObjectId> {
         let object = self.objects.get_or_open(dir)?;
-        crate::objects::credentials::as_root();
+        crate::objects::credentials::switch_to_root();
         let handle = sys::name_to_handle(object.as_fd(), c"..")?;
         let hint = self
             .objects
@@ -297,9 +297,9 @@ impl ReplicatedDir {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let parent_fd = rustix::fs::openat(&*object, c"..", flags, Mode::empty())?;
         let stat = rustix::fs::statat(&parent_fd, c"", AtFlags::EMPTY_PATH)?;
-        let parent = self
-            .objects
-            .identify(parent_fd.as_fd(), ObjectId::ROOT, c"", &stat)?;
+        let parent =
+            self.objects
+                .find_or_assign_id(parent_fd.as_fd(), ObjectId::ROOT, c"", &stat)?;
         self.objects
             .table
             .update(dir, |entry| entry.parent = parent);
@@ -313,13 +313,18 @@ impl ReplicatedDir {
             return Err(Errno::STALE);
         }
         let object = self.objects.open_for_metadata(id)?;
-        crate::objects::credentials::as_root();
-        // Objects parked by an interrupted resync keep their IDs.
-        if self.exclude.path_of(object.as_fd()).starts_with(META_DIR) {
+        crate::objects::credentials::switch_to_root();
+        // An interrupted resync may have moved the object into the metadata directory, where it
+        // keeps its ID. It must not be reachable there.
+        if self
+            .exclude
+            .resolve_relative_path(object.as_fd())
+            .starts_with(META_DIR)
+        {
             return Err(Errno::STALE);
         }
         let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-        self.objects.overlay(id, &mut stat);
+        self.objects.adjust_stat_for_application(id, &mut stat);
         Ok((id, stat))
     }
 
@@ -331,7 +336,7 @@ impl ReplicatedDir {
 
     /// Returns the directories from `dir` up to the root, starting with `dir`. The caller holds
     /// [`ResyncState::lock_moves`].
-    pub(crate) fn ancestors(&self, dir: ObjectId) -> Sys<Vec<ObjectId>> {
+    pub(crate) fn list_ancestors(&self, dir: ObjectId) -> Sys<Vec<ObjectId>> {
         let mut chain = vec![dir];
         let mut current = dir;
         while current != ObjectId::ROOT {
@@ -347,17 +352,17 @@ impl ReplicatedDir {
     /// Returns the nearest directory, from `dir` upwards, whose parent is dirty in the running
     /// resync. On the secondary it may be located anywhere, even below the directory that is about
     /// to be moved into `dir`.
-    pub(super) fn nearest_unplaced_dir(&self, dir: ObjectId) -> Option<ObjectId> {
+    pub(super) fn find_nearest_dir_with_dirty_parent(&self, dir: ObjectId) -> Option<ObjectId> {
         let scope = self
             .resync_state
             .scope
             .read()
             .clone()
             .filter(|scope| !scope.everything)?;
-        let chain = self.ancestors(dir).ok()?;
+        let chain = self.list_ancestors(dir).ok()?;
         chain
             .windows(2)
-            .find(|pair| !self.entries_in_sync(pair[1], scope.epoch))
+            .find(|pair| !self.are_entries_in_sync(pair[1], scope.epoch))
             .map(|pair| pair[0])
     }
 

@@ -16,7 +16,7 @@ use std::rc::Rc;
 /// The reason why a copy failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CopyError {
-    /// The copy exceeds the budget, given in bytes.
+    /// The copy would exceed its space limit, given in bytes.
     #[error("the conflict copy would need more than {0} bytes")]
     Budget(u64),
     /// A file system error.
@@ -66,7 +66,7 @@ pub fn copy_tree(
             Err(Errno::NOENT) => continue,
             other => other?,
         };
-        if exclude.matches((*from).as_fd(), OsStr::from_bytes(name.as_bytes())) {
+        if exclude.is_entry_excluded((*from).as_fd(), OsStr::from_bytes(name.as_bytes())) {
             continue;
         }
         if Kind::from_mode(stat.st_mode) != Kind::Directory {
@@ -177,8 +177,9 @@ fn copy_file(
         Err(Errno::EXIST) => return Ok(()),
         other => other?,
     };
-    // Charge the full size even if a reflink succeeds, because the blocks may be unshared later.
-    budget.charge(stat.st_blocks as u64 * 512)?;
+    // Count the full size against the space limit even if a reflink succeeds, because the blocks
+    // may be unshared later.
+    budget.charge_bytes(stat.st_blocks as u64 * 512)?;
     budget.files += 1;
     copy_content(source.as_fd(), target.as_fd(), stat.st_size as u64)?;
     copy_attributes(source.as_fd(), target.as_fd())?;

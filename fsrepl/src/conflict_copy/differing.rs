@@ -11,7 +11,7 @@ use super::{Budget, CopyBuilder, Provenance};
 use crate::apply::{META_DIR, read_directory, read_xattrs, update_owner_and_mode};
 use crate::faults;
 use crate::id::ObjectId;
-use crate::objects::trees::{open_file_or_dir, parent_and_name};
+use crate::objects::trees::{find_parent_and_name, open_file_or_dir};
 use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime, set_mtime};
 use crate::op::{Bytes, PreserveError, PreserveFailure, Preserved, Selection};
 use crate::sys::{self, Sys};
@@ -43,36 +43,39 @@ type TreePath = Vec<CString>;
 /// # Errors
 /// Fails if the copy exceeds its share of the free space, if a selected name no longer exists, or
 /// on any I/O error. The incomplete copy is removed, and the replica is never modified.
-pub fn preserve(
+pub fn preserve_differing_objects(
     objects: &Objects,
     meta_dir: &OwnedFd,
     selection: &Selection,
 ) -> Result<Option<Preserved>, PreserveError> {
-    credentials::as_root();
-    // The random value only makes the ID unique among the nodes and directories of a module.
-    let mut keeping = Budget::from_free_space(objects.root())
+    credentials::switch_to_root();
+    // The random UUID is not a generation. It only makes the conflict copy's ID unique among the
+    // nodes and directories of a module.
+    let mut builder = Budget::from_free_space(objects.root())
         .and_then(|budget| CopyBuilder::begin(meta_dir, Uuid::new_v4(), budget))
-        .map_err(|err| failure("creating the conflict copy", err.into()))?;
-    let id = keeping.id.to_string_lossy().into_owned();
+        .map_err(|err| build_preserve_error("creating the conflict copy", err.into()))?;
+    let id = builder.id.to_string_lossy().into_owned();
     let copier = Copier {
         objects,
-        keeping: &mut keeping,
+        builder: &mut builder,
         copied: FxHashSet::default(),
         directories: BTreeMap::new(),
         flags: String::new(),
         unplaced: 0,
     };
     let copied = copier.copy_selection(selection);
-    // The generation is nil because no history is discarded.
+    // The generation is nil because a repair replaces single objects and discards no generation.
     let provenance = Provenance {
         generation: Uuid::nil(),
         session: None,
         reason: REASON,
     };
     let finished = copied.and_then(|()| {
-        keeping
+        builder
             .finish(provenance, Vec::new(), false)
-            .map_err(|err| failure("flushing the conflict copy", errno(&err).into()))
+            .map_err(|err| {
+                build_preserve_error("flushing the conflict copy", to_errno(&err).into())
+            })
     });
     match finished {
         Ok(manifest) => Ok(manifest.map(|manifest| {
@@ -92,7 +95,7 @@ pub fn preserve(
     }
 }
 
-fn failure(subject: &str, err: CopyError) -> PreserveError {
+fn build_preserve_error(subject: &str, err: CopyError) -> PreserveError {
     let (code, cause) = match err {
         CopyError::Budget(limit) => (
             PreserveFailure::NoSpace,
@@ -111,16 +114,16 @@ fn failure(subject: &str, err: CopyError) -> PreserveError {
     PreserveError { code, reason }
 }
 
-fn errno(err: &io::Error) -> Errno {
+fn to_errno(err: &io::Error) -> Errno {
     Errno::from_io_error(err).unwrap_or(Errno::IO)
 }
 
-fn display(path: &[CString]) -> String {
+fn format_tree_path(path: &[CString]) -> String {
     let components: Vec<_> = path.iter().map(|name| name.to_string_lossy()).collect();
     format!("/{}", components.join("/"))
 }
 
-fn join(dir: &[CString], name: &CStr) -> TreePath {
+fn join_tree_path(dir: &[CString], name: &CStr) -> TreePath {
     dir.iter().cloned().chain([name.to_owned()]).collect()
 }
 
@@ -139,14 +142,14 @@ struct Attributes {
 impl Attributes {
     fn read(objects: &Objects, source: BorrowedFd<'_>) -> Sys<Attributes> {
         let mut stat = fstat(source)?;
-        if let Some(id) = objects.table.by_inode(stat.st_ino) {
-            objects.times.overlay(id, &mut stat);
+        if let Some(id) = objects.table.find_by_inode(stat.st_ino) {
+            objects.times.apply_pending_mtime(id, &mut stat);
         }
         let xattrs = read_xattrs(source)?;
         Ok(Attributes { stat, xattrs })
     }
 
-    fn apply(&self, target: BorrowedFd<'_>) -> Sys<()> {
+    fn apply_to(&self, target: BorrowedFd<'_>) -> Sys<()> {
         let stat = &self.stat;
         let set_owner_and_mode = || {
             update_owner_and_mode(
@@ -162,7 +165,8 @@ impl Attributes {
         for (name, value) in &self.xattrs {
             let name = CString::new(name.to_vec()).map_err(|_| Errno::INVAL)?;
             match sys::set_xattr(target, &name, value, 0) {
-                // The attribute is synthesised, such as the label of a `context=` mount.
+                // The file system generates this attribute itself, like the SELinux label of a
+                // `context=` mount, so it cannot be set.
                 Err(Errno::OPNOTSUPP) => {}
                 other => other?,
             }
@@ -175,15 +179,15 @@ impl Attributes {
 /// The state of one conflict copy while it is written.
 struct Copier<'a> {
     objects: &'a Objects,
-    keeping: &'a mut CopyBuilder,
+    builder: &'a mut CopyBuilder,
     /// The inode numbers of the objects copied so far, except directories.
     copied: FxHashSet<u64>,
     /// Directory attributes are applied last: creating an entry would change the modification time
     /// and inherit the default ACL.
     directories: BTreeMap<TreePath, Attributes>,
-    /// The content of [`FLAGS`].
+    /// The text to write to the file that lists inode flags ([`FLAGS`]).
     flags: String,
-    /// The number of entries in [`UNPLACED`].
+    /// The number of objects placed in `lost+found` ([`UNPLACED`]) so far.
     unplaced: u64,
 }
 
@@ -191,23 +195,26 @@ impl Copier<'_> {
     fn copy_selection(mut self, selection: &Selection) -> Result<(), PreserveError> {
         if selection.everything {
             let root = rustix::io::dup(self.objects.root());
-            self.copy_tree(root.map_err(|err| failure("/", err.into()))?, Vec::new())?;
+            self.copy_tree(
+                root.map_err(|err| build_preserve_error("/", err.into()))?,
+                Vec::new(),
+            )?;
         }
         for (dir, name) in &selection.names {
             let (source, path) = self
-                .open_name(*dir, name)
-                .map_err(|err| failure(&String::from_utf8_lossy(name), err.into()))?;
+                .open_selected_entry(*dir, name)
+                .map_err(|err| build_preserve_error(&String::from_utf8_lossy(name), err.into()))?;
             self.copy_tree(source, path)?;
         }
         for id in &selection.objects {
             self.copy_object(*id)?;
         }
         self.write_metadata()
-            .map_err(|err| failure("writing the conflict copy", err.into()))
+            .map_err(|err| build_preserve_error("writing the conflict copy", err.into()))
     }
 
     /// Opens a selected directory entry, and returns its path.
-    fn open_name(&mut self, dir: ObjectId, name: &[u8]) -> Sys<(OwnedFd, TreePath)> {
+    fn open_selected_entry(&mut self, dir: ObjectId, name: &[u8]) -> Sys<(OwnedFd, TreePath)> {
         // The name comes from the peer and must not lead out of the replicated tree.
         let is_meta_dir = dir == ObjectId::ROOT && name == META_DIR.as_bytes();
         if is_meta_dir || matches!(name, b"" | b"." | b"..") || name.contains(&b'/') {
@@ -216,9 +223,9 @@ impl Copier<'_> {
         let name = CString::new(name).map_err(|_| Errno::INVAL)?;
         let dir = self.objects.open_for_reading(dir)?;
         let source = open_entry(dir.as_fd(), &name)?;
-        let path = match self.locate_directory(dir.as_fd()) {
-            Some(parent) => join(&parent, &name),
-            None => self.unplaced_path(),
+        let path = match self.find_directory_path(dir.as_fd()) {
+            Some(parent) => join_tree_path(&parent, &name),
+            None => self.next_lost_and_found_path(),
         };
         Ok((source, path))
     }
@@ -232,22 +239,24 @@ impl Copier<'_> {
         let (stat, source) = match opened {
             // The object does not exist on this node, so a repair cannot overwrite it.
             Err(Errno::STALE | Errno::NOENT) => return Ok(()),
-            other => other.map_err(|err| failure(&format!("object {id}"), err.into()))?,
+            other => {
+                other.map_err(|err| build_preserve_error(&format!("object {id}"), err.into()))?
+            }
         };
         if stat.st_nlink == 0 || self.copied.contains(&stat.st_ino) {
             return Ok(());
         }
         let path = self
-            .locate(&source, stat.st_ino)
-            .unwrap_or_else(|| self.unplaced_path());
+            .find_object_path(&source, stat.st_ino)
+            .unwrap_or_else(|| self.next_lost_and_found_path());
         self.copy_entry(source.as_fd(), path).map(drop)
     }
 
     /// Returns the current path of an object. Returns `None` if it is no longer in the directory
     /// that the object table records, for example because that hard link was removed.
-    fn locate(&mut self, object: &OpenObject, inode: u64) -> Option<TreePath> {
+    fn find_object_path(&mut self, object: &OpenObject, inode: u64) -> Option<TreePath> {
         if object.kind == Kind::Directory {
-            return self.locate_directory(object.as_fd());
+            return self.find_directory_path(object.as_fd());
         }
         let parent = self
             .objects
@@ -257,12 +266,15 @@ impl Copier<'_> {
         let entries = read_directory(&dir).ok()?;
         let entry = entries.into_iter().find(|entry| entry.inode == inode)?;
         let name = CString::new(entry.name.as_bytes()).ok()?;
-        Some(join(&self.locate_directory(dir.as_fd())?, &name))
+        Some(join_tree_path(
+            &self.find_directory_path(dir.as_fd())?,
+            &name,
+        ))
     }
 
     /// Returns the current path of a directory. Records the attributes of the directory and its
     /// ancestors, so that the copy is not accessible to more users than the original.
-    fn locate_directory(&mut self, dir: BorrowedFd<'_>) -> Option<TreePath> {
+    fn find_directory_path(&mut self, dir: BorrowedFd<'_>) -> Option<TreePath> {
         let root = fstat(self.objects.root()).ok()?.st_ino;
         let mut current = rustix::io::dup(dir).ok()?;
         let (mut path, mut ancestors) = (Vec::new(), Vec::new());
@@ -273,7 +285,7 @@ impl Copier<'_> {
             if is_root {
                 break;
             }
-            let (parent, name) = parent_and_name(&current).ok()?;
+            let (parent, name) = find_parent_and_name(&current).ok()?;
             path.push(name);
             current = parent;
         }
@@ -286,7 +298,7 @@ impl Copier<'_> {
         Some(path)
     }
 
-    fn unplaced_path(&mut self) -> TreePath {
+    fn next_lost_and_found_path(&mut self) -> TreePath {
         self.unplaced += 1;
         let name = CString::new(format!("object-{}", self.unplaced)).unwrap_or_default();
         vec![UNPLACED.to_owned(), name]
@@ -301,7 +313,7 @@ impl Copier<'_> {
                 && let Some(path) = self.copy_entry(source.as_fd(), path)?
             {
                 let mut names = copy::list_names(source.as_fd())
-                    .map_err(|err| failure(&display(&path), err.into()))?;
+                    .map_err(|err| build_preserve_error(&format_tree_path(&path), err.into()))?;
                 names.retain(|name| !path.is_empty() || name.as_bytes() != META_DIR.as_bytes());
                 let parent = Rc::new((source, path));
                 pending.extend(names.into_iter().map(|name| (parent.clone(), name)));
@@ -309,9 +321,9 @@ impl Copier<'_> {
             let Some((parent, name)) = pending.pop() else {
                 return Ok(());
             };
-            let path = join(&parent.1, &name);
+            let path = join_tree_path(&parent.1, &name);
             let source = open_entry(parent.0.as_fd(), &name)
-                .map_err(|err| failure(&display(&path), err.into()))?;
+                .map_err(|err| build_preserve_error(&format_tree_path(&path), err.into()))?;
             next = Some((source, path));
         }
     }
@@ -322,20 +334,20 @@ impl Copier<'_> {
         source: BorrowedFd<'_>,
         path: TreePath,
     ) -> Result<Option<TreePath>, PreserveError> {
-        let subject = display(&path);
-        let created = match self.create(source, path) {
+        let subject = format_tree_path(&path);
+        let created = match self.create_object_copy(source, path) {
             // The application renamed something, so that two objects were seen at the same path.
             Err(CopyError::System(Errno::EXIST | Errno::NOTDIR | Errno::LOOP)) => {
-                let path = self.unplaced_path();
-                self.create(source, path)
+                let path = self.next_lost_and_found_path();
+                self.create_object_copy(source, path)
             }
             other => other,
         };
         faults::point("preserve-object");
-        created.map_err(|err| failure(&subject, err))
+        created.map_err(|err| build_preserve_error(&subject, err))
     }
 
-    fn create(
+    fn create_object_copy(
         &mut self,
         source: BorrowedFd<'_>,
         path: TreePath,
@@ -346,7 +358,7 @@ impl Copier<'_> {
         if kind == Kind::Directory {
             self.create_directories(&path)?;
             self.record_flags(source, &path);
-            self.keeping.budget.directories += 1;
+            self.builder.budget.directories += 1;
             self.directories.insert(path.clone(), attributes);
             return Ok(Some(path));
         }
@@ -356,7 +368,9 @@ impl Copier<'_> {
             Kind::File => {
                 let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
                 let target = openat(&parent, name, create, Mode::RUSR | Mode::WUSR)?;
-                self.keeping.budget.charge(stat.st_blocks as u64 * 512)?;
+                self.builder
+                    .budget
+                    .charge_bytes(stat.st_blocks as u64 * 512)?;
                 copy::copy_content(source, target.as_fd(), stat.st_size as u64)?;
                 self.record_flags(source, &path);
                 target
@@ -372,15 +386,15 @@ impl Copier<'_> {
                 open_entry(parent.as_fd(), name)?
             }
         };
-        attributes.apply(target.as_fd())?;
-        self.keeping.budget.files += 1;
+        attributes.apply_to(target.as_fd())?;
+        self.builder.budget.files += 1;
         self.copied.insert(stat.st_ino);
         Ok(None)
     }
 
     /// Opens a directory of the copy, creating it and its ancestors if necessary.
     fn create_directories(&self, path: &[CString]) -> Sys<OwnedFd> {
-        let mut dir = rustix::io::dup(self.keeping.tree())?;
+        let mut dir = rustix::io::dup(self.builder.tree())?;
         for name in path {
             match rustix::fs::mkdirat(&dir, name.as_c_str(), Mode::RWXU) {
                 Ok(()) | Err(Errno::EXIST) => dir = copy::open_directory(dir.as_fd(), name)?,
@@ -391,27 +405,29 @@ impl Copier<'_> {
     }
 
     fn record_flags(&mut self, source: BorrowedFd<'_>, path: &[CString]) {
-        if let Some(flags) = flags::get_fd(source).filter(|flags| *flags != 0) {
-            self.flags += &format!("{flags:#x} {:?}\n", display(path));
+        if let Some(flags) = flags::get_flags_by_fd(source).filter(|flags| *flags != 0) {
+            self.flags += &format!("{flags:#x} {:?}\n", format_tree_path(path));
         }
     }
 
-    /// Applies the directory attributes, children before their parents, and writes [`FLAGS`].
+    /// Applies the directory attributes, children before their parents, and writes the list of
+    /// inode flags ([`FLAGS`]).
     fn write_metadata(&self) -> Sys<()> {
         for (path, attributes) in self.directories.iter().rev() {
             match self.create_directories(path) {
-                // The path belongs to another object; this directory's entries are in `UNPLACED`.
+                // The path belongs to another object, so this directory's entries were copied to
+                // `lost+found`.
                 Err(Errno::NOTDIR | Errno::LOOP) => {}
-                dir => attributes.apply(dir?.as_fd())?,
+                dir => attributes.apply_to(dir?.as_fd())?,
             }
         }
         if self.flags.is_empty() {
             return Ok(());
         }
-        let dir = copy::open_directory(self.keeping.copies_dir.as_fd(), &self.keeping.id)?;
+        let dir = copy::open_directory(self.builder.copies_dir.as_fd(), &self.builder.id)?;
         let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         std::fs::File::from(openat(&dir, FLAGS, create, Mode::RUSR | Mode::WUSR)?)
             .write_all(self.flags.as_bytes())
-            .map_err(|err| errno(&err))
+            .map_err(|err| to_errno(&err))
     }
 }

@@ -30,7 +30,7 @@ struct DirtyInodes {
 
 /// Returns true if `dirty` covers everything or at least one existing object.
 pub fn has_dirty_objects(objects: &Objects, dirty: &DirtySet) -> bool {
-    let inodes = dirty_inodes(objects, dirty);
+    let inodes = resolve_dirty_inodes(objects, dirty);
     dirty.is_everything() || !inodes.objects.is_empty() || !inodes.directories.is_empty()
 }
 
@@ -59,7 +59,7 @@ pub fn preserve_changes(
     provenance: Provenance<'_>,
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let mut builder = CopyBuilder::begin(meta_dir, provenance.generation, budget)?;
     copy::copy_attributes(objects.root(), builder.tree())?;
     match copy_changes(objects, dirty, exclude, &mut builder) {
@@ -95,7 +95,7 @@ fn copy_changes(
         }
         return Ok(Vec::new());
     }
-    let inodes = dirty_inodes(objects, dirty);
+    let inodes = resolve_dirty_inodes(objects, dirty);
     if inodes.objects.is_empty() && inodes.directories.is_empty() {
         return Ok(Vec::new());
     }
@@ -110,7 +110,7 @@ fn copy_changes(
 }
 
 /// Resolves the dirty regions to the inode numbers of existing objects.
-fn dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
+fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
     let mut inodes = DirtyInodes::default();
     let mut add = |id: ObjectId, is_entries: bool| {
         if let Some((inode, kind)) = objects
@@ -126,7 +126,7 @@ fn dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
     };
     for key in dirty.keys() {
         let is_entries = key.aspect() == Aspect::Entries;
-        let (first, last) = key.objects();
+        let (first, last) = key.object_id_range();
         if key.level() <= Level::Object {
             add(first, is_entries);
         } else {
@@ -181,9 +181,9 @@ impl Walk<'_> {
                 Err(Errno::NOENT) => continue,
                 other => other?,
             };
-            // After a crash, the table can map a reused inode number to a deleted object.
+            // After a crash, the object table can map a reused inode number to a deleted object.
             let is_known = || {
-                let id = self.objects.table.by_inode(stat.st_ino);
+                let id = self.objects.table.find_by_inode(stat.st_ino);
                 id.is_some_and(|id| self.objects.open_for_metadata(id).is_ok())
             };
             let is_new = current.has_dirty_entries && !is_known();
@@ -268,12 +268,12 @@ fn create_parent_copies(
 mod tests {
     use super::*;
     use crate::activity_log::RegionKey;
-    use crate::conflict_copy::{list, remove, remove_unfinished};
+    use crate::conflict_copy::{list_copies, remove, remove_unfinished};
     use std::fs;
     use std::os::unix::fs::MetadataExt;
     use uuid::Uuid;
 
-    fn provenance(generation: Uuid) -> Provenance<'static> {
+    fn sample_provenance(generation: Uuid) -> Provenance<'static> {
         Provenance {
             generation,
             session: None,
@@ -282,7 +282,7 @@ mod tests {
     }
 
     /// Creates an object table for `root` and assigns IDs to `paths`, in order.
-    fn objects_with_ids(root: &std::path::Path, paths: &[&str]) -> (Objects, Vec<ObjectId>) {
+    fn create_objects_with_ids(root: &std::path::Path, paths: &[&str]) -> (Objects, Vec<ObjectId>) {
         let objects = Objects::new(
             copy::open_directory(
                 rustix::fs::CWD,
@@ -304,7 +304,7 @@ mod tests {
             let stat = statat(&dir, &*name, AtFlags::SYMLINK_NOFOLLOW).unwrap();
             ids.push(
                 objects
-                    .identify(dir.as_fd(), ObjectId::ROOT, &name, &stat)
+                    .find_or_assign_id(dir.as_fd(), ObjectId::ROOT, &name, &stat)
                     .unwrap(),
             );
         }
@@ -319,7 +319,8 @@ mod tests {
         fs::create_dir_all(root.join(META_DIR)).unwrap();
         fs::write(root.join("d/e/changed"), "new words").unwrap();
         fs::write(root.join("d/e/same"), "old words").unwrap();
-        let (objects, ids) = objects_with_ids(root, &["d", "d/e", "d/e/changed", "d/e/same"]);
+        let (objects, ids) =
+            create_objects_with_ids(root, &["d", "d/e", "d/e/changed", "d/e/same"]);
         let id_high_water = *ids.iter().max().unwrap();
         // After the last sync point, create a file and a subtree in a directory whose entries are
         // dirty.
@@ -328,8 +329,8 @@ mod tests {
         fs::write(root.join("d/tree/leaf"), "only here too").unwrap();
         let dirty = DirtySet::new(
             [
-                RegionKey::extent(ids[2], 0),
-                RegionKey::object(Aspect::Entries, ids[0]),
+                RegionKey::for_extent(ids[2], 0),
+                RegionKey::for_object(Aspect::Entries, ids[0]),
             ],
             id_high_water,
         );
@@ -340,7 +341,7 @@ mod tests {
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
-            provenance(generation),
+            sample_provenance(generation),
             budget,
         )
         .unwrap()
@@ -369,10 +370,13 @@ mod tests {
         );
         assert_eq!(manifest.renamed_in, ["/d"]);
         assert_eq!((manifest.files, manifest.generation), (3, generation));
-        assert_eq!(list(&meta_dir).unwrap(), std::slice::from_ref(&manifest));
+        assert_eq!(
+            list_copies(&meta_dir).unwrap(),
+            std::slice::from_ref(&manifest)
+        );
         assert!(!remove(&meta_dir, "../..").unwrap());
         assert!(remove(&meta_dir, &manifest.id).unwrap());
-        assert_eq!(list(&meta_dir).unwrap(), []);
+        assert_eq!(list_copies(&meta_dir).unwrap(), []);
         assert!(!remove(&meta_dir, &manifest.id).unwrap());
     }
 
@@ -382,14 +386,14 @@ mod tests {
         let root = temp.path();
         fs::create_dir_all(root.join(META_DIR)).unwrap();
         fs::write(root.join("large"), vec![1; 1 << 20]).unwrap();
-        let (objects, ids) = objects_with_ids(root, &["large"]);
-        let dirty = DirtySet::new([RegionKey::object(Aspect::Content, ids[0])], ids[0]);
+        let (objects, ids) = create_objects_with_ids(root, &["large"]);
+        let dirty = DirtySet::new([RegionKey::for_object(Aspect::Content, ids[0])], ids[0]);
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let err = preserve_changes(
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
-            provenance(Uuid::new_v4()),
+            sample_provenance(Uuid::new_v4()),
             Budget::with_limit(4096),
         )
         .unwrap_err();
@@ -403,12 +407,12 @@ mod tests {
     }
 
     #[test]
-    fn clean_set_copies_nothing_and_full_set_copies_everything() {
+    fn empty_dirty_set_copies_nothing_and_full_set_copies_everything() {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path();
         fs::create_dir_all(root.join(META_DIR)).unwrap();
         fs::write(root.join("file"), "words").unwrap();
-        let (objects, ids) = objects_with_ids(root, &["file"]);
+        let (objects, ids) = create_objects_with_ids(root, &["file"]);
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let clean = DirtySet::new([], ids[0]);
         assert_eq!(
@@ -416,7 +420,7 @@ mod tests {
                 &objects,
                 &meta_dir,
                 (&clean, &Exclude::default()),
-                provenance(Uuid::new_v4()),
+                sample_provenance(Uuid::new_v4()),
                 Budget::with_limit(1 << 20)
             )
             .unwrap(),
@@ -426,7 +430,7 @@ mod tests {
             &objects,
             &meta_dir,
             (&DirtySet::everything(), &Exclude::default()),
-            provenance(Uuid::new_v4()),
+            sample_provenance(Uuid::new_v4()),
             Budget::with_limit(1 << 20),
         )
         .unwrap()
@@ -434,7 +438,7 @@ mod tests {
         assert_eq!(full_copy.files, 1);
         // A copy left by a killed engine is not listed, and the next start removes it.
         fs::create_dir_all(root.join(META_DIR).join("kept/half/tree")).unwrap();
-        assert_eq!(list(&meta_dir).unwrap().len(), 1);
+        assert_eq!(list_copies(&meta_dir).unwrap().len(), 1);
         remove_unfinished(&meta_dir).unwrap();
         assert!(!root.join(META_DIR).join("kept/half").exists());
     }

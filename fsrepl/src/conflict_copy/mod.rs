@@ -15,13 +15,15 @@ pub mod snapshot;
 mod unrelated;
 
 pub use copy::CopyError;
-pub use differing::preserve;
+pub use differing::preserve_differing_objects;
 pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes};
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::preserve_selected;
-pub use unrelated::{count_moved, measure_tree, move_into_copy, record_move_intent};
+pub use unrelated::{
+    count_moved_content, measure_tree, move_into_conflict_copy, record_move_intent,
+};
 
-pub(crate) use unrelated::walk;
+pub(crate) use unrelated::walk_tree;
 
 use crate::apply::Exclude;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
@@ -78,7 +80,7 @@ impl Budget {
         ))
     }
 
-    fn charge(&mut self, bytes: u64) -> Result<(), CopyError> {
+    fn charge_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {
         self.bytes += bytes;
         if self.bytes > self.limit {
             Err(CopyError::Budget(self.limit))
@@ -101,7 +103,7 @@ pub struct Manifest {
     pub reason: String,
     /// The generation whose data was replaced.
     pub generation: Uuid,
-    /// The session whose obligation this copy fulfils, if any.
+    /// The replication session that required this conflict copy before its resync, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
     /// The number of files, links and device nodes in the copy.
@@ -120,8 +122,8 @@ pub struct Manifest {
     /// True if the copy holds the whole directory, not only the changed objects.
     #[serde(default)]
     pub whole: bool,
-    /// The progress of an unfinished move. The next session completes the move; such a copy is
-    /// never removed automatically.
+    /// The progress of an unfinished move of the directory's content into this conflict copy. The
+    /// next replication session completes the move; such a copy is never removed automatically.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
 }
@@ -131,7 +133,7 @@ pub struct Manifest {
 pub struct Provenance<'a> {
     /// The generation of the copied data, or nil if the data belongs to none.
     pub generation: Uuid,
-    /// The session whose obligation the copy fulfils, if any.
+    /// The replication session that required this conflict copy before its resync, if any.
     pub session: Option<u64>,
     /// Why the copy was made, for the operator.
     pub reason: &'a str,
@@ -209,7 +211,7 @@ impl CopyBuilder {
         self.tree.as_fd()
     }
 
-    fn manifest(&self, generation: Uuid, reason: &str) -> Manifest {
+    fn build_manifest(&self, generation: Uuid, reason: &str) -> Manifest {
         Manifest {
             schema: SCHEMA,
             id: self.id.to_string_lossy().into_owned(),
@@ -238,7 +240,7 @@ impl CopyBuilder {
             self.abort()?;
             return Ok(None);
         }
-        // The list is informational, so a failure to build it is ignored.
+        // The list of newest files is informational, so a failure to build it is ignored.
         let newest_files = unrelated::measure_tree(self.tree(), Budget::with_limit(u64::MAX))
             .ok()
             .flatten()
@@ -249,7 +251,7 @@ impl CopyBuilder {
             newest_files,
             whole,
             session: provenance.session,
-            ..self.manifest(provenance.generation, provenance.reason)
+            ..self.build_manifest(provenance.generation, provenance.reason)
         };
         crate::sys::syncfs(&self.tree)?;
         manifest.store(&self.copies_dir)?;
@@ -288,10 +290,10 @@ impl Manifest {
 
 /// Returns the conflict copies of a replica, oldest first. A copy without a manifest is unfinished
 /// and is not listed.
-pub fn list(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
+pub fn list_copies(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
     let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
         Err(Errno::NOENT) => return Ok(Vec::new()),
-        manifest_b => manifest_b?,
+        other => other?,
     };
     let mut manifests = Vec::new();
     for id in copy::list_names(copies_dir.as_fd())? {
@@ -299,8 +301,8 @@ pub fn list(meta_dir: impl AsFd) -> io::Result<Vec<Manifest>> {
             manifests.push(manifest);
         }
     }
-    manifests.sort_by(|manifest_a: &Manifest, manifest_b| {
-        (&manifest_a.time, &manifest_a.id).cmp(&(&manifest_b.time, &manifest_b.id))
+    manifests.sort_by(|manifest_a: &Manifest, other| {
+        (&manifest_a.time, &manifest_a.id).cmp(&(&other.time, &other.id))
     });
     Ok(manifests)
 }
@@ -340,14 +342,14 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
 
 /// Copies the content of the conflict copy `id` into the empty directory `to`. Returns `None` if
 /// there is no such copy.
-pub fn export(
+pub fn export_copy(
     meta_dir: impl AsFd,
     id: &str,
     to: BorrowedFd<'_>,
 ) -> Result<Option<Manifest>, CopyError> {
     let to_copy_error =
         |err: io::Error| CopyError::System(Errno::from_io_error(&err).unwrap_or(Errno::IO));
-    let Some(tree) = list(&meta_dir)
+    let Some(tree) = list_copies(&meta_dir)
         .map_err(to_copy_error)?
         .into_iter()
         .find(|tree| tree.id == id)
@@ -386,7 +388,7 @@ pub fn remove(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
     if matches!(moving, Some(MoveStage::Names | MoveStage::Excluded)) {
         return Err(Errno::BUSY.into());
     }
-    discard(&copies_dir, &name)?;
+    delete_copy_files(&copies_dir, &name)?;
     Ok(true)
 }
 
@@ -397,11 +399,14 @@ pub fn remove_all(meta_dir: impl AsFd) -> io::Result<()> {
         other => other?,
     };
     let ids = copy::list_names(copies_dir.as_fd())?;
-    Ok(ids.iter().try_for_each(|id| discard(&copies_dir, id))?)
+    Ok(ids
+        .iter()
+        .try_for_each(|id| delete_copy_files(&copies_dir, id))?)
 }
 
-/// Removes the manifest first, so that a partly removed tree is never listed as complete.
-fn discard(copies_dir: &OwnedFd, id: &CStr) -> Sys<()> {
+/// Deletes a conflict copy, manifest first, so that a partly removed tree is never listed as
+/// complete.
+fn delete_copy_files(copies_dir: &OwnedFd, id: &CStr) -> Sys<()> {
     let never_cancelled = AtomicBool::new(false);
     match copy::open_directory(copies_dir.as_fd(), id) {
         Ok(dir) => {

@@ -26,8 +26,8 @@ pub struct NewestFile {
 pub struct NewestFiles(Vec<(Duration, NewestFile)>);
 
 impl NewestFiles {
-    /// Considers a file with the given size and modification time.
-    pub fn observe(&mut self, path: &Path, bytes: u64, seconds: i64, nanoseconds: u32) {
+    /// Adds a file to the list if it is among the most recently modified so far.
+    pub fn record_file(&mut self, path: &Path, bytes: u64, seconds: i64, nanoseconds: u32) {
         let mtime = Duration::new(
             seconds.clamp(0, LAST_SECOND) as u64,
             nanoseconds.min(999_999_999),
@@ -89,7 +89,7 @@ mod tests {
             ("4", 4),
             ("2", 2),
         ] {
-            newest.observe(Path::new(name), 0, seconds, 0);
+            newest.record_file(Path::new(name), 0, seconds, 0);
         }
         let names: Vec<String> = newest
             .into_files()

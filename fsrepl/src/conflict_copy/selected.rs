@@ -1,7 +1,7 @@
 //! A conflict copy of the objects that a predicate selects.
 
 use super::copy::{self, CopyError};
-use super::unrelated::{create_parents, walk};
+use super::unrelated::{create_parents, walk_tree};
 use super::{Budget, CopyBuilder, Manifest, Provenance};
 use crate::apply::{Exclude, META_DIR};
 use crate::objects::{Kind, credentials};
@@ -25,12 +25,13 @@ pub fn preserve_selected(
     reason: &str,
     is_selected: impl Fn(&Path, &Stat) -> bool,
 ) -> io::Result<Option<Manifest>> {
-    credentials::as_root();
-    // The generation is nil because no history is discarded.
+    credentials::switch_to_root();
+    // The generation is nil because only selected objects are replaced and no generation is
+    // discarded.
     let generation = Uuid::nil();
-    let mut keeping = CopyBuilder::begin(meta_dir, generation, Budget::from_free_space(root)?)?;
+    let mut builder = CopyBuilder::begin(meta_dir, generation, Budget::from_free_space(root)?)?;
     let mut is_complete = true;
-    let copied = walk(root.as_fd(), |dir, name, path| {
+    let copied = walk_tree(root.as_fd(), |dir, name, path| {
         if path == Path::new(META_DIR) || exclude.matches_path(path) {
             return Ok(false);
         }
@@ -40,11 +41,11 @@ pub fn preserve_selected(
             is_complete = false;
             return Ok(is_directory);
         }
-        let to = create_parents(root, keeping.tree(), path)?;
+        let to = create_parents(root, builder.tree(), path)?;
         let copied = if is_directory {
-            copy::copy_empty_directory(dir, name, to.as_fd(), &mut keeping.budget).map(drop)
+            copy::copy_empty_directory(dir, name, to.as_fd(), &mut builder.budget).map(drop)
         } else {
-            copy::copy_non_directory(dir, name, &stat, to.as_fd(), &mut keeping.budget)
+            copy::copy_non_directory(dir, name, &stat, to.as_fd(), &mut builder.budget)
         };
         match copied {
             Ok(()) => Ok(is_directory),
@@ -52,9 +53,9 @@ pub fn preserve_selected(
             Err(CopyError::System(err)) => Err(err),
         }
     })
-    .and_then(|()| Ok(copy::copy_attributes(root.as_fd(), keeping.tree())?));
-    if copied.is_err() || keeping.budget.files == 0 {
-        keeping.abort()?;
+    .and_then(|()| Ok(copy::copy_attributes(root.as_fd(), builder.tree())?));
+    if copied.is_err() || builder.budget.files == 0 {
+        builder.abort()?;
         return copied.map(|()| None);
     }
     let provenance = Provenance {
@@ -62,5 +63,5 @@ pub fn preserve_selected(
         session: None,
         reason,
     };
-    keeping.finish(provenance, Vec::new(), is_complete)
+    builder.finish(provenance, Vec::new(), is_complete)
 }

@@ -10,11 +10,12 @@
 
 use super::copy::{self, CopyError, list_names, open_directory};
 use super::{
-    Budget, CopyBuilder, Manifest, MoveStage, NewestFile, NewestFiles, TREE, list, open_copies_dir,
+    Budget, CopyBuilder, Manifest, MoveStage, NewestFile, NewestFiles, TREE, list_copies,
+    open_copies_dir,
 };
 use crate::apply::{Exclude, META_DIR};
 use crate::limits::CONFLICT_COPY_MAX_PASSES;
-use crate::objects::flags::retry_unlocked;
+use crate::objects::flags::retry_with_locking_flags_cleared;
 use crate::objects::trees::open_file_or_dir;
 use crate::objects::{Kind, credentials};
 use crate::sys::Sys;
@@ -32,7 +33,7 @@ use uuid::Uuid;
 /// anything yet.
 pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
     let meta_dir = meta_dir.as_fd();
-    let pending = list(meta_dir)?
+    let pending = list_copies(meta_dir)?
         .into_iter()
         .find(|tree| tree.moving == Some(MoveStage::Names));
     match pending {
@@ -48,22 +49,22 @@ fn create_pending_copy(meta_dir: BorrowedFd<'_>, generation: Uuid, reason: &str)
     let pending = Manifest {
         whole: true,
         moving: Some(MoveStage::Names),
-        ..builder.manifest(generation, reason)
+        ..builder.build_manifest(generation, reason)
     };
     pending.store(&builder.copies_dir)
 }
 
 /// Performs or resumes the move recorded by [`record_move_intent`]. Afterwards, the directory
 /// contains only excluded files.
-pub fn move_into_copy(
+pub fn move_into_conflict_copy(
     root: BorrowedFd<'_>,
     meta_dir: &OwnedFd,
     exclude: &Exclude,
 ) -> io::Result<()> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let copies_dir = open_copies_dir(meta_dir)?;
     for _ in 0..CONFLICT_COPY_MAX_PASSES {
-        let next = list(meta_dir)?
+        let next = list_copies(meta_dir)?
             .into_iter()
             .find(|tree| matches!(tree.moving, Some(MoveStage::Names | MoveStage::Excluded)));
         let Some(mut tree) = next else { return Ok(()) };
@@ -91,9 +92,9 @@ pub fn move_into_copy(
 
 /// Counts the content of moved conflict copies, completes their manifests and removes empty copies.
 /// This is a separate step because the totals are informational and counting can be slow.
-pub fn count_moved(meta_dir: &OwnedFd) -> io::Result<()> {
+pub fn count_moved_content(meta_dir: &OwnedFd) -> io::Result<()> {
     let copies_dir = open_copies_dir(meta_dir)?;
-    for tree in list(meta_dir)?
+    for tree in list_copies(meta_dir)?
         .into_iter()
         .filter(|tree| tree.moving == Some(MoveStage::Counted))
     {
@@ -134,7 +135,7 @@ pub fn measure_tree(
     mut budget: Budget,
 ) -> io::Result<Option<(Budget, Vec<NewestFile>)>> {
     let mut newest = NewestFiles::default();
-    let result = walk(dir, |dir, name, path| {
+    let result = walk_tree(dir, |dir, name, path| {
         if path == Path::new(META_DIR) {
             return Ok(false);
         }
@@ -147,14 +148,14 @@ pub fn measure_tree(
             return Ok(true);
         }
         budget.files += 1;
-        newest.observe(
+        newest.record_file(
             path,
             stat.st_size as u64,
             stat.st_mtime,
             stat.st_mtime_nsec as u32,
         );
         budget
-            .charge(stat.st_blocks as u64 * 512)
+            .charge_bytes(stat.st_blocks as u64 * 512)
             .map_err(|_| Errno::DQUOT)?;
         Ok(false)
     });
@@ -177,7 +178,7 @@ fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
         if matches!(name.as_bytes(), b"lost+found") || name.as_bytes() == META_DIR.as_bytes() {
             continue;
         }
-        match rename(root, &name, to.as_fd()) {
+        match move_entry(root, &name, to.as_fd()) {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(Errno::EXIST) => moved_all = false,
             Err(err) => {
@@ -194,20 +195,20 @@ fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
     Ok(moved_all)
 }
 
-fn rename(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+fn move_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
     crate::faults::step("move-name")?;
     let entry = open_file_or_dir(from, name)?;
     let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([from]).collect();
-    retry_unlocked(&fds, || {
+    retry_with_locking_flags_cleared(&fds, || {
         rustix::fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE)
     })
 }
 
-fn link(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
+fn link_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
     crate::faults::step("link-name")?;
     let file = open_file_or_dir(from, name)?;
     let fds: Vec<_> = file.iter().map(AsFd::as_fd).collect();
-    retry_unlocked(&fds, || {
+    retry_with_locking_flags_cleared(&fds, || {
         rustix::fs::linkat(from, name, to, name, AtFlags::empty())
     })
 }
@@ -217,21 +218,21 @@ fn link(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
 /// Below the top level they are linked instead of moved. The resync deletes a directory that the
 /// primary lacks together with the excluded files in it, so the conflict copy must keep them too.
 fn restore_excluded(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Result<()> {
-    walk(tree.as_fd(), |dir, name, path| {
+    walk_tree(tree.as_fd(), |dir, name, path| {
         let is_directory = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory);
-        if !exclude.covers_path(path) {
+        if !exclude.is_path_excluded(path) {
             return Ok(is_directory);
         }
         let is_top_level = path.components().count() == 1;
         let returned = if is_top_level {
-            rename(dir, name, root)
+            move_entry(dir, name, root)
         } else if is_directory {
             // Creates the directory itself, which may be empty.
             create_parents(tree, root, &path.join("entry"))?;
             return Ok(true);
         } else {
-            link(dir, name, create_parents(tree, root, path)?.as_fd())
+            link_entry(dir, name, create_parents(tree, root, path)?.as_fd())
         };
         match returned {
             // A file that now exists at the original path is newer, so this one stays in the
@@ -266,7 +267,7 @@ pub(super) fn create_parents(tree: &OwnedFd, root: BorrowedFd<'_>, path: &Path) 
 
 /// Calls `visit` with the parent directory, name and relative path of every entry. `visit` returns
 /// true if the entry is a directory to descend into.
-pub(crate) fn walk(
+pub(crate) fn walk_tree(
     tree: BorrowedFd<'_>,
     mut visit: impl FnMut(BorrowedFd<'_>, &CStr, &Path) -> Sys<bool>,
 ) -> io::Result<()> {
@@ -323,7 +324,7 @@ mod tests {
             fs::write(path, content).unwrap();
         }
 
-        fn has(&self, path: &str) -> bool {
+        fn has_path(&self, path: &str) -> bool {
             self.temp.path().join(path).exists()
         }
 
@@ -335,11 +336,11 @@ mod tests {
                     .collect::<Vec<_>>(),
             )
             .unwrap();
-            move_into_copy(self.root.as_fd(), &self.meta_dir, &exclude).unwrap();
+            move_into_conflict_copy(self.root.as_fd(), &self.meta_dir, &exclude).unwrap();
         }
 
-        fn read_copy(&self, index: usize, path: &str) -> Option<String> {
-            let tree = &list(&self.meta_dir).unwrap()[index];
+        fn read_from_conflict_copy(&self, index: usize, path: &str) -> Option<String> {
+            let tree = &list_copies(&self.meta_dir).unwrap()[index];
             fs::read_to_string(
                 self.temp
                     .path()
@@ -368,7 +369,7 @@ mod tests {
         }
         record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
         assert!(
-            replica.has("top"),
+            replica.has_path("top"),
             "recording the intent must not move anything"
         );
         // The cleanup at engine start must not remove a copy whose move is pending.
@@ -382,15 +383,15 @@ mod tests {
             ("local", true),
             ("lost+found/x", true),
         ] {
-            assert_eq!(replica.has(path), stays, "{path}");
+            assert_eq!(replica.has_path(path), stays, "{path}");
             let is_in_copy = !matches!(path, "local" | "lost+found/x");
             assert_eq!(
-                replica.read_copy(0, path).as_deref(),
+                replica.read_from_conflict_copy(0, path).as_deref(),
                 is_in_copy.then_some(path)
             );
         }
-        count_moved(&replica.meta_dir).unwrap();
-        let copies = list(&replica.meta_dir).unwrap();
+        count_moved_content(&replica.meta_dir).unwrap();
+        let copies = list_copies(&replica.meta_dir).unwrap();
         assert_eq!(
             (
                 copies.len(),
@@ -409,25 +410,28 @@ mod tests {
         replica.write("two", "first");
         record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
         record_move_intent(&replica.meta_dir, Uuid::new_v4(), "said again").unwrap();
-        assert_eq!(list(&replica.meta_dir).unwrap().len(), 1);
+        assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
         let tree = open_tree(
             &open_copies_dir(&replica.meta_dir).unwrap(),
-            &list(&replica.meta_dir).unwrap()[0],
+            &list_copies(&replica.meta_dir).unwrap()[0],
         )
         .unwrap();
-        rename(replica.root.as_fd(), c"one", tree.as_fd()).unwrap();
+        move_entry(replica.root.as_fd(), c"one", tree.as_fd()).unwrap();
         replica.write("one", "second");
         replica.run_move(&[]);
-        assert!(!replica.has("one") && !replica.has("two"));
+        assert!(!replica.has_path("one") && !replica.has_path("two"));
         assert_eq!(
             (
-                replica.read_copy(0, "one").as_deref(),
-                replica.read_copy(0, "two").as_deref()
+                replica.read_from_conflict_copy(0, "one").as_deref(),
+                replica.read_from_conflict_copy(0, "two").as_deref()
             ),
             (Some("first"), Some("first"))
         );
-        assert_eq!(replica.read_copy(1, "one").as_deref(), Some("second"));
+        assert_eq!(
+            replica.read_from_conflict_copy(1, "one").as_deref(),
+            Some("second")
+        );
     }
 
     #[test]
@@ -435,10 +439,10 @@ mod tests {
         let replica = Replica::new();
         record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
         replica.run_move(&[]);
-        count_moved(&replica.meta_dir).unwrap();
-        assert_eq!(list(&replica.meta_dir).unwrap(), []);
+        count_moved_content(&replica.meta_dir).unwrap();
+        assert_eq!(list_copies(&replica.meta_dir).unwrap(), []);
         replica.write("later", "stays");
         replica.run_move(&[]);
-        assert!(replica.has("later"));
+        assert!(replica.has_path("later"));
     }
 }

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Converts an error without changing it, so the application sees the backing file system's error.
-pub fn errno(errno: Errno) -> FuseErrno {
+pub fn to_fuse_errno(errno: Errno) -> FuseErrno {
     FuseErrno::from_i32(errno.raw_os_error())
 }
 
@@ -19,8 +19,8 @@ fn to_system_time(sec: i64, nsec: i64) -> SystemTime {
     }
 }
 
-/// Converts to the `timespec` form, in which nanoseconds count forwards even before 1970.
-fn to_stamp(time: SystemTime) -> Timestamp {
+/// Converts to the `to_timespec` form, in which nanoseconds count forwards even before 1970.
+fn to_timestamp(time: SystemTime) -> Timestamp {
     const NANOS_PER_SEC: i128 = 1_000_000_000;
     let nanos = match time.duration_since(UNIX_EPOCH) {
         Ok(after) => after.as_nanos() as i128,
@@ -33,7 +33,7 @@ fn to_stamp(time: SystemTime) -> Timestamp {
 }
 
 /// Converts a timestamp to an argument of utimensat(2).
-pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
+pub fn to_timespec(time: Option<TimeOrNow>) -> Timespec {
     match time {
         None => Timespec {
             tv_sec: 0,
@@ -44,7 +44,7 @@ pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
             tv_nsec: UTIME_NOW as _,
         },
         Some(TimeOrNow::SpecificTime(time)) => {
-            let stamp = to_stamp(time);
+            let stamp = to_timestamp(time);
             Timespec {
                 tv_sec: stamp.sec,
                 tv_nsec: stamp.nsec as _,
@@ -54,7 +54,7 @@ pub fn timespec(time: Option<TimeOrNow>) -> Timespec {
 }
 
 /// Returns the FUSE file type of `mode`.
-pub fn file_type(mode: u32) -> FileType {
+pub fn to_file_type(mode: u32) -> FileType {
     use rustix::fs::FileType as Type;
     match Type::from_raw_mode(mode) {
         Type::Directory => FileType::Directory,
@@ -82,7 +82,7 @@ pub fn decode_rdev(rdev: u32) -> u64 {
 }
 
 /// Converts `stat` to FUSE attributes.
-pub fn attr(id: ObjectId, stat: &Stat) -> FileAttr {
+pub fn to_file_attr(id: ObjectId, stat: &Stat) -> FileAttr {
     FileAttr {
         ino: INodeNo(id.0),
         size: stat.st_size as u64,
@@ -91,7 +91,7 @@ pub fn attr(id: ObjectId, stat: &Stat) -> FileAttr {
         mtime: to_system_time(stat.st_mtime, stat.st_mtime_nsec as i64),
         ctime: to_system_time(stat.st_ctime, stat.st_ctime_nsec as i64),
         crtime: UNIX_EPOCH,
-        kind: file_type(stat.st_mode),
+        kind: to_file_type(stat.st_mode),
         perm: (stat.st_mode & 0o7777) as u16,
         nlink: stat.st_nlink as u32,
         uid: stat.st_uid,
@@ -104,7 +104,7 @@ pub fn attr(id: ObjectId, stat: &Stat) -> FileAttr {
 
 /// Returns the attributes of a negative entry, which lets the kernel cache that a name does not
 /// exist.
-pub fn negative_entry() -> FileAttr {
+pub fn negative_entry_attr() -> FileAttr {
     FileAttr {
         ino: INodeNo(0),
         size: 0,
@@ -140,7 +140,7 @@ mod tests {
             (i64::MIN, 0),
         ] {
             assert_eq!(
-                to_stamp(to_system_time(sec, nsec.into())),
+                to_timestamp(to_system_time(sec, nsec.into())),
                 Timestamp { sec, nsec }
             );
         }

@@ -1,7 +1,9 @@
 //! The implementation of `fuser`'s [`Filesystem`] trait. Each method passes a request to [`Bridge`]
 //! or to its replicated directory; the thread that completes the request sends the reply.
 
-use super::attr::{self, attr, errno, file_type, negative_entry, timespec};
+use super::attr::{
+    self, negative_entry_attr, to_file_attr, to_file_type, to_fuse_errno, to_timespec,
+};
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
 use crate::apply::{Caller, FilePosition, NewObject, ObjectStat, SetAttrRequest, may_have_zeroed};
@@ -51,17 +53,19 @@ thread_local! {
 pub(super) struct Device {
     bridge: Arc<Bridge>,
     flushers: BlockingPool,
-    /// Separate from `flushers`, so that no flush waits behind the transfer of a whole file.
+    /// The pool for links that send a whole file. It is separate from `flushers`, so that no flush
+    /// waits behind such a transfer.
     linkers: BlockingPool,
     invalidator: Arc<Invalidator>,
 }
 
-fn id(ino: INodeNo) -> ObjectId {
+fn to_object_id(ino: INodeNo) -> ObjectId {
     ObjectId(ino.0)
 }
 
-/// Returns the caller of a request. It has no IDs if idmapped mounts are allowed.
-fn caller(request: &Request) -> Caller {
+/// Returns the caller of a request. Its user and group IDs are unknown if idmapped mounts are
+/// allowed.
+fn identify_caller(request: &Request) -> Caller {
     Caller {
         uid: request.uid().unwrap_or(Caller::INVALID_ID),
         gid: request.gid().unwrap_or(Caller::INVALID_ID),
@@ -70,7 +74,7 @@ fn caller(request: &Request) -> Caller {
 }
 
 /// Returns the caller of a request that creates an inode, with its IDs mapped through the mount.
-fn creator(request: &Request, owner: Owner) -> Caller {
+fn identify_creator(request: &Request, owner: Owner) -> Caller {
     Caller {
         uid: owner.uid,
         gid: owner.gid,
@@ -79,14 +83,14 @@ fn creator(request: &Request, owner: Owner) -> Caller {
 }
 
 /// Enters a debug-level span that identifies the request by the kernel's request number.
-fn span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
-    let (unique, object, pid) = (request.request_id().0, id(ino), request.pid());
+fn enter_request_span(request: &Request, ino: INodeNo) -> tracing::span::EnteredSpan {
+    let (unique, object, pid) = (request.request_id().0, to_object_id(ino), request.pid());
     tracing::debug_span!("request", unique, %object, pid).entered()
 }
 
-fn transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
+fn build_transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
     Transfer {
-        id: id(ino),
+        id: to_object_id(ino),
         offset,
         direct: flags.0 & libc::O_DIRECT != 0,
     }
@@ -94,8 +98,8 @@ fn transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
 
 fn reply_entry(reply: ReplyEntry) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
-        Ok((id, stat)) => reply.entry(&KERNEL_TTL, &attr(id, &stat), Generation(0)),
-        Err(err) => reply.error(errno(err)),
+        Ok((id, stat)) => reply.entry(&KERNEL_TTL, &to_file_attr(id, &stat), Generation(0)),
+        Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
@@ -103,26 +107,26 @@ fn reply_create(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'st
     move |found| match found {
         Ok((id, stat)) => reply.created(
             &KERNEL_TTL,
-            &attr(id, &stat),
+            &to_file_attr(id, &stat),
             Generation(0),
             FileHandle(0),
             FopenFlags::FOPEN_KEEP_CACHE,
         ),
-        Err(err) => reply.error(errno(err)),
+        Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
 fn reply_empty(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
     move |result| match result {
         Ok(()) => reply.ok(),
-        Err(err) => reply.error(errno(err)),
+        Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
 fn reply_write(reply: ReplyWrite) -> impl FnOnce(Sys<u32>) + Send + 'static {
     move |result| match result {
         Ok(written) => reply.written(written),
-        Err(err) => reply.error(errno(err)),
+        Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
@@ -131,7 +135,7 @@ fn reply_xattr(size: u32, reply: ReplyXattr, get: impl FnOnce(&mut [u8]) -> Sys<
     match get(&mut value) {
         Ok(length) if size == 0 => reply.size(length as u32),
         Ok(length) => reply.data(&value[..length]),
-        Err(err) => reply.error(errno(err)),
+        Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
@@ -147,17 +151,19 @@ impl Device {
 
     /// Runs a request that modifies the tree. Its reply may be sent later, from another thread.
     fn run_mutation(&self, request: &Request, ino: INodeNo, mutation: impl FnOnce(&Arc<Bridge>)) {
-        let _span = span(request, ino);
+        let _span = enter_request_span(request, ino);
         mutation(&self.bridge);
     }
 
     fn flush(&self, request: &Request, ino: INodeNo, data_only: bool, reply: ReplyEmpty) {
-        let (volume, span) = (
+        let (replicated_dir, span) = (
             self.bridge.replicated_dir.clone(),
-            span(request, ino).exit(),
+            enter_request_span(request, ino).exit(),
         );
         self.flushers.run(Box::new(move || {
-            span.in_scope(|| volume.fsync(id(ino), data_only, reply_empty(reply)));
+            span.in_scope(|| {
+                replicated_dir.fsync(to_object_id(ino), data_only, reply_empty(reply))
+            });
         }));
     }
 }
@@ -192,14 +198,14 @@ impl Filesystem for Device {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let _span = span(request, parent);
-        match self.bridge.lookup(id(parent), name) {
+        let _span = enter_request_span(request, parent);
+        match self.bridge.lookup(to_object_id(parent), name) {
             Ok(found) => reply.entry(
                 &KERNEL_TTL,
-                &found.map_or_else(negative_entry, |(id, stat)| attr(id, &stat)),
+                &found.map_or_else(negative_entry_attr, |(id, stat)| to_file_attr(id, &stat)),
                 Generation(0),
             ),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -207,7 +213,7 @@ impl Filesystem for Device {
         self.bridge
             .replicated_dir
             .objects
-            .forget_lookups(id(ino), lookups);
+            .forget_lookups(to_object_id(ino), lookups);
     }
 
     fn getattr(
@@ -217,10 +223,10 @@ impl Filesystem for Device {
         _handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let _span = span(request, ino);
-        match self.bridge.replicated_dir.stat(id(ino)) {
-            Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id(ino), &stat)),
-            Err(err) => reply.error(errno(err)),
+        let _span = enter_request_span(request, ino);
+        match self.bridge.replicated_dir.stat(to_object_id(ino)) {
+            Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(to_object_id(ino), &stat)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -244,7 +250,7 @@ impl Filesystem for Device {
         reply: ReplyAttr,
     ) {
         let times =
-            (atime.is_some() || mtime.is_some()).then(|| (timespec(atime), timespec(mtime)));
+            (atime.is_some() || mtime.is_some()).then(|| (to_timespec(atime), to_timespec(mtime)));
         let changes = SetAttrRequest {
             mode,
             uid,
@@ -253,25 +259,27 @@ impl Filesystem for Device {
             times,
             sets_mtime: mtime.is_some(),
         };
-        let id = id(ino);
+        let id = to_object_id(ino);
         self.run_mutation(request, ino, |bridge| {
-            bridge.replicated_dir.setattr(
-                caller(request),
-                id,
-                changes,
-                move |result| match result {
-                    Ok(stat) => reply.attr(&KERNEL_TTL, &attr(id, &stat)),
-                    Err(err) => reply.error(errno(err)),
-                },
-            )
+            bridge
+                .replicated_dir
+                .setattr(
+                    identify_caller(request),
+                    id,
+                    changes,
+                    move |result| match result {
+                        Ok(stat) => reply.attr(&KERNEL_TTL, &to_file_attr(id, &stat)),
+                        Err(err) => reply.error(to_fuse_errno(err)),
+                    },
+                )
         });
     }
 
     fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
-        let _span = span(request, ino);
-        match self.bridge.replicated_dir.readlink(id(ino)) {
+        let _span = enter_request_span(request, ino);
+        match self.bridge.replicated_dir.readlink(to_object_id(ino)) {
             Ok(target) => reply.data(&target),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -287,7 +295,7 @@ impl Filesystem for Device {
         reply: ReplyEntry,
     ) {
         let spec = NewObject {
-            parent: id(parent),
+            parent: to_object_id(parent),
             name,
             mode,
             umask,
@@ -295,7 +303,7 @@ impl Filesystem for Device {
             target: None,
         };
         self.run_mutation(request, parent, |bridge| {
-            bridge.create(creator(request, owner), spec, reply_entry(reply))
+            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
         });
     }
 
@@ -311,7 +319,7 @@ impl Filesystem for Device {
     ) {
         let mode = mode & 0o7777 | libc::S_IFDIR;
         let spec = NewObject {
-            parent: id(parent),
+            parent: to_object_id(parent),
             name,
             mode,
             umask,
@@ -319,19 +327,19 @@ impl Filesystem for Device {
             target: None,
         };
         self.run_mutation(request, parent, |bridge| {
-            bridge.create(creator(request, owner), spec, reply_entry(reply))
+            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         self.run_mutation(request, parent, |bridge| {
-            bridge.unlink(id(parent), name, false, reply_empty(reply))
+            bridge.unlink(to_object_id(parent), name, false, reply_empty(reply))
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         self.run_mutation(request, parent, |bridge| {
-            bridge.unlink(id(parent), name, true, reply_empty(reply))
+            bridge.unlink(to_object_id(parent), name, true, reply_empty(reply))
         });
     }
 
@@ -346,7 +354,7 @@ impl Filesystem for Device {
     ) {
         let mode = libc::S_IFLNK | 0o777;
         let spec = NewObject {
-            parent: id(parent),
+            parent: to_object_id(parent),
             name,
             mode,
             umask: 0,
@@ -354,7 +362,7 @@ impl Filesystem for Device {
             target: Some(target.as_os_str()),
         };
         self.run_mutation(request, parent, |bridge| {
-            bridge.create(creator(request, owner), spec, reply_entry(reply))
+            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
         });
     }
 
@@ -371,8 +379,8 @@ impl Filesystem for Device {
     ) {
         self.run_mutation(request, parent, |bridge| {
             bridge.rename(
-                (id(parent), name),
-                (id(newparent), newname),
+                (to_object_id(parent), name),
+                (to_object_id(newparent), newname),
                 flags.bits(),
                 reply_empty(reply),
             )
@@ -389,16 +397,30 @@ impl Filesystem for Device {
     ) {
         let objects = &self.bridge.replicated_dir.objects;
         let is_large = |stat: rustix::fs::Stat| stat.st_size > FUSE_MAX_WRITE as i64;
-        if objects.is_orphan(id(ino)) && objects.stat(id(ino)).is_ok_and(is_large) {
+        if objects.is_orphan(to_object_id(ino))
+            && objects.stat(to_object_id(ino)).is_ok_and(is_large)
+        {
             // The first link of an `O_TMPFILE` file blocks while the whole file is sent.
-            let (bridge, span) = (self.bridge.clone(), span(request, ino).exit());
+            let (bridge, span) = (self.bridge.clone(), enter_request_span(request, ino).exit());
             let name = newname.to_owned();
             return self.linkers.run(Box::new(move || {
-                span.in_scope(|| bridge.link(id(ino), id(newparent), &name, reply_entry(reply)));
+                span.in_scope(|| {
+                    bridge.link(
+                        to_object_id(ino),
+                        to_object_id(newparent),
+                        &name,
+                        reply_entry(reply),
+                    )
+                });
             }));
         }
         self.run_mutation(request, ino, |bridge| {
-            bridge.link(id(ino), id(newparent), newname, reply_entry(reply))
+            bridge.link(
+                to_object_id(ino),
+                to_object_id(newparent),
+                newname,
+                reply_entry(reply),
+            )
         });
     }
 
@@ -433,7 +455,7 @@ impl Filesystem for Device {
     ) {
         let mode = mode & 0o7777 | libc::S_IFREG;
         let spec = NewObject {
-            parent: id(parent),
+            parent: to_object_id(parent),
             name,
             mode,
             umask,
@@ -441,7 +463,7 @@ impl Filesystem for Device {
             target: None,
         };
         self.run_mutation(request, parent, |bridge| {
-            bridge.create(creator(request, owner), spec, reply_create(reply))
+            bridge.create(identify_creator(request, owner), spec, reply_create(reply))
         });
     }
 
@@ -456,9 +478,12 @@ impl Filesystem for Device {
         owner: Owner,
         reply: ReplyCreate,
     ) {
-        let _span = span(request, parent);
-        let caller = creator(request, owner);
-        reply_create(reply)(self.bridge.tmpfile(caller, id(parent), mode, umask));
+        let _span = enter_request_span(request, parent);
+        let caller = identify_creator(request, owner);
+        reply_create(reply)(
+            self.bridge
+                .tmpfile(caller, to_object_id(parent), mode, umask),
+        );
     }
 
     fn read(
@@ -472,7 +497,7 @@ impl Filesystem for Device {
         _owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let _span = span(request, ino);
+        let _span = enter_request_span(request, ino);
         READ_BUFFER.with_borrow_mut(|buffer| {
             let size = size as usize;
             if buffer.len() < size {
@@ -480,10 +505,10 @@ impl Filesystem for Device {
             }
             match self
                 .bridge
-                .read(transfer(ino, offset, flags), &mut buffer[..size])
+                .read(build_transfer(ino, offset, flags), &mut buffer[..size])
             {
                 Ok(bytes_read) => reply.data(&buffer[..bytes_read]),
-                Err(err) => reply.error(errno(err)),
+                Err(err) => reply.error(to_fuse_errno(err)),
             }
         });
     }
@@ -500,7 +525,7 @@ impl Filesystem for Device {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let target = transfer(ino, offset, flags);
+        let target = build_transfer(ino, offset, flags);
         // The kernel sets a lock owner only if the write bypasses the page cache. `O_DIRECT` alone
         // does not prove that, because the write may have fallen back to buffered I/O.
         let is_direct = target.direct && owner.is_some();
@@ -518,15 +543,16 @@ impl Filesystem for Device {
                 length: requested.into(),
             };
             if is_direct {
-                return invalidator.before_reply(pages, move || reply_write(reply)(result));
+                return invalidator
+                    .invalidate_before_reply(pages, move || reply_write(reply)(result));
             }
             reply_write(reply)(result);
             if result != Ok(requested) {
-                invalidator.after_reply(pages);
+                invalidator.invalidate_after_reply(pages);
             }
         };
         self.run_mutation(request, ino, |bridge| {
-            bridge.write(caller(request), target, data, write_flags, done)
+            bridge.write(identify_caller(request), target, data, write_flags, done)
         });
     }
 
@@ -573,15 +599,16 @@ impl Filesystem for Device {
         offset: u64,
         mut reply: ReplyDirectory,
     ) {
-        let _span = span(request, ino);
-        let result = self
-            .bridge
-            .readdir(id(ino), offset, false, |next, id, _, mode, name| {
-                reply.add(INodeNo(id.0), next, file_type(mode), name)
-            });
+        let _span = enter_request_span(request, ino);
+        let result = self.bridge.readdir(
+            to_object_id(ino),
+            offset,
+            false,
+            |next, id, _, mode, name| reply.add(INodeNo(id.0), next, to_file_type(mode), name),
+        );
         match result {
             Ok(()) => reply.ok(),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -593,23 +620,26 @@ impl Filesystem for Device {
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        let _span = span(request, ino);
-        let result = self
-            .bridge
-            .readdir(id(ino), offset, true, |next, id, stat, mode, name| {
+        let _span = enter_request_span(request, ino);
+        let result = self.bridge.readdir(
+            to_object_id(ino),
+            offset,
+            true,
+            |next, id, stat, mode, name| {
                 let attr = stat.map_or_else(
                     || fuser::FileAttr {
                         ino: INodeNo(id.0),
-                        kind: file_type(mode),
-                        ..negative_entry()
+                        kind: to_file_type(mode),
+                        ..negative_entry_attr()
                     },
-                    |stat| attr(id, stat),
+                    |stat| to_file_attr(id, stat),
                 );
                 reply.add(INodeNo(id.0), next, name, &KERNEL_TTL, &attr, Generation(0))
-            });
+            },
+        );
         match result {
             Ok(()) => reply.ok(),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -625,7 +655,7 @@ impl Filesystem for Device {
                 fs.f_namemax as u32,
                 fs.f_frsize as u32,
             ),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -641,8 +671,8 @@ impl Filesystem for Device {
     ) {
         self.run_mutation(request, ino, |bridge| {
             bridge.replicated_dir.setxattr(
-                caller(request),
-                id(ino),
+                identify_caller(request),
+                to_object_id(ino),
                 name,
                 Some(value),
                 flags,
@@ -654,8 +684,8 @@ impl Filesystem for Device {
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
         self.run_mutation(request, ino, |bridge| {
             bridge.replicated_dir.setxattr(
-                caller(request),
-                id(ino),
+                identify_caller(request),
+                to_object_id(ino),
                 name,
                 None,
                 0,
@@ -672,16 +702,19 @@ impl Filesystem for Device {
         size: u32,
         reply: ReplyXattr,
     ) {
-        let _span = span(request, ino);
+        let _span = enter_request_span(request, ino);
         reply_xattr(size, reply, |value| {
-            self.bridge.replicated_dir.getxattr(id(ino), name, value)
+            self.bridge
+                .replicated_dir
+                .getxattr(to_object_id(ino), name, value)
         });
     }
 
     fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        let _span = span(request, ino);
+        let _span = enter_request_span(request, ino);
         reply_xattr(size, reply, |value| {
-            self.bridge.listxattr(caller(request), id(ino), value)
+            self.bridge
+                .listxattr(identify_caller(request), to_object_id(ino), value)
         });
     }
 
@@ -698,13 +731,13 @@ impl Filesystem for Device {
     ) {
         self.run_mutation(request, ino, |bridge| {
             bridge.ioctl(
-                id(ino),
+                to_object_id(ino),
                 cmd,
                 in_data,
                 out_size,
                 move |result| match result {
                     Ok(data) => reply.ioctl(0, &data),
-                    Err(err) => reply.error(errno(err)),
+                    Err(err) => reply.error(to_fuse_errno(err)),
                 },
             )
         });
@@ -724,18 +757,23 @@ impl Filesystem for Device {
         let done = move |result| match result {
             Err(err) if may_have_zeroed(mode, err) => {
                 let pages = Pages {
-                    id: id(ino),
+                    id: to_object_id(ino),
                     offset,
                     length,
                 };
-                invalidator.before_reply(pages, move || reply.error(errno(err)));
+                invalidator.invalidate_before_reply(pages, move || reply.error(to_fuse_errno(err)));
             }
             _ => reply_empty(reply)(result),
         };
         self.run_mutation(request, ino, |bridge| {
-            bridge
-                .replicated_dir
-                .fallocate(caller(request), id(ino), offset, length, mode, done)
+            bridge.replicated_dir.fallocate(
+                identify_caller(request),
+                to_object_id(ino),
+                offset,
+                length,
+                mode,
+                done,
+            )
         });
     }
 
@@ -748,10 +786,14 @@ impl Filesystem for Device {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let _span = span(request, ino);
-        match self.bridge.replicated_dir.seek(id(ino), offset, whence) {
+        let _span = enter_request_span(request, ino);
+        match self
+            .bridge
+            .replicated_dir
+            .seek(to_object_id(ino), offset, whence)
+        {
             Ok(position) => reply.offset(position),
-            Err(err) => reply.error(errno(err)),
+            Err(err) => reply.error(to_fuse_errno(err)),
         }
     }
 
@@ -770,18 +812,22 @@ impl Filesystem for Device {
     ) {
         let (from, to) = (
             FilePosition {
-                id: id(ino_in),
+                id: to_object_id(ino_in),
                 offset: offset_in,
             },
             FilePosition {
-                id: id(ino_out),
+                id: to_object_id(ino_out),
                 offset: offset_out,
             },
         );
         self.run_mutation(request, ino_in, |bridge| {
-            bridge
-                .replicated_dir
-                .copy(caller(request), from, to, len, reply_write(reply))
+            bridge.replicated_dir.copy_range(
+                identify_caller(request),
+                from,
+                to,
+                len,
+                reply_write(reply),
+            )
         });
     }
 }

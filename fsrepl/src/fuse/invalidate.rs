@@ -34,7 +34,8 @@ impl Pages {
 
 /// A pool of threads that drop cached pages.
 pub(super) struct Invalidator {
-    /// The kernel bounds the jobs that hold a request, and [`INVALIDATION_QUEUE`] the others.
+    /// The job queue. The kernel bounds the number of jobs that delay a FUSE reply, and
+    /// [`INVALIDATION_QUEUE`] bounds the others.
     jobs: Sender<Job>,
 }
 
@@ -51,7 +52,11 @@ impl Invalidator {
     }
 
     /// Drops `pages` and then calls `reply`. The request must not hold a page lock.
-    pub(super) fn before_reply(&self, pages: Pages, reply: impl FnOnce() + Send + 'static) {
+    pub(super) fn invalidate_before_reply(
+        &self,
+        pages: Pages,
+        reply: impl FnOnce() + Send + 'static,
+    ) {
         self.submit(Box::new(move |bridge| {
             pages.invalidate(bridge);
             reply();
@@ -60,7 +65,7 @@ impl Invalidator {
 
     /// Drops `pages` in the background. If the request may hold a page lock, the caller must reply
     /// to it first, because every thread of the pool may be waiting for that lock.
-    pub(super) fn after_reply(&self, pages: Pages) {
+    pub(super) fn invalidate_after_reply(&self, pages: Pages) {
         if self.jobs.len() < INVALIDATION_QUEUE {
             self.submit(Box::new(move |bridge| pages.invalidate(bridge)));
         } else {

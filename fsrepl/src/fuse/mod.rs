@@ -61,7 +61,7 @@ impl Bridge {
     /// Increments the lookup count of an object that is about to be returned to the kernel. FORGET
     /// decrements it.
     fn count_lookup(&self, found: Sys<ObjectStat>) -> Sys<ObjectStat> {
-        found.inspect(|(id, _)| self.replicated_dir.objects.count_lookup(*id))
+        found.inspect(|(id, _)| self.replicated_dir.objects.increment_lookup_count(*id))
     }
 
     /// Invalidates the cached attributes of `dir` after its entries changed. Call this before
@@ -85,7 +85,7 @@ impl Bridge {
     }
 
     /// Wraps the completion callback of a request that adds an entry to `dir`.
-    fn complete_new_entry<F: FnOnce(Sys<ObjectStat>)>(
+    fn wrap_new_entry_callback<F: FnOnce(Sys<ObjectStat>)>(
         self: &Arc<Self>,
         dir: ObjectId,
         done: F,
@@ -104,7 +104,7 @@ impl Bridge {
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
         self.replicated_dir
-            .create(caller, new, self.complete_new_entry(new.parent, done));
+            .create(caller, new, self.wrap_new_entry_callback(new.parent, done));
     }
 
     fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<ObjectStat> {
@@ -119,7 +119,7 @@ impl Bridge {
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
         self.replicated_dir
-            .link(id, parent, name, self.complete_new_entry(parent, done));
+            .link(id, parent, name, self.wrap_new_entry_callback(parent, done));
     }
 
     fn unlink(
@@ -164,7 +164,10 @@ impl Bridge {
         if self.is_misaligned(transfer, buf.len()) {
             Err(Errno::INVAL)
         } else {
-            self.replicated_dir.objects.table.mark_cached(transfer.id);
+            self.replicated_dir
+                .objects
+                .table
+                .mark_pages_cached(transfer.id);
             self.replicated_dir.read(transfer.id, transfer.offset, buf)
         }
     }
@@ -194,7 +197,10 @@ impl Bridge {
             return done(Err(Errno::INVAL));
         }
         crate::faults::point("write");
-        self.replicated_dir.objects.table.mark_cached(transfer.id);
+        self.replicated_dir
+            .objects
+            .table
+            .mark_pages_cached(transfer.id);
         self.replicated_dir.write(
             caller,
             transfer.id,
@@ -234,7 +240,7 @@ impl Bridge {
             .readdir(dir, offset, plus, |next, id, stat, mode, name| {
                 let full = add(next, id, stat, mode, name);
                 if !full && stat.is_some() {
-                    self.replicated_dir.objects.count_lookup(id);
+                    self.replicated_dir.objects.increment_lookup_count(id);
                 }
                 full
             })
@@ -278,7 +284,7 @@ impl Bridge {
         let mut data = data.to_vec();
         data.resize(data.len().max(28), 0);
         self.replicated_dir
-            .inode_flags(id, call, data, move |result| {
+            .get_or_set_inode_flags(id, call, data, move |result| {
                 done(result.map(|data| data[..data.len().min(out_size as usize)].to_vec()))
             });
     }

@@ -37,8 +37,8 @@ fn request_thread_count() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from) + FUSE_THREADS_EXTRA
 }
 
-/// Mounts `volume` over `dir` and starts serving requests. `idmap` allows idmapped mounts of the
-/// new mount.
+/// Mounts `replicated_dir` over `dir` and starts serving requests. `idmap` allows idmapped mounts
+/// of the new mount.
 pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io::Result<FuseMount> {
     let bridge = Arc::new(Bridge {
         replicated_dir,
@@ -51,7 +51,7 @@ pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io:
         inherited_mount_flags(root)?,
         &selinux_mount_option(root),
     )?;
-    serve(bridge, connection, dir).inspect_err(|_| {
+    start_fuse_session(bridge, connection, dir).inspect_err(|_| {
         // Without request threads the mount is unusable, so it must not keep covering the
         // directory.
         let _ = rustix::mount::unmount(dir, UnmountFlags::DETACH);
@@ -59,17 +59,22 @@ pub fn mount(replicated_dir: Arc<ReplicatedDir>, dir: &Path, idmap: bool) -> io:
 }
 
 /// Completes the FUSE handshake on `connection` and starts the request threads.
-fn serve(bridge: Arc<Bridge>, connection: OwnedFd, dir: &Path) -> io::Result<FuseMount> {
+fn start_fuse_session(
+    bridge: Arc<Bridge>,
+    connection: OwnedFd,
+    dir: &Path,
+) -> io::Result<FuseMount> {
     // `STATX_DONT_SYNC` avoids a FUSE request, which no thread could serve yet.
     let root_stat = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", root_stat.stx_dev_major, root_stat.stx_dev_minor);
     let control = open_control_directory(root_stat.stx_dev_minor);
-    let abort = open_control(&control, "abort", OFlags::WRONLY);
-    sys::map_large_allocations();
+    let abort = open_control_file(&control, "abort", OFlags::WRONLY);
+    sys::set_malloc_mmap_threshold();
     let mut config = Config::default();
     config.n_threads = Some(request_thread_count());
     config.clone_fd = true;
-    // `attach` has applied this option. `fuser` refuses idmapped mounts unless it knows about it.
+    // `mount_connection` has already applied this option. `fuser` refuses idmapped mounts unless it
+    // knows about it.
     config.mount_options = vec![MountOption::DefaultPermissions];
     let requests = Device::new(bridge.clone(), request_thread_count())?;
     let session = Session::from_fd(requests, connection, SessionACL::All, config)?;
@@ -168,7 +173,7 @@ fn open_control_directory(minor: u32) -> Sys<OwnedFd> {
     )
 }
 
-fn open_control(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
+fn open_control_file(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
     let directory = directory.as_ref().map_err(|err| *err)?;
     openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
 }
@@ -219,11 +224,11 @@ impl FuseMount {
 
     /// Waits until the kernel has no queued or unanswered request, for at most `timeout`. Returns
     /// false if requests remain. This sends no request, so it cannot deadlock.
-    pub fn drain(&self, timeout: Duration) -> io::Result<bool> {
+    pub fn wait_for_pending_requests(&self, timeout: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
             // The kernel samples the counter once for each open file.
-            let waiting = open_control(&self.control, "waiting", OFlags::RDONLY)?;
+            let waiting = open_control_file(&self.control, "waiting", OFlags::RDONLY)?;
             if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
                 break;
             }
@@ -277,7 +282,7 @@ mod tests {
     /// number, which by then belonged to another module.
     #[test]
     fn abort_after_unmount_does_not_affect_newer_mount() {
-        sys::in_private_mounts(|| {
+        sys::run_in_private_mount_namespace(|| {
             let temp = tempfile::tempdir().unwrap();
             let mount_temp_dir = || {
                 let root = rustix::fs::open(

@@ -25,5 +25,5 @@ pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
 /// Returns true if the marker is missing. On a kernel without write hints this returns false, and
 /// only the boot ID detects the loss of the cache.
 pub(super) fn is_missing(root: BorrowedFd<'_>) -> bool {
-    sys::write_hint(root).is_ok_and(|hint| hint != PRESENT)
+    sys::get_write_hint(root).is_ok_and(|hint| hint != PRESENT)
 }

@@ -11,7 +11,8 @@ use crate::report::DataState;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use uuid::Uuid;
 
-/// See the module documentation. Fields without a comment are those of [`Identity`].
+/// An [`Identity`] whose state is expressed as flags, for compatibility with older versions. Fields
+/// without a comment are the same as in [`Identity`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct IdentityFlags {
     set: Uuid,
@@ -114,7 +115,7 @@ impl From<Identity> for IdentityFlags {
         IdentityFlags {
             state: Some(state),
             role: state.role(),
-            data: state.data(),
+            data: state.data_state(),
             alone: state.is_alone(),
             peer_outdated: matches!(activity, Some(Activity::Alone(_))),
             in_sync_open: matches!(activity, Some(Activity::Mirrored(..) | Activity::Flushed)),
@@ -200,8 +201,8 @@ mod tests {
             let bytes = crate::op::encode(&OnWire(Box::new(sent)));
             let received = crate::op::decode::<OnWire>(&bytes).unwrap().0.state;
             assert_eq!(
-                (received.data(), received.role()),
-                (state.data(), state.role())
+                (received.data_state(), received.role()),
+                (state.data_state(), state.role())
             );
             let may_lack_writes = state.origin().may_lack_writes();
             assert_eq!(received.origin().may_lack_writes(), may_lack_writes);

@@ -74,18 +74,21 @@ pub enum Cache {
     Lost,
 }
 
-/// Whether a primary had all acknowledged writes when it began to acknowledge alone.
+/// Whether a primary had all acknowledged writes when it began to acknowledge writes without a
+/// secondary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Origin {
-    /// It had all of them.
+    /// The primary had all acknowledged writes.
     Complete,
-    /// It had all of them, but has not flushed them yet. Until then, the outdated peer may hold the
-    /// only durable copy of some.
+    /// The primary had all acknowledged writes, but has not flushed them yet. Until then, the
+    /// outdated peer may hold the only durable copy of some.
     Unflushed,
-    /// It had lost its page cache, so the peer may have unflushed writes that are missing here.
+    /// The primary had lost its page cache, so the peer may have unflushed writes that are missing
+    /// here.
     LostCache,
-    /// An operator chose it with `--accept`, so the peer may have anything that is missing here.
+    /// An operator chose this primary with `--accept`, so the peer may have any amount of data that
+    /// is missing here.
     Forced,
 }
 
@@ -108,7 +111,7 @@ impl Origin {
 
 impl ReplicaState {
     /// Returns the data state that `status` reports.
-    pub fn data(self) -> DataState {
+    pub fn data_state(self) -> DataState {
         match self {
             ReplicaState::Inconsistent(_) => DataState::Inconsistent,
             ReplicaState::Uptodate(_) => DataState::Uptodate,
@@ -163,7 +166,7 @@ impl ReplicaState {
 
     /// Returns the state of the page cache, or `None` if no decision depends on it: the data was
     /// flushed, or no other node has a better copy.
-    pub fn cache(self) -> Option<Cache> {
+    pub fn cache_state(self) -> Option<Cache> {
         match (self, self.activity()) {
             (ReplicaState::Inconsistent(cache), _) | (_, Some(Activity::Mirrored(_, cache))) => {
                 Some(cache)
@@ -197,7 +200,7 @@ impl ReplicaState {
 
     /// Transition: an operator chose the generation of this node over the peer's data.
     #[must_use]
-    pub fn force(self) -> ReplicaState {
+    pub fn mark_forced(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
             Activity::Alone(_) => Activity::Alone(Origin::Forced),
             other => other,
@@ -218,8 +221,8 @@ impl ReplicaState {
     /// Transition: a resync is about to overwrite this copy.
     #[must_use]
     pub fn begin_receiving(self) -> ReplicaState {
-        // Data that was in doubt stays so until the resync has compared it.
-        ReplicaState::Inconsistent(self.cache().unwrap_or(Cache::Intact))
+        // A lost page cache stays recorded until the resync has compared the data.
+        ReplicaState::Inconsistent(self.cache_state().unwrap_or(Cache::Intact))
     }
 
     /// Transition: the primary is about to notify the secondary that the resync is complete.
@@ -248,7 +251,7 @@ impl ReplicaState {
 
     /// Transition: the secondary has ended the session itself, and a flush then succeeded.
     #[must_use]
-    pub fn flush_secondary(self) -> ReplicaState {
+    pub fn mark_secondary_flushed(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
             Activity::Mirrored(Side::Secondary, Cache::Intact) => Activity::Flushed,
             other => other,
@@ -280,7 +283,7 @@ impl ReplicaState {
 
     /// Transition: a primary has flushed everything that it acknowledged while in sync.
     #[must_use]
-    pub fn flush_primary(self) -> ReplicaState {
+    pub fn mark_primary_flushed(self) -> ReplicaState {
         self.map_activity(|activity| activity.replace_origin(Origin::Unflushed, Origin::Complete))
     }
 
@@ -305,15 +308,15 @@ pub enum ConflictCopy {
     /// No data needs to be preserved.
     #[default]
     NotRequired,
-    /// No resync may begin until the copy is on disk.
+    /// No resync may begin until the conflict copy is on disk.
     Required {
-        /// The minimum content of the copy.
+        /// The minimum content of the conflict copy.
         scope: ConflictScope,
-        /// The session that created the obligation. The copy's manifest repeats it, so that a copy
-        /// finished just before a crash is recognised.
+        /// The number of the session in which the conflict copy became required. The copy's
+        /// manifest repeats it, so that a copy finished just before a crash is recognised.
         session: u64,
     },
-    /// An operator has allowed the next resync to overwrite the data without a copy.
+    /// An operator has allowed the next resync to overwrite the data without a conflict copy.
     Waived,
 }
 
@@ -374,9 +377,9 @@ pub(super) mod tests {
     fn flush_after_cache_loss_changes_nothing() {
         for state in all_states() {
             let lost = state.lose_cache();
-            if lost.cache().is_some() {
+            if lost.cache_state().is_some() {
                 assert_eq!(lost.close_after_flush(), lost);
-                assert_eq!(lost.flush_secondary(), lost);
+                assert_eq!(lost.mark_secondary_flushed(), lost);
                 assert!(!lost.outdate().has_all_mirrored_writes(), "{state:?}");
             }
         }
@@ -390,7 +393,10 @@ pub(super) mod tests {
         {
             let clean = state.close_after_flush().lose_cache();
             assert!(clean.has_all_mirrored_writes(), "{state:?}");
-            assert_eq!((clean.role(), clean.data()), (state.role(), state.data()));
+            assert_eq!(
+                (clean.role(), clean.data_state()),
+                (state.role(), state.data_state())
+            );
         }
     }
 
@@ -406,7 +412,7 @@ pub(super) mod tests {
             ] {
                 assert!(next.has_unreplicated_writes(), "{state:?} to {next:?}");
                 if state.origin().may_lack_writes() {
-                    assert_eq!(next.flush_primary().origin(), state.origin());
+                    assert_eq!(next.mark_primary_flushed().origin(), state.origin());
                 }
             }
         }
@@ -416,7 +422,7 @@ pub(super) mod tests {
     fn degraded_primary_depends_on_cache_until_flushed() {
         let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
         assert_eq!(degraded.lose_cache().origin(), Origin::LostCache);
-        let flushed = degraded.flush_primary();
+        let flushed = degraded.mark_primary_flushed();
         assert_eq!(flushed.lose_cache().origin(), Origin::Complete);
     }
 }

@@ -10,7 +10,7 @@ use crate::report::DataState;
 #[derive(Clone, Debug)]
 pub struct Sender<'a> {
     pub identity: &'a Identity,
-    /// True if its machine crashed while the pair was in sync.
+    /// True if the sender's machine crashed while the pair was in sync.
     pub lost_power: bool,
 }
 
@@ -21,9 +21,9 @@ pub struct Local {
     pub identity: Option<Identity>,
     /// True if the directory contains application data ([`has_data`]).
     pub has_data: bool,
-    /// True if its machine crashed while the pair was in sync.
+    /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
-    /// True if it has lost its page cache since a resync into it began.
+    /// True if the receiver has lost its page cache since a resync into it began.
     pub rebooted: bool,
 }
 
@@ -88,7 +88,7 @@ enum Relation {
     Diverged,
 }
 
-fn relation(sender: &Identity, local: &Local) -> Relation {
+fn classify_generations(sender: &Identity, local: &Local) -> Relation {
     let local_identity = local.identity.as_ref();
     if local_identity.is_some_and(|local_identity| sender.replaced.contains(&local_identity.node)) {
         return Relation::Replaced;
@@ -132,16 +132,16 @@ fn relation(sender: &Identity, local: &Local) -> Relation {
 ///
 /// `discard_local` is the operator's permission to overwrite local data. It does not cover data
 /// that is *newer* than the sender's, because the option may stay in a service file for years.
-pub fn decide(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
+pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool) -> Admission {
     let compare_mode = local
         .identity
         .as_ref()
         .map_or(Compare::Content, |local_identity| {
             required_comparison(sender.identity, local_identity)
         });
-    let relation = relation(sender.identity, local);
+    let relation = classify_generations(sender.identity, local);
     let preserving = |admission| {
-        let scope = conflict_scope(
+        let scope = required_conflict_scope(
             sender.identity,
             local,
             relation == Relation::Diverged,
@@ -260,9 +260,10 @@ fn with_compare_note(reason: &str, compare: Compare) -> String {
 
 /// Returns true if the receiver has completed a session or checkpoints that the sender has no
 /// record of. The sender's disk is then an older image, whatever its generation claims.
-fn is_restored(sender: &Identity, receiver: &Identity) -> bool {
-    // The receiver records both numbers first, so a crash can leave it one checkpoint ahead. It can
-    // also be ahead by sessions that never got in sync, but is then inconsistent.
+fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool {
+    // The receiver records the session and checkpoint numbers before the sender does, so a crash
+    // can leave it one checkpoint ahead. It can also be ahead by sessions that never got in sync,
+    // but is then inconsistent.
     receiver.session > sender.session || receiver.checkpoint.saturating_sub(sender.checkpoint) > 1
 }
 
@@ -270,7 +271,7 @@ fn is_restored(sender: &Identity, receiver: &Identity) -> bool {
 fn has_all_acked_writes(local: &Local) -> bool {
     local.identity.as_ref().is_some_and(|local_identity| {
         local_identity.state.has_all_mirrored_writes()
-            && local_identity.data() == DataState::Uptodate
+            && local_identity.data_state() == DataState::Uptodate
     }) && !local.lost_power
 }
 
@@ -278,15 +279,15 @@ fn has_all_acked_writes(local: &Local) -> bool {
 ///
 /// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
 /// needs no copy, because the sender's history contains all of its writes.
-fn conflict_scope(
+fn required_conflict_scope(
     sender: &Identity,
     local: &Local,
     has_diverged: bool,
     compare: Compare,
 ) -> Option<ConflictScope> {
     let local_identity = local.identity.as_ref()?;
-    // An inconsistent copy dealt with its obligation before its resync began.
-    if local_identity.set != sender.set || local_identity.data() == DataState::Inconsistent {
+    // An inconsistent replica already made any required conflict copy before its resync began.
+    if local_identity.set != sender.set || local_identity.data_state() == DataState::Inconsistent {
         return None;
     }
     let has_all_writes = local_identity.state.has_all_mirrored_writes() && !local.lost_power;
@@ -295,7 +296,7 @@ fn conflict_scope(
     let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
     let may_differ_anywhere = has_diverged
         || is_overruled
-        || is_restored(sender, local_identity)
+        || is_sender_restored_from_image(sender, local_identity)
         || local_identity.state.has_unreplicated_writes();
     // This applies even if the receiver has lost its cache too: the two kernels may have written
     // back different pages.
@@ -376,7 +377,7 @@ mod tests {
 
     const BOOT: &str = "this boot";
 
-    fn local(identity: &Identity) -> Local {
+    fn build_receiver_state(identity: &Identity) -> Local {
         let lost_power = identity.has_lost_cache(BOOT);
         Local {
             identity: Some(identity.clone()),
@@ -387,10 +388,10 @@ mod tests {
     }
 
     /// Returns an in-sync pair as `(sender, receiver)`.
-    fn pair() -> (Identity, Identity) {
+    fn create_in_sync_pair() -> (Identity, Identity) {
         let mut sender = Identity::create("s");
         let mut receiver = Identity::join(&sender, "r", BOOT);
-        receiver.adopt(&sender);
+        receiver.adopt_history(&sender);
         receiver.record_in_sync(Side::Secondary, BOOT.into());
         sender.record_in_sync(Side::Primary, BOOT.into());
         (sender, receiver)
@@ -402,7 +403,7 @@ mod tests {
     }
 
     fn admit(sender: &Identity, local: &Local, discard: bool) -> Admission {
-        decide(
+        decide_admission(
             &Sender {
                 identity: sender,
                 lost_power: sender.has_lost_cache(BOOT),
@@ -448,8 +449,11 @@ mod tests {
     }
 
     /// Returns the conflict copy that `receiver` must make for `sender`.
-    fn conflict_of(sender: &Identity, receiver: &Identity) -> Option<ConflictScope> {
-        match admit(sender, &local(receiver), false) {
+    fn conflict_scope_on_admission(
+        sender: &Identity,
+        receiver: &Identity,
+    ) -> Option<ConflictScope> {
+        match admit(sender, &build_receiver_state(receiver), false) {
             Admission::Accept {
                 preserve: Preserve::Conflict(scope),
                 ..
@@ -461,70 +465,75 @@ mod tests {
 
     #[test]
     fn outdated_copy_needs_no_conflict_copy() {
-        let (mut primary, mut secondary) = pair();
+        let (mut primary, mut secondary) = create_in_sync_pair();
         let crashed = primary.clone();
         continue_degraded(&mut primary);
-        assert_eq!(conflict_of(&primary, &secondary), None);
+        assert_eq!(conflict_scope_on_admission(&primary, &secondary), None);
         continue_degraded(&mut secondary);
-        assert_eq!(conflict_of(&secondary, &crashed), None);
+        assert_eq!(conflict_scope_on_admission(&secondary, &crashed), None);
     }
 
     #[test]
     fn writes_acknowledged_alone_are_preserved_even_without_change_tracking() {
-        let (mut primary, mut secondary) = pair();
+        let (mut primary, mut secondary) = create_in_sync_pair();
         continue_degraded(&mut primary);
         secondary.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
-        let scope = conflict_of(&secondary, &primary);
+        let scope = conflict_scope_on_admission(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Changes));
         primary.require_full_resync();
-        let scope = conflict_of(&secondary, &primary);
+        let scope = conflict_scope_on_admission(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
 
     #[test]
     fn unflushed_writes_are_preserved_if_the_primary_started_without_its_cache() {
         for side in [Side::Primary, Side::AsyncPrimary] {
-            let (mut primary, mut secondary) = pair();
+            let (mut primary, mut secondary) = create_in_sync_pair();
             primary.record_in_sync(side, BOOT.into());
             primary.state = primary.state.lose_cache();
             continue_degraded(&mut primary);
             let expected = Some(ConflictScope::ChangesOfBoth);
-            assert_eq!(conflict_of(&primary, &secondary), expected);
+            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
             secondary.state = secondary.state.lose_cache();
-            assert_eq!(conflict_of(&primary, &secondary), expected);
+            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
             primary.mark_forced();
-            assert_eq!(conflict_of(&primary, &secondary), expected);
+            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
             secondary.require_full_resync();
-            let scope = conflict_of(&primary, &secondary);
+            let scope = conflict_scope_on_admission(&primary, &secondary);
             assert_eq!(scope, Some(ConflictScope::Everything));
         }
     }
 
     #[test]
     fn newer_copy_is_preserved_if_old_image_was_forced() {
-        let (mut primary, mut secondary) = pair();
+        let (mut primary, mut secondary) = create_in_sync_pair();
         let mut image = secondary.clone();
         continue_degraded(&mut primary);
-        secondary.adopt(&primary);
+        secondary.adopt_history(&primary);
         primary.record_in_sync(Side::Primary, BOOT.into());
         primary.close_after_flush();
         image.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
         image.mark_forced();
-        let scope = conflict_of(&image, &primary);
+        let scope = conflict_scope_on_admission(&image, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
 
     #[test]
     fn clean_secondary_refuses_sender_with_lost_cache() {
-        let (mut primary, mut secondary) = pair();
+        let (mut primary, mut secondary) = create_in_sync_pair();
         primary.state = primary.state.lose_cache();
         secondary.close_after_flush();
-        assert_refuses(&primary, local(&secondary), false, "sender_lost_power");
+        assert_refuses(
+            &primary,
+            build_receiver_state(&secondary),
+            false,
+            "sender_lost_power",
+        );
     }
 
     #[test]
     fn empty_directory_accepts_any_sender() {
-        let (sender, _) = pair();
+        let (sender, _) = create_in_sync_pair();
         assert_accepts(
             &sender,
             Local::default(),
@@ -541,15 +550,25 @@ mod tests {
 
     #[test]
     fn replaced_disk_is_refused_in_either_role() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.peer = receiver.node;
         sender.replace_peer();
         for discard in [false, true] {
-            assert_refuses(&sender, local(&receiver), discard, "replaced");
-            assert_refuses(&receiver, local(&sender), discard, "sender_replaced");
+            assert_refuses(
+                &sender,
+                build_receiver_state(&receiver),
+                discard,
+                "replaced",
+            );
+            assert_refuses(
+                &receiver,
+                build_receiver_state(&sender),
+                discard,
+                "sender_replaced",
+            );
         }
         continue_degraded(&mut sender);
-        assert_refuses(&sender, local(&receiver), false, "replaced");
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "replaced");
         // The replacement disk is accepted, and its later generations still refuse the old disk.
         assert_accepts(
             &sender,
@@ -559,27 +578,27 @@ mod tests {
             Compare::Attributes,
         );
         let mut new = Identity::join(&sender, "r", BOOT);
-        new.adopt(&sender);
+        new.adopt_history(&sender);
         new.record_in_sync(Side::Secondary, BOOT.into());
         sender.record_in_sync(Side::Primary, BOOT.into());
         assert_accepts(
             &sender,
-            local(&new),
+            build_receiver_state(&new),
             false,
             "same_generation",
             Compare::Changed,
         );
         continue_degraded(&mut new);
-        assert_refuses(&new, local(&receiver), true, "replaced");
+        assert_refuses(&new, build_receiver_state(&receiver), true, "replaced");
     }
 
     #[test]
     fn replacing_unknown_peer_forces_full_comparison() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.replace_peer();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Content,
@@ -588,10 +607,10 @@ mod tests {
 
     #[test]
     fn same_generation_compares_only_changes() {
-        let (sender, receiver) = pair();
+        let (sender, receiver) = create_in_sync_pair();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -600,7 +619,7 @@ mod tests {
         // activity log.
         assert_accepts(
             &receiver,
-            local(&sender),
+            build_receiver_state(&sender),
             false,
             "same_generation",
             Compare::Changed,
@@ -609,11 +628,11 @@ mod tests {
 
     #[test]
     fn crashed_secondary_compares_only_changes() {
-        let (sender, mut receiver) = pair();
+        let (sender, mut receiver) = create_in_sync_pair();
         receiver.boot_id = "an earlier boot".into();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -622,13 +641,23 @@ mod tests {
 
     #[test]
     fn crashed_sender_is_refused_by_intact_receiver() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.boot_id = "an earlier boot".into();
-        assert_refuses(&sender, local(&receiver), false, "sender_lost_power");
-        assert_refuses(&sender, local(&receiver), true, "sender_lost_power");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "sender_lost_power",
+        );
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "sender_lost_power",
+        );
         assert_accepts(
             &receiver,
-            local(&sender),
+            build_receiver_state(&sender),
             false,
             "same_generation",
             Compare::Changed,
@@ -637,12 +666,12 @@ mod tests {
 
     #[test]
     fn sender_is_accepted_if_both_nodes_crashed() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         sender.boot_id = "an earlier boot".into();
         receiver.boot_id = "an earlier boot".into();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -651,12 +680,12 @@ mod tests {
 
     #[test]
     fn reboot_after_clean_shutdown_is_harmless() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.close_after_flush();
         sender.boot_id = "an earlier boot".into();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -665,18 +694,18 @@ mod tests {
 
     #[test]
     fn restored_disk_is_compared_in_full() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.checkpoint = receiver.checkpoint + 2;
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Content,
         );
         assert_accepts(
             &receiver,
-            local(&sender),
+            build_receiver_state(&sender),
             false,
             "same_generation",
             Compare::Content,
@@ -684,7 +713,7 @@ mod tests {
         sender.checkpoint = receiver.checkpoint + 1;
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -693,7 +722,7 @@ mod tests {
         sender.checkpoint = receiver.checkpoint + 7;
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "local_outdated",
             Compare::Content,
@@ -705,11 +734,11 @@ mod tests {
     /// and the next session compared only the changes.
     #[test]
     fn interrupted_full_comparison_is_repeated() {
-        let (sender, mut receiver) = pair();
+        let (sender, mut receiver) = create_in_sync_pair();
         receiver.session = sender.session + 1;
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Content,
@@ -719,17 +748,17 @@ mod tests {
         receiver.session = sender.session;
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Content,
         );
         // The full comparison is required until the pair has been in sync.
-        receiver.adopt(&sender);
+        receiver.adopt_history(&sender);
         receiver.record_in_sync(Side::Secondary, BOOT.into());
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -738,12 +767,12 @@ mod tests {
 
     #[test]
     fn outdated_copy_with_common_base_compares_only_changes() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         continue_degraded(&mut sender);
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "local_outdated",
             Compare::Changed,
@@ -752,7 +781,7 @@ mod tests {
         receiver.state = receiver.state.begin_receiving();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "local_outdated",
             Compare::Changed,
@@ -762,7 +791,7 @@ mod tests {
         continue_degraded(&mut sender);
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "local_outdated",
             Compare::Content,
@@ -771,13 +800,13 @@ mod tests {
 
     #[test]
     fn primary_crash_before_recording_sync_keeps_previous_base() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
-        receiver.adopt(&sender);
+        receiver.adopt_history(&sender);
         receiver.record_in_sync(Side::Secondary, BOOT.into());
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Changed,
@@ -786,7 +815,7 @@ mod tests {
         continue_degraded(&mut receiver);
         assert_accepts(
             &receiver,
-            local(&sender),
+            build_receiver_state(&sender),
             false,
             "local_outdated",
             Compare::Changed,
@@ -795,18 +824,18 @@ mod tests {
 
     #[test]
     fn rolled_back_copy_is_outdated_and_fully_compared() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         let before = receiver.current;
         receiver.begin_receiving(BOOT.into());
         receiver.record_rollback(sender.current);
         assert_eq!(
-            (receiver.data(), receiver.current, receiver.yielded_to),
+            (receiver.data_state(), receiver.current, receiver.yielded_to),
             (DataState::Outdated, before, Some(sender.current))
         );
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "local_outdated",
             Compare::Content,
@@ -814,11 +843,11 @@ mod tests {
         // The rolled-back copy is promoted. The previous primary then returns with data that it
         // lacks.
         continue_degraded(&mut receiver);
-        assert_refuses(&receiver, local(&sender), false, "diverged");
+        assert_refuses(&receiver, build_receiver_state(&sender), false, "diverged");
         assert_eq!(
             assert_accepts(
                 &receiver,
-                local(&sender),
+                build_receiver_state(&sender),
                 true,
                 "local_discarded",
                 Compare::Content
@@ -844,7 +873,7 @@ mod tests {
             ),
             (1, 0, DataState::Inconsistent, Preserve::Nothing),
         ] {
-            let (mut sender, mut receiver) = pair();
+            let (mut sender, mut receiver) = create_in_sync_pair();
             receiver.session = sender.session + sessions;
             receiver.checkpoint = sender.checkpoint + checkpoints;
             receiver.state = match data {
@@ -853,8 +882,13 @@ mod tests {
                 DataState::Inconsistent => receiver.state.begin_receiving(),
             };
             for code in ["same_generation", "local_outdated"] {
-                let preserve =
-                    assert_accepts(&sender, local(&receiver), false, code, Compare::Content);
+                let preserve = assert_accepts(
+                    &sender,
+                    build_receiver_state(&receiver),
+                    false,
+                    code,
+                    Compare::Content,
+                );
                 assert_eq!(preserve, expected);
                 continue_degraded(&mut sender);
             }
@@ -863,11 +897,11 @@ mod tests {
 
     #[test]
     fn replica_without_base_is_compared_in_full() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.base = Uuid::nil();
         assert_accepts(
             &sender,
-            local(&receiver),
+            build_receiver_state(&receiver),
             false,
             "same_generation",
             Compare::Content,
@@ -876,15 +910,25 @@ mod tests {
 
     #[test]
     fn newer_receiver_refuses_despite_discard_local() {
-        let (sender, mut receiver) = pair();
+        let (sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut receiver);
-        assert_refuses(&sender, local(&receiver), false, "local_newer");
-        assert_refuses(&sender, local(&receiver), true, "local_newer");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            false,
+            "local_newer",
+        );
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "local_newer",
+        );
         assert_refuses(
             &sender,
             Local {
                 has_data: false,
-                ..local(&receiver)
+                ..build_receiver_state(&receiver)
             },
             false,
             "local_newer",
@@ -893,14 +937,14 @@ mod tests {
 
     #[test]
     fn split_brain_requires_discard_local_and_conflict_copy() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         continue_degraded(&mut receiver);
-        assert_refuses(&sender, local(&receiver), false, "diverged");
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
         assert_eq!(
             assert_accepts(
                 &sender,
-                local(&receiver),
+                build_receiver_state(&receiver),
                 true,
                 "local_discarded",
                 Compare::Changed
@@ -911,22 +955,22 @@ mod tests {
 
     #[test]
     fn contradicting_histories_count_as_diverged() {
-        let (mut sender, mut receiver) = pair();
+        let (mut sender, mut receiver) = create_in_sync_pair();
         continue_degraded(&mut sender);
         continue_degraded(&mut receiver);
         sender.history.push(receiver.current);
         receiver.history.push(sender.current);
-        assert_refuses(&sender, local(&receiver), false, "diverged");
+        assert_refuses(&sender, build_receiver_state(&receiver), false, "diverged");
     }
 
     #[test]
     fn unfinished_first_copy_is_resumed() {
-        let (mut sender, _) = pair();
+        let (mut sender, _) = create_in_sync_pair();
         let mut joined = Identity::join(&sender, "r", BOOT);
         continue_degraded(&mut sender);
         assert_accepts(
             &sender,
-            local(&joined),
+            build_receiver_state(&joined),
             false,
             "copy_unfinished",
             Compare::Attributes,
@@ -934,7 +978,7 @@ mod tests {
         joined.boot_id = "an earlier boot".into();
         assert_accepts(
             &sender,
-            local(&joined),
+            build_receiver_state(&joined),
             false,
             "copy_unfinished",
             Compare::Content,
@@ -943,8 +987,8 @@ mod tests {
 
     #[test]
     fn unrelated_data_requires_discard_local() {
-        let (sender, _) = pair();
-        let foreign = local(&Identity::create("x"));
+        let (sender, _) = create_in_sync_pair();
+        let foreign = build_receiver_state(&Identity::create("x"));
         assert_refuses(&sender, foreign.clone(), false, "other_set");
         assert_eq!(
             assert_accepts(
@@ -975,9 +1019,14 @@ mod tests {
 
     #[test]
     fn incomplete_sender_is_always_refused() {
-        let (mut sender, receiver) = pair();
+        let (mut sender, receiver) = create_in_sync_pair();
         sender.current = Uuid::nil();
-        assert_refuses(&sender, local(&receiver), true, "sender_incomplete");
+        assert_refuses(
+            &sender,
+            build_receiver_state(&receiver),
+            true,
+            "sender_incomplete",
+        );
         assert_refuses(&sender, Local::default(), true, "sender_incomplete");
     }
 
@@ -999,7 +1048,7 @@ mod tests {
                 state ^= state << 17;
                 (state >> 11) % limit
             };
-            let (sender, receiver) = pair();
+            let (sender, receiver) = create_in_sync_pair();
             let mut disks = [
                 Disk {
                     identity: sender,
@@ -1028,7 +1077,7 @@ mod tests {
                         disks[index].identity.session = session;
                         let sender = disks[index].identity.clone();
                         let other = &mut disks[1 - index];
-                        other.identity.adopt(&sender);
+                        other.identity.adopt_history(&sender);
                         other.identity.checkpoint = sender.checkpoint + 1;
                         other.identity.record_in_sync(Side::Secondary, BOOT.into());
                         other.log_begins_at = now;
@@ -1050,9 +1099,11 @@ mod tests {
                     // A session is interrupted after both nodes have recorded its number.
                     6 => {
                         let sender = disks[index].identity.clone();
-                        let Admission::Accept { compare, .. } =
-                            admit(&sender, &local(&disks[1 - index].identity), true)
-                        else {
+                        let Admission::Accept { compare, .. } = admit(
+                            &sender,
+                            &build_receiver_state(&disks[1 - index].identity),
+                            true,
+                        ) else {
                             continue;
                         };
                         let session = disks[0].identity.session.max(disks[1].identity.session) + 1;
@@ -1068,7 +1119,11 @@ mod tests {
                     _ => {}
                 }
             }
-            let admission = admit(&disks[0].identity, &local(&disks[1].identity), true);
+            let admission = admit(
+                &disks[0].identity,
+                &build_receiver_state(&disks[1].identity),
+                true,
+            );
             if let Admission::Accept {
                 compare: Compare::Changed,
                 ..
@@ -1084,7 +1139,7 @@ mod tests {
     }
 
     #[test]
-    fn has_data_ignores_system_directories() {
+    fn system_directories_do_not_count_as_data() {
         assert!(!has_data([
             b".".as_slice(),
             b"..",

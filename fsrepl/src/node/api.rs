@@ -127,7 +127,7 @@ impl VerifyRequest {
     }
 
     /// Returns true if the version on `side` is saved as a conflict copy.
-    pub fn preserves(&self, side: Side) -> bool {
+    pub fn should_preserve(&self, side: Side) -> bool {
         match (self.preserve, side) {
             (Preserve::Nothing, _) | (Preserve::Overwritten, Side::Primary) => false,
             (Preserve::Both, _) | (Preserve::Primary, Side::Primary) => true,
@@ -182,7 +182,7 @@ pub struct EngineView {
     pub reason: String,
     /// The stable reason code.
     pub reason_code: String,
-    /// The machine-readable cause on which the daemon bases its decisions.
+    /// The machine-readable cause of a failure or refusal, on which the daemon bases its decisions.
     #[serde(default)]
     pub cause: Option<Cause>,
     /// When this state was entered (RFC 3339).
@@ -204,7 +204,8 @@ pub struct EngineView {
     /// Set while I/O is suspended.
     #[serde(rename = "holding")]
     pub suspension: Option<Suspension>,
-    /// The lag, while writers are being throttled because the link or the secondary cannot keep up.
+    /// The replication lag, while writers are being throttled because the link or the secondary
+    /// cannot keep up.
     #[serde(default)]
     pub congestion: Option<Lag>,
     /// Differences that the last verify found and did not repair.
@@ -266,11 +267,11 @@ impl EngineView {
         self.role == "primary"
     }
 
-    /// Returns the cause if this is a primary that has given up and will exit once its directory is
-    /// no longer in use.
+    /// Returns the cause if this is a primary engine that has failed and will exit once its
+    /// directory is no longer in use.
     ///
-    /// A missing cause counts as a plain failure. Whether another history has won is checked again
-    /// before anything restarts.
+    /// A missing cause counts as a generic failure. Whether a newer generation has superseded this
+    /// replica is checked again before anything restarts.
     pub fn exit_cause(&self) -> Option<Cause> {
         let is_exiting =
             self.is_primary() && self.state == State::Wait && self.reason_code == "failed";
@@ -348,7 +349,7 @@ pub struct Resync {
 impl Resync {
     /// Combines concurrent resyncs into one that ends with the slowest. Returns `None` if none is
     /// running.
-    pub fn sum<'a>(all: impl IntoIterator<Item = &'a Option<Resync>>) -> Option<Resync> {
+    pub fn combine<'a>(all: impl IntoIterator<Item = &'a Option<Resync>>) -> Option<Resync> {
         all.into_iter()
             .flatten()
             .cloned()
@@ -468,7 +469,8 @@ pub struct PendingCopy {
     pub error: Option<String>,
 }
 
-/// The content of a replicated directory. A waiver discards the part that the primary lacks.
+/// A summary of the content of a replicated directory. If the operator waives the conflict copy,
+/// the resync discards the part that the primary lacks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct DataAtRisk {
     pub path: PathBuf,
@@ -567,7 +569,7 @@ impl VerifyPhase {
 
     /// Returns the priority for combining several directories. A running or failed verify outranks
     /// a completed one.
-    fn weight(self) -> u8 {
+    fn merge_priority(self) -> u8 {
         match self {
             VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 4,
             VerifyPhase::Preserved => 3,
@@ -752,9 +754,10 @@ impl MergeResponses for super::estimate::Estimate {
 impl MergeResponses for VerifyStatus {
     /// The merged verify is running if any is, and reports the differences of all.
     fn merge(responses: Vec<(String, VerifyStatus)>) -> VerifyStatus {
-        let representative = responses[index_of_worst(&responses, |item| item.phase.weight())]
-            .1
-            .clone();
+        let representative = responses
+            [index_of_worst(&responses, |item| item.phase.merge_priority())]
+        .1
+        .clone();
         let sum =
             |count: fn(&VerifyStatus) -> u64| responses.iter().map(|(_, item)| count(item)).sum();
         let remaining = responses.iter().filter_map(|(_, item)| item.left_count);
@@ -835,7 +838,7 @@ impl MergeResponses for Status {
             })
             .collect();
         Status {
-            resync: Resync::sum(responses.iter().map(|(_, item)| &item.resync)),
+            resync: Resync::combine(responses.iter().map(|(_, item)| &item.resync)),
             verify: (!verifies.is_empty()).then(|| VerifyStatus::merge(verifies)),
             kept: ConflictCopies::merge(kept).kept,
             counters,
@@ -947,7 +950,7 @@ mod tests {
     }
 
     #[test]
-    fn resyncs_add_up() {
+    fn concurrent_resync_progress_is_summed() {
         let resync = |bytes: u64, eta: Option<f64>| {
             Some(Resync {
                 bytes_total: bytes,
@@ -957,21 +960,21 @@ mod tests {
             })
         };
         assert_eq!(
-            Resync::sum(&[resync(5, Some(2.0)), None]),
+            Resync::combine(&[resync(5, Some(2.0)), None]),
             resync(5, Some(2.0))
         );
-        let sum = Resync::sum(&[resync(5, Some(2.0)), resync(7, Some(9.5))]).unwrap();
+        let sum = Resync::combine(&[resync(5, Some(2.0)), resync(7, Some(9.5))]).unwrap();
         assert_eq!(
             (sum.bytes_total, sum.bytes_done, sum.eta_seconds),
             (12, 2, Some(9.5))
         );
         assert_eq!(
-            Resync::sum(&[resync(5, Some(2.0)), resync(7, None)])
+            Resync::combine(&[resync(5, Some(2.0)), resync(7, None)])
                 .unwrap()
                 .eta_seconds,
             None
         );
-        assert_eq!(Resync::sum(&[None, None]), None);
+        assert_eq!(Resync::combine(&[None, None]), None);
     }
 
     /// Engines of an earlier version keep running while the daemon is upgraded.
@@ -986,7 +989,7 @@ mod tests {
         );
     }
 
-    fn view(role: &str, code: &str, more: (&str, Value)) -> EngineView {
+    fn build_view(role: &str, code: &str, more: (&str, Value)) -> EngineView {
         let mut view = json!({
             "version": 3, "pid": 9, "role": role, "state": "WAIT", "data": "uptodate", "reason_code": code,
             "reason": "ending: cannot go on alone: refused the primary: nobody answered", "serving": true, "session": false,
@@ -999,31 +1002,37 @@ mod tests {
     #[test]
     fn decisions_use_the_cause_not_the_reason_text() {
         assert_eq!(
-            view("primary", "failed", ("cause", json!("superseded"))).exit_cause(),
+            build_view("primary", "failed", ("cause", json!("superseded"))).exit_cause(),
             Some(Cause::Superseded)
         );
         assert_eq!(
-            view("primary", "failed", ("cause", json!("of tomorrow"))).exit_cause(),
+            build_view("primary", "failed", ("cause", json!("of tomorrow"))).exit_cause(),
             Some(Cause::Failed)
         );
         assert_eq!(
-            view("primary", "connecting", ("cause", Value::Null)).exit_cause(),
+            build_view("primary", "connecting", ("cause", Value::Null)).exit_cause(),
             None
         );
         assert!(
-            view("secondary", "disk", ("cause", json!("primary_refused"))).has_refused_primary()
+            build_view("secondary", "disk", ("cause", json!("primary_refused")))
+                .has_refused_primary()
         );
-        assert!(!view("secondary", "waiting", ("cause", Value::Null)).has_refused_primary());
+        assert!(!build_view("secondary", "waiting", ("cause", Value::Null)).has_refused_primary());
     }
 
-    /// Such an engine keeps running while the daemon is upgraded.
+    /// An engine of an earlier version reports no cause, and keeps running while the daemon is
+    /// upgraded.
     #[test]
-    fn missing_cause_counts_as_plain_failure() {
+    fn missing_cause_counts_as_generic_failure() {
         assert_eq!(
-            view("primary", "failed", ("other", Value::Null)).exit_cause(),
+            build_view("primary", "failed", ("other", Value::Null)).exit_cause(),
             Some(Cause::Failed)
         );
-        assert!(view("secondary", "local_newer", ("other", Value::Null)).has_refused_primary());
-        assert!(!view("secondary", "primary_lost", ("other", Value::Null)).has_refused_primary());
+        assert!(
+            build_view("secondary", "local_newer", ("other", Value::Null)).has_refused_primary()
+        );
+        assert!(
+            !build_view("secondary", "primary_lost", ("other", Value::Null)).has_refused_primary()
+        );
     }
 }

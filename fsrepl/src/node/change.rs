@@ -29,12 +29,13 @@ pub enum IdentityChange {
         /// The local generation on which the decision was based.
         from: Uuid,
     },
-    /// Another history has won. This closes the session.
+    /// A generation on another node has superseded this replica's history. This closes the session.
     Superseded,
-    /// Records the intent to start this generation. An existing intent is kept.
+    /// Records the intent to start this generation, before permission is requested. An existing
+    /// intent is kept.
     #[serde(rename = "intend")]
     RecordIntent(Uuid),
-    /// Abandons the pending intent.
+    /// Abandons the recorded intent to start a new generation.
     #[serde(rename = "give_up")]
     AbandonIntent,
     /// Supersedes these generations of the peer, because an operator chose the local history.
@@ -120,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn intent_is_kept_until_abandoned() {
+    fn generation_intent_is_kept_until_abandoned() {
         let (mut identity, first, second) = (Identity::create("n"), Uuid::new_v4(), Uuid::new_v4());
         IdentityChange::RecordIntent(first).apply(&mut identity);
         IdentityChange::RecordIntent(second).apply(&mut identity);
@@ -139,7 +140,7 @@ mod tests {
             (None, vec![first], Some(second))
         );
         assert_eq!(
-            (identity.data(), identity.lease_holder),
+            (identity.data_state(), identity.lease_holder),
             (DataState::Outdated, LeaseHolder::Peer)
         );
     }

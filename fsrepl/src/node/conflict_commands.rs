@@ -36,8 +36,8 @@ pub(super) fn access_failure(err: &io::Error) -> Failure {
 }
 
 /// Returns the conflict copies of a replica, with their paths.
-pub(super) fn list(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInfo> {
-    let copies = conflict_copy::list(meta_dir).unwrap_or_else(|err| {
+pub(super) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInfo> {
+    let copies = conflict_copy::list_copies(meta_dir).unwrap_or_else(|err| {
         tracing::warn!(%err, "failed to list the conflict copies");
         Vec::new()
     });
@@ -61,7 +61,7 @@ pub(super) fn list(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInfo> {
 }
 
 /// Returns a summary of the newest conflict copies, for reporting to the other node.
-pub fn summarize_newest(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyInfo> {
+pub fn summarize_newest_copies(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyInfo> {
     copies.drain(..copies.len().saturating_sub(MAX_REPORTED_CONFLICT_COPIES));
     copies
         .iter_mut()
@@ -69,7 +69,7 @@ pub fn summarize_newest(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyIn
     copies
 }
 
-fn not_found(verb: &str, id: &str) -> Failure {
+fn copy_not_found_failure(verb: &str, id: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot {verb} {id}"),
@@ -79,13 +79,13 @@ fn not_found(verb: &str, id: &str) -> Failure {
 }
 
 /// Removes a conflict copy permanently.
-pub(super) fn remove(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
+pub(super) fn remove_copy(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
     match conflict_copy::remove(meta_dir, id) {
         Ok(true) => {
             tracing::info!(id, "removed a conflict copy on request");
             Ok(())
         }
-        Ok(false) => Err(not_found("remove", id)),
+        Ok(false) => Err(copy_not_found_failure("remove", id)),
         Err(err) if err.kind() == io::ErrorKind::ResourceBusy => Err(Failure::new(
             FailureKind::Refused,
             format!("cannot remove {id}"),
@@ -124,9 +124,9 @@ pub fn list_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     let identity = identity.as_ref();
     Ok(ConflictCopies {
         schema: SCHEMA,
-        kept: list(&meta_dir, dir),
+        kept: list_copies(&meta_dir, dir),
         consistent: identity
-            .and_then(|identity| consistency::snapshot_status(&meta_dir, identity, None)),
+            .and_then(|identity| consistency::read_snapshot_status(&meta_dir, identity, None)),
         crash_consistent: identity
             .is_some_and(|identity| consistency::is_crash_consistent(&meta_dir, identity)),
         last_sync: identity.and_then(|identity| identity.last_sync.clone()),
@@ -141,15 +141,16 @@ pub fn list_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     })
 }
 
-/// Walks the replicated directory `dir`. Returns `None` if it cannot be read, which must not
-/// prevent a waiver: a failing disk is one reason for it.
-pub(super) fn data_at_risk(dir: &Path) -> Option<DataAtRisk> {
-    credentials::as_root();
+/// Walks the replicated directory `dir` and summarises its content. Returns `None` if it cannot be
+/// read, which must not prevent the operator from waiving the conflict copy: a failing disk is one
+/// reason to do so.
+pub(super) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
+    credentials::switch_to_root();
     let (total, newest_files) = std::fs::File::open(dir)
         .and_then(|root| {
             conflict_copy::measure_tree(root.as_fd(), conflict_copy::Budget::with_limit(u64::MAX))
         })
-        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that a waiver affects"))
+        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that waiving the conflict copy puts at risk"))
         .ok()??;
     Some(DataAtRisk {
         path: dir.to_owned(),
@@ -164,11 +165,11 @@ pub(super) fn data_at_risk(dir: &Path) -> Option<DataAtRisk> {
 /// # Errors
 /// The conflict copies cannot be listed. Unlike [`list_offline`], this does not report that as
 /// "none".
-pub fn has_any(dir: &Path) -> Result<bool, Failure> {
+pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     let Some(meta_dir) = open_meta_dir(dir)? else {
         return Ok(false);
     };
-    let copies = conflict_copy::list(&meta_dir).map_err(|err| access_failure(&err))?;
+    let copies = conflict_copy::list_copies(&meta_dir).map_err(|err| access_failure(&err))?;
     Ok(!copies.is_empty())
 }
 
@@ -178,16 +179,16 @@ pub fn has_any(dir: &Path) -> Result<bool, Failure> {
 /// # Errors
 /// No copy has that ID, or it cannot be removed or copied. Any other request fails with
 /// `Unreachable`.
-pub fn handle_offline(dir: &Path, request: &Request) -> Result<Value, Failure> {
+pub fn handle_offline_request(dir: &Path, request: &Request) -> Result<Value, Failure> {
     match request {
         Request::ListConflictCopies {} => encode_response(list_offline(dir)?),
-        Request::KeptRemove { id } => remove(
-            &open_meta_dir(dir)?.ok_or_else(|| not_found("remove", id))?,
+        Request::KeptRemove { id } => remove_copy(
+            &open_meta_dir(dir)?.ok_or_else(|| copy_not_found_failure("remove", id))?,
             id,
         )
         .and(encode_response(DONE)),
-        Request::KeptExport { id, to } => encode_response(export(
-            &open_meta_dir(dir)?.ok_or_else(|| not_found("copy", id))?,
+        Request::KeptExport { id, to } => encode_response(export_copy(
+            &open_meta_dir(dir)?.ok_or_else(|| copy_not_found_failure("copy", id))?,
             (id, dir),
             to,
         )?),
@@ -209,7 +210,7 @@ fn open_meta_dir(dir: &Path) -> Result<Option<OwnedFd>, Failure> {
 
 /// Copies a conflict copy to a directory where an application can use it. If that fails, the
 /// partial result is removed.
-pub(super) fn export(
+pub(super) fn export_copy(
     meta_dir: &OwnedFd,
     (id, dir): (&str, &Path),
     to: &Path,
@@ -229,7 +230,7 @@ pub(super) fn export(
             "the path must be absolute and outside the replicated directory".into(),
         ));
     }
-    credentials::as_root();
+    credentials::switch_to_root();
     match rustix::fs::mkdir(to, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => {}
         Err(err) => return Err(refused(err.to_string())),
@@ -240,7 +241,7 @@ pub(super) fn export(
     if existing.iter().any(|name| name.as_c_str() != c"lost+found") {
         return Err(refused("it is not empty".into()));
     }
-    let exported = conflict_copy::export(meta_dir, id, target_dir.as_fd()).map_err(|err| {
+    let exported = conflict_copy::export_copy(meta_dir, id, target_dir.as_fd()).map_err(|err| {
         for name in copy::list_names(target_dir.as_fd())
             .unwrap_or_default()
             .into_iter()
@@ -250,7 +251,7 @@ pub(super) fn export(
         }
         refused(err.to_string())
     })?;
-    let tree = exported.ok_or_else(|| not_found("copy", id))?;
+    let tree = exported.ok_or_else(|| copy_not_found_failure("copy", id))?;
     Ok(ExportResponse {
         schema: SCHEMA,
         exported: id.to_owned(),

@@ -20,11 +20,11 @@ use uuid::Uuid;
 
 /// Both connections of a session.
 pub struct SessionConnections {
-    /// The ordered connection.
+    /// The ordered connection, which carries all changes in sequence.
     pub ordered: (Arc<Link>, Sealer, FrameReader<Receiver>),
-    /// The bulk connection.
+    /// The bulk connection, which carries the queries of resync and verification.
     pub bulk: BulkClient,
-    /// The secondary's hello.
+    /// The secondary's handshake response.
     pub welcome: Welcome,
     /// The negotiated protocol version.
     pub version: u16,
@@ -41,7 +41,7 @@ pub enum ConnectError {
     Local(Failure),
 }
 
-fn refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
+fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> ConnectError {
     ConnectError::Refused(Refusal {
         reason: reason.into(),
         code: code.into(),
@@ -54,40 +54,40 @@ impl From<HandshakeError> for ConnectError {
         let message = error.to_string();
         match error {
             HandshakeError::Refused(text) => ConnectError::Refused(Refusal::from_text(&text)),
-            HandshakeError::Version { .. } => refusal(
+            HandshakeError::Version { .. } => build_refusal(
                 "version",
                 message,
                 "run the same version of understudy on both nodes",
             ),
-            HandshakeError::PeerInsecure => refusal(
+            HandshakeError::PeerInsecure => build_refusal(
                 "keys",
                 message,
                 "use the same --key FILE on both nodes, or --insecure on both",
             ),
-            HandshakeError::PeerKeyed => refusal(
+            HandshakeError::PeerKeyed => build_refusal(
                 "keys",
                 message,
                 "use the same --key FILE on both nodes, or --insecure on both",
             ),
-            HandshakeError::DifferentKeys { .. } => refusal(
+            HandshakeError::DifferentKeys { .. } => build_refusal(
                 "keys",
                 message,
                 "copy the key file of one node to the other",
             ),
-            HandshakeError::UnknownProtocol => refusal(
+            HandshakeError::UnknownProtocol => build_refusal(
                 "stranger",
                 message,
                 "check the address and port of the receiver",
             ),
             HandshakeError::HelloTooLong(_) => {
-                refusal("protocol", message, "use fewer or shorter exclude patterns")
+                build_refusal("protocol", message, "use fewer or shorter exclude patterns")
             }
             _ => ConnectError::Unreachable(message),
         }
     }
 }
 
-/// The facts about its current run that a primary sends in its hello.
+/// Information about the primary's current process, which it sends in the handshake.
 #[derive(Clone, Debug)]
 pub struct RunInfo {
     /// The unique ID of this process.
@@ -96,7 +96,7 @@ pub struct RunInfo {
     pub id_high_water: ObjectId,
     /// Whether this node crashed while the pair was in sync.
     pub lost_power: bool,
-    /// The activity log, coarsened to fit into the hello.
+    /// The dirty regions of the activity log, coarsened to fit into the handshake message.
     pub dirty: DirtySet,
 }
 
@@ -104,7 +104,7 @@ pub struct RunInfo {
 ///
 /// `record_session` must record the session number on the local disk. The secondary has already
 /// done so when it responds.
-pub fn connect(
+pub fn connect_to_secondary(
     options: &MountOptions,
     identity: &Identity,
     run_info: RunInfo,
@@ -123,21 +123,21 @@ pub fn connect(
     };
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
     let invalid_hello = |err| {
-        refusal(
+        build_refusal(
             "protocol",
             format!("its hello is invalid: {err}"),
             "see the secondary's log",
         )
     };
     let welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
-    // Record it before anything else can fail. A session number that is on only one disk makes the
-    // other look rolled back.
+    // Record the session number before anything else can fail. A session number that is on only one
+    // disk makes the other look rolled back.
     record_session(&welcome).map_err(ConnectError::Local)?;
     faults::point("session-noted");
     let version = established.version;
     let ordered = attach_transport(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
-    // Read by the resync, and later by each verify thread.
+    // The bulk connection is read by the resync, and later by each verify thread.
     let (link, sealer, reader) = attach_transport(options, stream, established, ReaderThread::Any)?;
     Ok(SessionConnections {
         ordered,
@@ -153,18 +153,18 @@ pub fn connect(
 }
 
 /// Opens a TCP connection through the cluster's dialer, or directly to the configured address.
-fn dial(options: &MountOptions) -> Result<TcpStream, ConnectError> {
+fn open_tcp_connection(options: &MountOptions) -> Result<TcpStream, ConnectError> {
     if let Some(clustered) = &options.clustered {
         let unreachable = |err| {
             ConnectError::Unreachable(format!(
                 "{} cannot be reached: {err}",
-                clustered.dial.peer()
+                clustered.dial.peer_label()
             ))
         };
         return clustered.dial.dial().map_err(unreachable);
     }
     let to = options.to.ok_or_else(|| {
-        refusal(
+        build_refusal(
             "usage",
             "no secondary is configured",
             "specify it with --to IP:PORT",
@@ -182,7 +182,7 @@ fn open_channel(
     let unreachable = |err: std::io::Error| {
         ConnectError::Unreachable(format!("the secondary cannot be reached: {err}"))
     };
-    let stream = dial(options)?;
+    let stream = open_tcp_connection(options)?;
     stream.set_nodelay(true).map_err(unreachable)?;
     let deadline = Instant::now() + faults::handshake_timeout();
     let established = wire::connect(
@@ -219,7 +219,7 @@ pub struct BulkClient {
 
 impl BulkClient {
     /// Ties the connection to a session, so that pending queries fail when that session ends.
-    pub fn bind(&mut self, primary: Arc<Primary>, epoch: u32) {
+    pub fn bind_to_session(&mut self, primary: Arc<Primary>, epoch: u32) {
         self.primary = Some((primary, epoch));
     }
 

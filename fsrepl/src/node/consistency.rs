@@ -31,7 +31,8 @@ pub(super) struct FlushRecord {
     schema: u32,
     generation: Uuid,
     session: u64,
-    /// Flushing does not restore writes that an earlier crash has lost.
+    /// The consistency of the flushed data. Flushing does not restore writes that an earlier crash
+    /// has lost.
     consistency: Consistency,
 }
 
@@ -74,7 +75,7 @@ impl FlushRecord {
     }
 
     /// Returns the recorded consistency if the record applies to `identity`.
-    fn consistency_of(&self, identity: &Identity) -> Option<Consistency> {
+    fn consistency_for(&self, identity: &Identity) -> Option<Consistency> {
         let applies = self.generation == identity.current && self.session == identity.session;
         applies.then_some(self.consistency)
     }
@@ -96,9 +97,9 @@ pub(super) enum SnapshotPlan {
     },
 }
 
-/// Plans the snapshot of the replica `local` in the current boot, `boot`. `lost_power` is the
-/// result of [`Identity::has_lost_cache`]. A crash affects the label, never whether a snapshot is
-/// taken.
+/// Plans the pre-resync snapshot of the replica `local` in the current boot, `boot`. `lost_power`
+/// is the result of [`Identity::has_lost_cache`]. A crash determines whether the snapshot is
+/// labelled crash-consistent, never whether it is taken.
 pub(super) fn plan_snapshot(
     local: Option<&Identity>,
     record: Option<&FlushRecord>,
@@ -108,10 +109,10 @@ pub(super) fn plan_snapshot(
     let Some(local) = local.filter(|local| !local.current.is_nil()) else {
         return SnapshotPlan::NoData;
     };
-    if local.data() == DataState::Inconsistent {
+    if local.data_state() == DataState::Inconsistent {
         return SnapshotPlan::Continue;
     }
-    let recorded = record.and_then(|record| record.consistency_of(local));
+    let recorded = record.and_then(|record| record.consistency_for(local));
     // `lost_power` alone would miss a primary that crashed while it was degraded.
     let assumed = if lost_power || local.boot_id != boot {
         Consistency::Crash
@@ -145,7 +146,8 @@ pub(super) fn record_primary_stop(meta_dir: &OwnedFd, identity: &Identity) {
     record_stop(meta_dir, identity, Consistency::Full);
 }
 
-/// A failure is only logged: without the record, the next snapshot gets the weaker label.
+/// Writes the flush record. A failure is only logged: without the record, the next pre-resync
+/// snapshot is labelled crash-consistent.
 fn record_stop(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {
     if let Err(err) = FlushRecord::new(identity, consistency).store(meta_dir) {
         tracing::warn!(
@@ -158,19 +160,19 @@ fn record_stop(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency
 /// Returns true if the data is outdated and recorded as crash-consistent, as it is after a rollback
 /// to a crash-consistent snapshot.
 pub(super) fn is_crash_consistent(meta_dir: &OwnedFd, identity: &Identity) -> bool {
-    identity.data() == DataState::Outdated
-        && FlushRecord::load(meta_dir).and_then(|record| record.consistency_of(identity))
+    identity.data_state() == DataState::Outdated
+        && FlushRecord::load(meta_dir).and_then(|record| record.consistency_for(identity))
             == Some(Consistency::Crash)
 }
 
 /// Describes the snapshot of an unfinished resync, or why there is none. Returns `None` if no
 /// resync is unfinished, and during the initial copy. `budget` is the configured one, if known.
-pub(super) fn snapshot_status(
+pub(super) fn read_snapshot_status(
     meta_dir: &OwnedFd,
     identity: &Identity,
     budget: Option<u64>,
 ) -> Option<SnapshotStatus> {
-    if identity.data() != DataState::Inconsistent || identity.current.is_nil() {
+    if identity.data_state() != DataState::Inconsistent || identity.current.is_nil() {
         return None;
     }
     // A missing snapshot is derived rather than recorded, because the disk may be full.
@@ -178,7 +180,7 @@ pub(super) fn snapshot_status(
         state: SnapshotState::GivenUp,
         reason: Some(reason),
         generation: identity.current,
-        since: session_start(meta_dir),
+        since: estimate_session_start(meta_dir),
         budget_bytes: 0,
         bytes: None,
         crash_consistent: false,
@@ -195,7 +197,7 @@ pub(super) fn snapshot_status(
         }
         Err(err) => return Some(missing(format!("it cannot be read: {err}"))),
     };
-    let is_crash = header.consistency_in(&boot_id().unwrap_or_default()) == Consistency::Crash;
+    let is_crash = header.consistency_in_boot(&boot_id().unwrap_or_default()) == Consistency::Crash;
     let (state, reason) = match header.stage {
         Stage::Prepared | Stage::Recording => (SnapshotState::Kept, None),
         Stage::Abandoned(reason) => (SnapshotState::GivenUp, Some(reason)),
@@ -212,7 +214,7 @@ pub(super) fn snapshot_status(
 }
 
 /// Approximates the start of the last session by the time at which the identity was written.
-fn session_start(meta_dir: &OwnedFd) -> String {
+fn estimate_session_start(meta_dir: &OwnedFd) -> String {
     let seconds = statat(meta_dir, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
         .ok()
         .and_then(|stat| u32::try_from(stat.st_mtime).ok())
@@ -224,13 +226,17 @@ fn session_start(meta_dir: &OwnedFd) -> String {
 mod tests {
     use super::*;
 
-    fn in_sync() -> Identity {
+    fn create_in_sync_identity() -> Identity {
         let mut identity = Identity::create("n");
         identity.record_in_sync(identity::Side::Primary, "first".into());
         identity
     }
 
-    fn label(identity: &Identity, record: Option<&FlushRecord>, boot: &str) -> Consistency {
+    fn planned_consistency(
+        identity: &Identity,
+        record: Option<&FlushRecord>,
+        boot: &str,
+    ) -> Consistency {
         match plan_snapshot(Some(identity), record, boot, identity.has_lost_cache(boot)) {
             SnapshotPlan::Create { consistency, .. } => consistency,
             other => panic!("no snapshot: {other:?}"),
@@ -238,29 +244,41 @@ mod tests {
     }
 
     #[test]
-    fn a_reboot_is_clean_only_with_a_matching_record() {
-        let mut identity = in_sync();
+    fn reboot_is_clean_only_with_matching_flush_record() {
+        let mut identity = create_in_sync_identity();
         let record = FlushRecord::new(&identity, Consistency::Full);
-        assert_eq!(label(&identity, None, "first"), Consistency::Full);
-        assert_eq!(label(&identity, None, "second"), Consistency::Crash);
-        assert_eq!(label(&identity, Some(&record), "second"), Consistency::Full);
+        assert_eq!(
+            planned_consistency(&identity, None, "first"),
+            Consistency::Full
+        );
+        assert_eq!(
+            planned_consistency(&identity, None, "second"),
+            Consistency::Crash
+        );
+        assert_eq!(
+            planned_consistency(&identity, Some(&record), "second"),
+            Consistency::Full
+        );
         identity.session += 1;
         assert_eq!(
-            label(&identity, Some(&record), "second"),
+            planned_consistency(&identity, Some(&record), "second"),
             Consistency::Crash
         );
     }
 
     #[test]
     fn a_degraded_primary_is_crash_consistent_after_a_power_cut() {
-        let mut identity = in_sync();
+        let mut identity = create_in_sync_identity();
         identity.begin_generation(Uuid::new_v4(), &[], "first".into());
-        assert_eq!(label(&identity, None, "second"), Consistency::Crash);
+        assert_eq!(
+            planned_consistency(&identity, None, "second"),
+            Consistency::Crash
+        );
     }
 
     #[test]
-    fn the_label_survives_a_rollback() {
-        let mut identity = in_sync();
+    fn crash_consistent_label_survives_a_rollback() {
+        let mut identity = create_in_sync_identity();
         identity.begin_receiving("second".into());
         assert_eq!(
             plan_snapshot(Some(&identity), None, "third", false),
@@ -269,14 +287,14 @@ mod tests {
         let record = FlushRecord::new(&identity, Consistency::Crash);
         identity.record_rollback(Uuid::new_v4());
         assert_eq!(
-            label(&identity, Some(&record), "second"),
+            planned_consistency(&identity, Some(&record), "second"),
             Consistency::Crash
         );
     }
 
     #[test]
     fn an_initial_copy_has_no_snapshot() {
-        let joining = Identity::join(&in_sync(), "m", "first");
+        let joining = Identity::join(&create_in_sync_identity(), "m", "first");
         for local in [None, Some(&joining)] {
             assert_eq!(
                 plan_snapshot(local, None, "first", false),

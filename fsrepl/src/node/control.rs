@@ -37,7 +37,7 @@ struct EngineFiles {
 
 impl EngineFiles {
     fn new(run: &Path, name: &str) -> EngineFiles {
-        let stem = stem(name);
+        let stem = encode_file_stem(name);
         let file = |extension: &str| run.join(format!("{stem}.{extension}"));
         EngineFiles {
             socket: file("sock"),
@@ -81,7 +81,7 @@ impl ControlServer {
         name: &str,
         handler: impl Fn(R) -> Result<Value, Failure> + Send + Sync + 'static,
     ) -> Result<ControlServer, Failure> {
-        let handler = Box::new(move |request| handler(parse(request)?));
+        let handler = Box::new(move |request| handler(parse_request(request)?));
         let failed = |error: io::Error| {
             let operation = format!(
                 "cannot open the control socket of `{name}` in {}",
@@ -201,7 +201,7 @@ fn spawn_acceptor(
             for id in 0.. {
                 match listener.accept() {
                     _ if shared.stopping.load(Ordering::Acquire) => return,
-                    Ok((client, _)) => admit(&shared, id, client),
+                    Ok((client, _)) => admit_client(&shared, id, client),
                     // Descriptors or memory may be exhausted. Retry after a delay.
                     Err(error) => {
                         tracing::warn!(%error, "failed to accept a control client");
@@ -212,7 +212,7 @@ fn spawn_acceptor(
         })
 }
 
-fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
+fn admit_client(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
     let timeouts = client
         .set_read_timeout(Some(CONTROL_IDLE_TIMEOUT))
         .and_then(|()| client.set_write_timeout(Some(CONTROL_IDLE_TIMEOUT)));
@@ -229,7 +229,7 @@ fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
                 reason,
                 "try again",
             );
-            let _ = send(&client, &response(Err(busy)));
+            let _ = send_json_line(&client, &build_response(Err(busy)));
             return;
         }
         clients.insert(id, handle);
@@ -243,7 +243,7 @@ fn admit(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
                 id,
             };
             // A client that disconnects or violates the format is simply dropped.
-            let _ = serve(&serving, &client);
+            let _ = serve_client(&serving, &client);
         });
     if spawned.is_err() {
         shared.clients.lock().remove(&id);
@@ -262,11 +262,11 @@ impl Drop for ClientGuard<'_> {
     }
 }
 
-fn serve(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
+fn serve_client(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
     let mut reader = BufReader::new(client);
     while let Some(line) = read_line(&mut reader)? {
-        let reply = response(handle_line(shared, &line));
-        send(client, &reply)?;
+        let reply = build_response(handle_line(shared, &line));
+        send_json_line(client, &reply)?;
     }
     Ok(())
 }
@@ -295,7 +295,7 @@ fn handle_line(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
 ///
 /// # Errors
 /// Fails if the verb is unknown or its arguments are invalid.
-pub fn parse<R: DeserializeOwned>(mut request: Value) -> Result<R, Failure> {
+pub fn parse_request<R: DeserializeOwned>(mut request: Value) -> Result<R, Failure> {
     let mut level = &mut request;
     while level["verb"].is_string() {
         level = &mut level["args"];
@@ -306,7 +306,7 @@ pub fn parse<R: DeserializeOwned>(mut request: Value) -> Result<R, Failure> {
     serde_json::from_value(request).map_err(invalid_request)
 }
 
-fn response(outcome: Result<Value, Failure>) -> Value {
+fn build_response(outcome: Result<Value, Failure>) -> Value {
     match outcome {
         Ok(result) => json!({ "schema": SCHEMA, "ok": true, "result": result }),
         Err(failure) => json!({ "schema": SCHEMA, "ok": false, "error": {
@@ -315,7 +315,7 @@ fn response(outcome: Result<Value, Failure>) -> Value {
     }
 }
 
-fn send(mut client: &UnixStream, value: &Value) -> io::Result<()> {
+fn send_json_line(mut client: &UnixStream, value: &Value) -> io::Result<()> {
     let mut line = serde_json::to_vec(value)?;
     line.push(b'\n');
     client.write_all(&line)
@@ -343,21 +343,21 @@ fn read_line(reader: &mut impl BufRead) -> io::Result<Option<Vec<u8>>> {
 /// # Errors
 /// Fails if the engine is not running, times out or sends an invalid response. A failure that the
 /// engine reports is returned with its kind.
-pub fn call<A: DeserializeOwned>(
+pub fn call_engine<A: DeserializeOwned>(
     run: &Path,
     name: &str,
     request: &impl Serialize,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let reply = round_trip(run, name, request, Instant::now() + timeout)
-        .map_err(|error| call_failure(run, name, timeout, &error))?;
+    let reply = send_and_receive(run, name, request, Instant::now() + timeout)
+        .map_err(|error| describe_call_error(run, name, timeout, &error))?;
     if reply["ok"] == true {
         return decode_response(name, reply["result"].clone());
     }
     let error = &reply["error"];
     let text = |key: &str| error[key].as_str().unwrap_or_default().to_owned();
     Err(Failure::new(
-        failure_kind(&error["exit"]),
+        failure_kind_from_exit_code(&error["exit"]),
         text("what"),
         text("why"),
         text("cure"),
@@ -384,17 +384,17 @@ pub fn decode_response<A: DeserializeOwned>(
     })
 }
 
-fn round_trip(
+fn send_and_receive(
     run: &Path,
     name: &str,
     request: &impl Serialize,
     deadline: Instant,
 ) -> io::Result<Value> {
     let client = connect(run, &EngineFiles::new(run, name))?;
-    client.set_write_timeout(Some(remaining(deadline)?))?;
+    client.set_write_timeout(Some(time_until(deadline)?))?;
     let mut request = json!(request);
     request["schema"] = SCHEMA.into();
-    match send(&client, &request) {
+    match send_json_line(&client, &request) {
         // A busy engine responds and closes before reading the request. That response can still be
         // read.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(error),
@@ -417,12 +417,12 @@ struct DeadlineReader<'a> {
 impl Read for DeadlineReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.client
-            .set_read_timeout(Some(remaining(self.deadline)?))?;
+            .set_read_timeout(Some(time_until(self.deadline)?))?;
         self.client.read(buffer)
     }
 }
 
-fn remaining(deadline: Instant) -> io::Result<Duration> {
+fn time_until(deadline: Instant) -> io::Result<Duration> {
     let time_left = deadline.saturating_duration_since(Instant::now());
     if time_left.is_zero() {
         Err(io::ErrorKind::TimedOut.into())
@@ -446,7 +446,7 @@ fn connect(run: &Path, files: &EngineFiles) -> io::Result<UnixStream> {
     Ok(client)
 }
 
-fn failure_kind(exit: &Value) -> FailureKind {
+fn failure_kind_from_exit_code(exit: &Value) -> FailureKind {
     use FailureKind::{Differs, Failed, Refused, TimedOut, Unreachable, Usage};
     let kinds = [Failed, Usage, Refused, TimedOut, Differs, Unreachable];
     kinds
@@ -455,7 +455,7 @@ fn failure_kind(exit: &Value) -> FailureKind {
         .unwrap_or(Failed)
 }
 
-fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) -> Failure {
+fn describe_call_error(run: &Path, name: &str, timeout: Duration, error: &io::Error) -> Failure {
     use io::ErrorKind::{
         ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, TimedOut, UnexpectedEof,
         WouldBlock,
@@ -505,7 +505,7 @@ fn call_failure(run: &Path, name: &str, timeout: Duration, error: &io::Error) ->
 }
 
 /// Returns the sorted names of the running engines.
-pub fn list(run: &Path) -> Vec<String> {
+pub fn list_running_engines(run: &Path) -> Vec<String> {
     let Ok(entries) = fs::read_dir(run) else {
         return Vec::new();
     };
@@ -542,8 +542,8 @@ const MAX_STEM_LEN: usize = 60;
 const TRUNCATED_PREFIX_LEN: usize = 36;
 
 /// Returns the file name, without extension, of the files of replica `name`.
-pub fn stem(name: &str) -> String {
-    let encoded = encode(name);
+pub fn encode_file_stem(name: &str) -> String {
+    let encoded = percent_encode(name);
     if encoded.len() <= MAX_STEM_LEN {
         return encoded;
     }
@@ -574,7 +574,7 @@ pub fn decode_stem(stem: &str) -> Option<String> {
     String::from_utf8(bytes).ok()
 }
 
-fn encode(name: &str) -> String {
+fn percent_encode(name: &str) -> String {
     let mut encoded = String::with_capacity(name.len());
     for (at, byte) in name.bytes().enumerate() {
         let plain =
@@ -599,7 +599,7 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(20);
 
-    fn echo(request: Value) -> Result<Value, Failure> {
+    fn echo_request(request: Value) -> Result<Value, Failure> {
         match request["verb"].as_str() {
             Some("refuse") => Err(Failure::new(FailureKind::Refused, "a", "b", "c")),
             None => Err(invalid_request("the verb is missing")),
@@ -608,13 +608,13 @@ mod tests {
     }
 
     fn call(run: &Path, name: &str, verb: &str, timeout: Duration) -> Result<Value, Failure> {
-        super::call(run, name, &json!({ "verb": verb }), timeout)
+        super::call_engine(run, name, &json!({ "verb": verb }), timeout)
     }
 
     #[test]
     fn responses_and_failures_round_trip() {
         let temp = tempfile::tempdir().unwrap();
-        let control = ControlServer::start(temp.path(), "/a b", echo).unwrap();
+        let control = ControlServer::start(temp.path(), "/a b", echo_request).unwrap();
         assert_eq!(
             call(temp.path(), "/a b", "status", TIMEOUT).unwrap(),
             json!({ "schema": 1, "verb": "status", "args": {} })
@@ -624,9 +624,9 @@ mod tests {
             (failure.kind, failure.to_string().as_str()),
             (FailureKind::Refused, "a: b; c")
         );
-        assert_eq!(list(temp.path()), ["/a b"]);
+        assert_eq!(list_running_engines(temp.path()), ["/a b"]);
         drop(control);
-        assert!(list(temp.path()).is_empty());
+        assert!(list_running_engines(temp.path()).is_empty());
         assert_eq!(
             call(temp.path(), "/a b", "s", TIMEOUT).unwrap_err().kind,
             FailureKind::Unreachable
@@ -634,25 +634,27 @@ mod tests {
     }
 
     #[test]
-    fn name_is_exclusive_until_released() {
+    fn engine_name_is_exclusive_until_released() {
         let temp = tempfile::tempdir().unwrap();
-        let first = ControlServer::start(temp.path(), "n", echo).unwrap();
-        let refused = ControlServer::start(temp.path(), "n", echo).err().unwrap();
+        let first = ControlServer::start(temp.path(), "n", echo_request).unwrap();
+        let refused = ControlServer::start(temp.path(), "n", echo_request)
+            .err()
+            .unwrap();
         assert_eq!(refused.kind, FailureKind::Refused);
-        let _other = ControlServer::start(temp.path(), "m", echo).unwrap();
-        assert_eq!(list(temp.path()), ["m", "n"]);
+        let _other = ControlServer::start(temp.path(), "m", echo_request).unwrap();
+        assert_eq!(list_running_engines(temp.path()), ["m", "n"]);
         drop(first);
-        ControlServer::start(temp.path(), "n", echo).unwrap();
+        ControlServer::start(temp.path(), "n", echo_request).unwrap();
     }
 
     #[test]
     fn stale_socket_is_unreachable_and_replaced() {
         let temp = tempfile::tempdir().unwrap();
         drop(UnixListener::bind(temp.path().join("n.sock")).unwrap());
-        assert!(list(temp.path()).is_empty());
+        assert!(list_running_engines(temp.path()).is_empty());
         let failure = call(temp.path(), "n", "s", TIMEOUT).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Unreachable);
-        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let _control = ControlServer::start(temp.path(), "n", echo_request).unwrap();
         call(temp.path(), "n", "s", TIMEOUT).unwrap();
     }
 
@@ -661,9 +663,9 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let run = temp.path().join("r".repeat(150));
         let name = format!("/{}", "n".repeat(300));
-        let _control = ControlServer::start(&run, &name, echo).unwrap();
+        let _control = ControlServer::start(&run, &name, echo_request).unwrap();
         call(&run, &name, "s", TIMEOUT).unwrap();
-        assert_eq!(list(&run), [name]);
+        assert_eq!(list_running_engines(&run), [name]);
     }
 
     #[test]
@@ -684,10 +686,10 @@ mod tests {
     #[test]
     fn excess_clients_and_oversized_lines_are_rejected() {
         let temp = tempfile::tempdir().unwrap();
-        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let _control = ControlServer::start(temp.path(), "n", echo_request).unwrap();
         let files = EngineFiles::new(temp.path(), "n");
         let request = |client: &UnixStream| {
-            send(client, &json!({ "schema": 1, "verb": "s" })).unwrap();
+            send_json_line(client, &json!({ "schema": 1, "verb": "s" })).unwrap();
             read_line(&mut BufReader::new(client)).unwrap().unwrap()
         };
         let mut clients: Vec<UnixStream> = (0..CONTROL_CLIENTS)
@@ -711,7 +713,7 @@ mod tests {
     #[test]
     fn invalid_requests_get_a_usage_error() {
         let temp = tempfile::tempdir().unwrap();
-        let _control = ControlServer::start(temp.path(), "n", echo).unwrap();
+        let _control = ControlServer::start(temp.path(), "n", echo_request).unwrap();
         let mut client = connect(temp.path(), &EngineFiles::new(temp.path(), "n")).unwrap();
         for line in [
             "nonsense\n",
@@ -727,25 +729,28 @@ mod tests {
     }
 
     #[test]
-    fn plain_names_stay_and_paths_become_file_names() {
-        assert_eq!(stem("data-1.x"), "data-1.x");
-        assert_eq!(stem("/var/lib"), "%2Fvar%2Flib");
-        assert_eq!(stem(".."), "%2E.");
-        assert!(!stem("").is_empty());
+    fn stem_encoding_escapes_only_special_characters() {
+        assert_eq!(encode_file_stem("data-1.x"), "data-1.x");
+        assert_eq!(encode_file_stem("/var/lib"), "%2Fvar%2Flib");
+        assert_eq!(encode_file_stem(".."), "%2E.");
+        assert!(!encode_file_stem("").is_empty());
     }
 
     #[test]
     fn names_round_trip_through_stems() {
         for original in ["a", "/var/lib/a b", "~x", "%41", "\u{e9}\n"] {
-            assert_eq!(decode_stem(&stem(original)).as_deref(), Some(original));
+            assert_eq!(
+                decode_stem(&encode_file_stem(original)).as_deref(),
+                Some(original)
+            );
         }
         assert_eq!(decode_stem("a%4"), None);
     }
 
     #[test]
     fn long_names_are_truncated_and_stay_distinct() {
-        let one = stem(&format!("/{}1", "d".repeat(300)));
-        let two = stem(&format!("/{}2", "d".repeat(300)));
+        let one = encode_file_stem(&format!("/{}1", "d".repeat(300)));
+        let two = encode_file_stem(&format!("/{}2", "d".repeat(300)));
         assert!(one.len() <= MAX_STEM_LEN && one != two);
         assert_eq!(decode_stem(&one), None);
     }

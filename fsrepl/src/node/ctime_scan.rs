@@ -57,7 +57,7 @@ pub fn record_stop(meta_dir: &OwnedFd) -> Sys<()> {
 pub fn record_start(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
     let after = match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => ctime(&stat),
-        Err(Errno::NOENT) => return Marker::Unscanned.list(meta_dir),
+        Err(Errno::NOENT) => return Marker::Unscanned.list_spans(meta_dir),
         Err(err) => return Err(err),
     };
     let before = create_marker(meta_dir, STARTED)?;
@@ -69,23 +69,23 @@ pub fn record_start(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
         rustix::fs::unlinkat(meta_dir, STOPPED, AtFlags::empty())?;
     }
     rustix::fs::fsync(meta_dir)?;
-    Marker::Unscanned.list(meta_dir)
+    Marker::Unscanned.list_spans(meta_dir)
 }
 
 /// Returns the period from the epoch until now.
-pub(super) fn until_now(meta_dir: &OwnedFd) -> Sys<Span> {
+pub(super) fn span_until_now(meta_dir: &OwnedFd) -> Sys<Span> {
     Ok(Span {
         after: Timestamp::default(),
         before: create_marker(meta_dir, STARTED)?,
     })
 }
 
-/// Returns the period from `back` ago until now.
-fn recent_span(meta_dir: &OwnedFd, back: Duration) -> Sys<Span> {
+/// Returns the period of the given length that ends now.
+fn recent_span(meta_dir: &OwnedFd, duration: Duration) -> Sys<Span> {
     let before = create_marker(meta_dir, STARTED)?;
     Ok(Span {
         after: Timestamp {
-            sec: before.sec - back.as_secs() as i64,
+            sec: before.sec - duration.as_secs() as i64,
             ..before
         },
         before,
@@ -132,14 +132,14 @@ pub struct ScanResult {
 ///
 /// # Errors
 /// A directory cannot be read.
-pub fn scan(
+pub fn scan_for_changes(
     objects: &Objects,
     spans: &[Span],
     stop: &AtomicBool,
     mut mark: impl FnMut(ObjectId, Kind),
 ) -> Sys<ScanResult> {
     crate::faults::delay("UNDERSTUDY_TEST_SCAN_DELAY");
-    credentials::as_root();
+    credentials::switch_to_root();
     let mut result = ScanResult::default();
     let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));
     let root = rustix::io::dup(objects.root())?;
@@ -174,7 +174,7 @@ pub fn scan(
         if !is_modified && kind != Kind::Directory {
             continue;
         }
-        let id = match objects.identify(dir.as_fd(), *parent, &name, &stat) {
+        let id = match objects.find_or_assign_id(dir.as_fd(), *parent, &name, &stat) {
             // The entry was removed concurrently, or is the mount point of another file system.
             Err(Errno::NOENT | Errno::STALE | Errno::XDEV) => continue,
             other => other?,
@@ -289,7 +289,7 @@ mod tests {
         fs::write(root.join("same"), "by the application, later").unwrap();
         let objects = Objects::new(open(root)).unwrap();
         let mut marked = Vec::new();
-        let found = scan(&objects, &spans, &AtomicBool::new(false), |_, kind| {
+        let found = scan_for_changes(&objects, &spans, &AtomicBool::new(false), |_, kind| {
             marked.push(kind)
         })
         .unwrap();
@@ -309,7 +309,7 @@ mod tests {
             spans,
             "an interrupted scan is repeated"
         );
-        Marker::Unscanned.remove(&meta_dir, &spans);
+        Marker::Unscanned.remove_for_spans(&meta_dir, &spans);
         assert_eq!(
             record_start(&meta_dir).unwrap(),
             [],

@@ -42,7 +42,7 @@ struct DirtyParts {
 }
 
 /// Computes the estimate for `dirty`.
-pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
+pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     let mut estimate = Estimate {
         marks: dirty.len() as u64,
         ..Estimate::default()
@@ -54,7 +54,7 @@ pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
     let mut touched: FxHashMap<u64, DirtyParts> = FxHashMap::default();
     let mut spans = FxHashSet::default();
     for key in dirty.keys() {
-        let (first, last) = key.objects();
+        let (first, last) = key.object_id_range();
         if key.level() > Level::Object {
             spans.insert((first, last, key.aspect()));
             continue;
@@ -63,7 +63,7 @@ pub fn estimate(objects: &Objects, dirty: &DirtySet) -> Estimate {
             touched.entry(first.0).or_default(),
             key.aspect(),
             key.level() == Level::Extent,
-            key.bytes().1,
+            key.byte_range().1,
         );
     }
     let new_ids = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
@@ -150,18 +150,18 @@ mod tests {
             let stat = statat(objects.root(), name, AtFlags::empty()).unwrap();
             ids.push(
                 objects
-                    .identify(objects.root(), ObjectId::ROOT, name, &stat)
+                    .find_or_assign_id(objects.root(), ObjectId::ROOT, name, &stat)
                     .unwrap(),
             );
         }
         let keys = [
-            RegionKey::extent(ids[0], 0),
-            RegionKey::object(Aspect::Content, ids[1]),
-            RegionKey::object(Aspect::Attrs, ids[2]),
-            RegionKey::object(Aspect::Entries, ObjectId::ROOT),
-            RegionKey::object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
+            RegionKey::for_extent(ids[0], 0),
+            RegionKey::for_object(Aspect::Content, ids[1]),
+            RegionKey::for_object(Aspect::Attrs, ids[2]),
+            RegionKey::for_object(Aspect::Entries, ObjectId::ROOT),
+            RegionKey::for_object(Aspect::Content, ObjectId(ids[0].0 + 1_000_000)),
         ];
-        let found = estimate(&objects, &DirtySet::new(keys, ids[2]));
+        let found = estimate_resync(&objects, &DirtySet::new(keys, ids[2]));
         let expected = Estimate {
             marks: 5,
             directories: 1,
@@ -171,6 +171,6 @@ mod tests {
             ..Estimate::default()
         };
         assert_eq!(found, expected);
-        assert!(estimate(&objects, &DirtySet::everything()).everything);
+        assert!(estimate_resync(&objects, &DirtySet::everything()).everything);
     }
 }

@@ -14,7 +14,7 @@ const FILE: &str = "excluded";
 const TEMP_FILE: &str = "excluded.new";
 const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
-fn load(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
+fn load_patterns(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
     let file = match openat(meta_dir, FILE, OPEN, Mode::empty()) {
         Err(Errno::NOENT) => return Ok(Vec::new()),
         other => File::from(other?),
@@ -30,16 +30,19 @@ fn load(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
 }
 
 /// Returns the recorded patterns that `patterns` does not contain.
-pub(super) fn removed_patterns(meta_dir: &OwnedFd, patterns: &[String]) -> io::Result<Vec<String>> {
-    let mut recorded = load(meta_dir)?;
+pub(super) fn find_removed_patterns(
+    meta_dir: &OwnedFd,
+    patterns: &[String],
+) -> io::Result<Vec<String>> {
+    let mut recorded = load_patterns(meta_dir)?;
     recorded.retain(|pattern| !patterns.contains(pattern));
     Ok(recorded)
 }
 
 /// Records `patterns` durably. A failure is only logged: a full disk must not prevent the resync
 /// that frees space, and the next session tries again.
-pub(super) fn record(meta_dir: &OwnedFd, patterns: &[String]) {
-    if load(meta_dir).is_ok_and(|recorded| recorded == patterns) {
+pub(super) fn record_patterns(meta_dir: &OwnedFd, patterns: &[String]) {
+    if load_patterns(meta_dir).is_ok_and(|recorded| recorded == patterns) {
         return;
     }
     let write = || -> io::Result<()> {

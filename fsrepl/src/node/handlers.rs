@@ -8,7 +8,7 @@ use super::api::{
 };
 use super::change::IdentityChange;
 use super::conflict_commands;
-use super::estimate::estimate;
+use super::estimate::estimate_resync;
 use super::identity::create_meta_dir;
 use super::supervise::PrimaryShared;
 use crate::limits::MAX_WATCH_TIMEOUT;
@@ -24,11 +24,11 @@ use std::time::{Duration, SystemTime};
 use uuid::Uuid;
 
 /// Formats a time as RFC 3339 with milliseconds.
-pub(super) fn rfc3339(time: SystemTime) -> String {
+pub(super) fn format_rfc3339(time: SystemTime) -> String {
     humantime::format_rfc3339_millis(time).to_string()
 }
 
-fn resync_progress(shared: &PrimaryShared) -> Option<Resync> {
+fn read_resync_progress(shared: &PrimaryShared) -> Option<Resync> {
     let progress = shared.progress.lock();
     let progress = progress.as_ref()?;
     let get = |value: &std::sync::atomic::AtomicU64| value.load(Relaxed);
@@ -43,8 +43,8 @@ fn resync_progress(shared: &PrimaryShared) -> Option<Resync> {
         bytes_sent: get(&progress.bytes.2),
         files_total: get(&progress.files.0),
         files_done: get(&progress.files.1),
-        rate_bytes_per_second: progress.rate(),
-        eta_seconds: progress.eta(),
+        rate_bytes_per_second: progress.bytes_per_second(),
+        eta_seconds: progress.estimate_remaining_seconds(),
     })
 }
 
@@ -53,11 +53,11 @@ pub(super) fn handle_primary_request(
     request: Request,
 ) -> Result<Value, Failure> {
     match request {
-        Request::Status {} => encode_response(status(shared)),
+        Request::Status {} => encode_response(build_status(shared)),
         Request::Watch { seen, wait_ms } => {
-            encode_response(watch(shared, seen, watch_timeout(wait_ms)))
+            encode_response(wait_for_view(shared, seen, clamp_watch_timeout(wait_ms)))
         }
-        Request::Record { change } => encode_response(record(shared, &change)?),
+        Request::Record { change } => encode_response(record_identity_change(shared, &change)?),
         Request::Fence {} => {
             tracing::warn!(
                 "this node has been fenced: all file system requests now fail with an error"
@@ -65,23 +65,25 @@ pub(super) fn handle_primary_request(
             shared.fence();
             encode_response(DONE)
         }
-        Request::Degrade { from } => degrade(shared, from),
-        Request::Renew { from } => encode_response(renew(shared, from)?),
+        Request::Degrade { from } => handle_degrade_request(shared, from),
+        Request::Renew { from } => encode_response(handle_renew_request(shared, from)?),
         Request::ConnectNow {} => {
             shared.retry.set();
             encode_response(DONE)
         }
-        Request::Sync {} => encode_response(sync(shared)?),
-        Request::Estimate {} => encode_response(estimate(
-            &shared.volume.objects,
-            &shared.activity_log.dirty(),
+        Request::Sync {} => encode_response(flush_all_writes(shared)?),
+        Request::Estimate {} => encode_response(estimate_resync(
+            &shared.replicated_dir.objects,
+            &shared.activity_log.dirty_regions(),
         )),
         Request::Resync { full: true } => {
             super::verify::start_job(shared, VerifyRequest::full_resync())
                 .and(encode_response(DONE))
         }
         Request::Resync { full: false } => {
-            shared.primary.drop_peer("a resync was requested", "asked");
+            shared
+                .primary
+                .disconnect_peer("a resync was requested", "asked");
             // Without a session, the next attempt would otherwise wait for the reconnect backoff.
             shared.retry.set();
             encode_response(DONE)
@@ -94,13 +96,13 @@ pub(super) fn handle_primary_request(
             last_sync: shared.identity.lock().last_sync.clone(),
             pending: Vec::new(),
         }),
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export(
+        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
             &open_meta_dir(shared)?,
             (&id, &shared.options.dir),
             &to,
         )?),
         Request::KeptRemove { id } => {
-            let removed = conflict_commands::remove(&open_meta_dir(shared)?, &id);
+            let removed = conflict_commands::remove_copy(&open_meta_dir(shared)?, &id);
             shared.status.notify_watchers();
             removed.and(encode_response(DONE))
         }
@@ -111,13 +113,13 @@ pub(super) fn handle_primary_request(
         }),
         Request::Verify(request) => encode_response(super::verify::start_job(shared, request)?),
         Request::VerifyRelease {} => {
-            shared.verify.release();
+            shared.verify.resume_paused_repair();
             encode_response(DONE)
         }
         Request::VerifyPoll {} => encode_response(shared.verify.status()?),
         Request::VerifyStop {} => encode_response(VerifyStopped {
             schema: SCHEMA,
-            stopped: shared.verify.stop(),
+            stopped: shared.verify.request_stop(),
         }),
         Request::Quiesce {} | Request::KeptRestore { .. } => Err(Failure::new(
             FailureKind::Refused,
@@ -131,7 +133,7 @@ pub(super) fn handle_primary_request(
 fn list_conflict_copies(shared: &Arc<PrimaryShared>) -> Vec<ConflictCopyInfo> {
     open_meta_dir(shared).map_or_else(
         |_| Vec::new(),
-        |meta_dir| conflict_commands::list(&meta_dir, &shared.options.dir),
+        |meta_dir| conflict_commands::list_copies(&meta_dir, &shared.options.dir),
     )
 }
 
@@ -140,14 +142,14 @@ fn open_meta_dir(shared: &Arc<PrimaryShared>) -> Result<OwnedFd, Failure> {
 }
 
 /// Returns the timeout of a long-poll request, limited to [`MAX_WATCH_TIMEOUT`].
-pub(super) fn watch_timeout(wait_ms: u64) -> Duration {
+pub(super) fn clamp_watch_timeout(wait_ms: u64) -> Duration {
     Duration::from_millis(wait_ms).min(MAX_WATCH_TIMEOUT)
 }
 
-fn watch(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineView {
+fn wait_for_view(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineView {
     let version = shared.status.wait_for_change(seen, timeout);
-    // Read this before the state, because the state changes before the suspended replies are
-    // released.
+    // Read the I/O suspension before the state, because the state changes before the suspended
+    // replies are released.
     let suspension = shared
         .suspension
         .lock()
@@ -177,15 +179,15 @@ fn watch(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineVie
         is_retired: shared.fenced.load(SeqCst),
         suspension,
         notices: shared.status.notices(),
-        kept: conflict_commands::summarize_newest(list_conflict_copies(shared)),
-        resync: resync_progress(shared),
+        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared)),
+        resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
-        ..base_view(version, line, since)
+        ..build_base_view(version, line, since)
     }
 }
 
 /// Returns the fields of a [`EngineView`] that are common to the primary and the secondary.
-pub(super) fn base_view(version: u64, line: StateLine, since: SystemTime) -> EngineView {
+pub(super) fn build_base_view(version: u64, line: StateLine, since: SystemTime) -> EngineView {
     EngineView {
         version,
         pid: std::process::id(),
@@ -195,7 +197,7 @@ pub(super) fn base_view(version: u64, line: StateLine, since: SystemTime) -> Eng
         reason: line.reason,
         reason_code: line.reason_code,
         cause: line.cause,
-        since: rfc3339(since),
+        since: format_rfc3339(since),
         ..EngineView::default()
     }
 }
@@ -203,7 +205,7 @@ pub(super) fn base_view(version: u64, line: StateLine, since: SystemTime) -> Eng
 /// Handles the notice that another replica of the module continues degraded from generation `from`.
 /// This replica begins a new generation, unless it has done so already. When this returns, it
 /// acknowledges no further writes as part of the generation that the secondary has.
-fn degrade(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Value, Failure> {
+fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Value, Failure> {
     let identity = shared.identity.lock().clone();
     if identity.current == from {
         shared.request_new_generation(from);
@@ -220,7 +222,7 @@ fn degrade(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Value, Failure> {
 
 /// Handles the request of another replica of the module to continue from generation `from`. Returns
 /// the generation that this replica has begun since, if any, and the generations in between.
-fn renew(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<RenewResponse, Failure> {
+fn handle_renew_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<RenewResponse, Failure> {
     let identity = shared.identity.lock().clone();
     if identity.current == from {
         let (line, _) = shared.status.get();
@@ -253,7 +255,10 @@ fn renew(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<RenewResponse, Failu
 }
 
 /// Durably records an identity change requested by the cluster.
-fn record(shared: &Arc<PrimaryShared>, change: &IdentityChange) -> Result<RecordResponse, Failure> {
+fn record_identity_change(
+    shared: &Arc<PrimaryShared>,
+    change: &IdentityChange,
+) -> Result<RecordResponse, Failure> {
     if change.ends_session() && !shared.fenced.load(SeqCst) {
         let hint = "stop the application and its engine first";
         return Err(Failure::new(
@@ -264,7 +269,7 @@ fn record(shared: &Arc<PrimaryShared>, change: &IdentityChange) -> Result<Record
         ));
     }
     if !change.applies_to(&shared.identity.lock()) {
-        return Err(stale_change(
+        return Err(stale_change_failure(
             "it was meant for another session or generation",
         ));
     }
@@ -275,13 +280,13 @@ fn record(shared: &Arc<PrimaryShared>, change: &IdentityChange) -> Result<Record
     })
 }
 
-pub(super) fn stale_change(reason: &str) -> Failure {
+pub(super) fn stale_change_failure(reason: &str) -> Failure {
     Failure::new(FailureKind::Refused, "cannot record a change", reason, "")
 }
 
-fn status(shared: &Arc<PrimaryShared>) -> Status {
+fn build_status(shared: &Arc<PrimaryShared>) -> Status {
     let (line, since) = shared.status.get();
-    let (seq, acked) = shared.primary.progress();
+    let (seq, acked) = shared.primary.assigned_and_acked_seq();
     let (backlog, age) = shared.primary.backlog();
     let activity_log = shared.activity_log.counters();
     let counters = &shared.primary.counters;
@@ -297,7 +302,7 @@ fn status(shared: &Arc<PrimaryShared>) -> Status {
         ("on_way_operations", backlog.operations as u64),
         ("on_way_bytes", backlog.bytes),
         ("on_way_milliseconds", age.as_millis() as u64),
-        ("objects", shared.volume.objects.table.len() as u64),
+        ("objects", shared.replicated_dir.objects.table.len() as u64),
         ("dirty_log_flushes", activity_log.flushes),
         ("dirty_log_hot_hits", activity_log.active_hits),
         ("dirty_log_slots", activity_log.slots_used),
@@ -306,33 +311,33 @@ fn status(shared: &Arc<PrimaryShared>) -> Status {
         name: shared.options.name.clone(),
         role: "primary".into(),
         directory: shared.options.dir.clone(),
-        peer: shared.options.peer(),
+        peer: shared.options.peer_label(),
         transport: shared.primary.transport(),
         generation: Some(shared.identity.lock().current),
         ack: Some(format!("{:?}", shared.options.ack).to_lowercase()),
-        resync: resync_progress(shared),
+        resync: read_resync_progress(shared),
         verify: shared.verify.summary(),
         kept: list_conflict_copies(shared),
         counters: counters.map(|(key, count)| (key.to_owned(), count)).into(),
-        ..base_status(line, since)
+        ..build_base_status(line, since)
     }
 }
 
 /// Returns the fields of a [`Status`] that are common to the primary and the secondary.
-pub(super) fn base_status(line: StateLine, since: SystemTime) -> Status {
+pub(super) fn build_base_status(line: StateLine, since: SystemTime) -> Status {
     Status {
         schema: SCHEMA,
         state: line.state,
         data: line.data,
         reason: line.reason,
         reason_code: line.reason_code,
-        since: rfc3339(since),
+        since: format_rfc3339(since),
         ..Status::default()
     }
 }
 
 /// Flushes all writes so far to stable storage, on both nodes if the pair is in sync.
-fn sync(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure> {
+fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure> {
     let failed = |err: String| {
         Failure::new(
             FailureKind::Failed,
@@ -341,14 +346,17 @@ fn sync(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure> {
             "see the engine's log",
         )
     };
-    // First, so that the flush below covers these writes. That flush is useful even if they fail.
-    let written_back = shared.writeback.flush(crate::limits::SYNC_TIMEOUT);
-    shared.volume.objects.write_pending_mtimes(0);
+    // Write back pages modified through shared mappings first, so that the flush below covers them.
+    // That flush is useful even if the writeback fails.
+    let written_back = shared
+        .writeback
+        .flush_mapped_pages(crate::limits::SYNC_TIMEOUT);
+    shared.replicated_dir.objects.write_pending_mtimes(0);
     let (sender, receiver) = bounded(1);
     let was_in_sync = shared.primary.mode() == Mode::Mirror;
     shared.primary.request_flush(
         kind::SYNC_ALL,
-        (shared.volume.objects.table.floor(), 0),
+        (shared.replicated_dir.objects.table.id_high_water(), 0),
         sender,
     );
     shared.flush().map_err(|err| failed(err.to_string()))?;

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 const PROTOCOL_VERSION: [u8; 1] = [1];
 
 fn socket_path(run: &Path, name: &str) -> PathBuf {
-    run.join(format!("{}.links", control::stem(name)))
+    run.join(format!("{}.links", control::encode_file_stem(name)))
 }
 
 /// The receiving side, used by an engine or an invitation. [`Receiver::close`] removes the socket

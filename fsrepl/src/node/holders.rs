@@ -88,7 +88,7 @@ impl Holder {
 }
 
 /// Formats a list of processes as one line.
-pub fn describe(holders: &[Holder]) -> String {
+pub fn describe_holders(holders: &[Holder]) -> String {
     let descriptions: Vec<String> = holders.iter().map(Holder::to_string).collect();
     match holders.len() {
         0 => "no process could be identified".to_owned(),
@@ -103,10 +103,10 @@ pub fn describe(holders: &[Holder]) -> String {
 /// may have another path (a container's volume), and the same path may be another directory. Their
 /// own mount tables are therefore used to find where our file systems appear.
 pub fn find_holders(dir: &Path) -> Vec<Holder> {
-    let dir = mounts::resolve(dir).unwrap_or_else(|_| dir.to_path_buf());
+    let dir = mounts::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
     let mut scan = Scan::new(dir);
-    other_pids()
-        .filter_map(|pid| scan.process(pid))
+    list_other_pids()
+        .filter_map(|pid| scan.inspect_process(pid))
         .take(MAX_LISTED_HOLDERS)
         .collect()
 }
@@ -115,7 +115,7 @@ pub fn find_holders(dir: &Path) -> Vec<Holder> {
 /// `dir` in this mount namespace or anywhere in other namespaces, where it may still be mounted
 /// after it was unmounted here. Processes in the directory under the mount, or in a nested mount,
 /// are not included.
-pub fn users_of(device: &str, dir: &Path) -> Vec<Holder> {
+pub fn find_device_users(device: &str, dir: &Path) -> Vec<Holder> {
     let directories = vec![(device.to_owned(), PathBuf::from("/"))];
     let mut scan = Scan {
         directories,
@@ -127,8 +127,8 @@ pub fn users_of(device: &str, dir: &Path) -> Vec<Holder> {
         scan.prefixes
             .insert(namespace_link.into_os_string(), vec![dir.to_path_buf()]);
     }
-    other_pids()
-        .filter_map(|pid| scan.process(pid))
+    list_other_pids()
+        .filter_map(|pid| scan.inspect_process(pid))
         .take(MAX_LISTED_HOLDERS)
         .collect()
 }
@@ -136,7 +136,7 @@ pub fn users_of(device: &str, dir: &Path) -> Vec<Holder> {
 /// Returns the other processes that have files open through the mounts `ids` of the file system
 /// `device`. These mounts were detached while in use and no longer appear in any mount table or
 /// path.
-pub fn users_of_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
+pub fn find_detached_mount_users(device: &str, ids: &[u64]) -> Vec<Holder> {
     if ids.is_empty() {
         return Vec::new();
     }
@@ -159,19 +159,20 @@ pub fn users_of_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
             mount_id_of(entry.file_name()).is_some_and(|mount| ids.contains(&mount))
         });
         // Mount IDs are reused, so check the device too.
-        let open = open.find(|entry| device_of(&entry.path()).as_deref() == Some(device))?;
+        let open =
+            open.find(|entry| device_of_link_target(&entry.path()).as_deref() == Some(device))?;
         Some(Holder::from_pid(
             pid,
             HeldBy::Open(fs::read_link(open.path()).ok()?),
         ))
     };
-    other_pids()
+    list_other_pids()
         .filter_map(uses)
         .take(MAX_LISTED_HOLDERS)
         .collect()
 }
 
-fn other_pids() -> impl Iterator<Item = u32> {
+fn list_other_pids() -> impl Iterator<Item = u32> {
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     processes
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
@@ -202,32 +203,32 @@ impl Scan {
             prefixes.insert(namespace_link.into_os_string(), vec![dir.clone()]);
         }
         Scan {
-            directories: device_paths(&dir).unwrap_or_default(),
+            directories: resolve_device_paths(&dir).unwrap_or_default(),
             prefixes,
             program: current_executable(),
             device: None,
         }
     }
 
-    fn process(&mut self, pid: u32) -> Option<Holder> {
+    fn inspect_process(&mut self, pid: u32) -> Option<Holder> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let (program, device) = (self.program.clone(), self.device.clone());
-        let how = find_use(
+        let how = find_directory_use(
             &process,
-            self.prefixes_of(&process)?,
+            self.path_prefixes_for_process(&process)?,
             program.as_deref(),
             device.as_deref(),
         )?;
         Some(Holder::from_pid(pid, how))
     }
 
-    fn prefixes_of(&mut self, process: &Path) -> Option<&[PathBuf]> {
+    fn path_prefixes_for_process(&mut self, process: &Path) -> Option<&[PathBuf]> {
         let namespace = fs::read_link(process.join("ns/mnt")).ok()?.into_os_string();
         let seen = self.prefixes.entry(namespace).or_insert_with(|| {
-            let mounts = mounts::read(&process.join("mountinfo")).unwrap_or_default();
+            let mounts = mounts::read_mountinfo(&process.join("mountinfo")).unwrap_or_default();
             self.directories
                 .iter()
-                .flat_map(|directory| visible_paths(directory, &mounts))
+                .flat_map(|directory| find_visible_paths(directory, &mounts))
                 .collect()
         });
         Some(seen)
@@ -236,9 +237,9 @@ impl Scan {
 
 /// Returns the directories that `dir` refers to: the one in the file system that contains it, and
 /// the root of every mount stacked on it.
-fn device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
-    let mounts = mounts::list()?;
-    let mut directories: Vec<DevicePath> = mounts::stack(&mounts, dir)?
+fn resolve_device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
+    let mounts = mounts::list_mounts()?;
+    let mut directories: Vec<DevicePath> = mounts::mounts_stacked_on(&mounts, dir)?
         .into_iter()
         .map(|m| (m.device.clone(), m.root.clone()))
         .collect();
@@ -252,7 +253,7 @@ fn device_paths(dir: &Path) -> io::Result<Vec<DevicePath>> {
 }
 
 /// Returns every path at which the given directory, or a part of it, is visible in a mount table.
-fn visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
+fn find_visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> {
     let of_device = mounts.iter().filter(|m| m.device == *device);
     of_device
         .filter_map(|mount| {
@@ -273,7 +274,7 @@ fn visible_paths((device, root): &DevicePath, mounts: &[Mount]) -> Vec<PathBuf> 
         .collect()
 }
 
-fn find_use(
+fn find_directory_use(
     process: &Path,
     prefixes: &[PathBuf],
     program: Option<&Path>,
@@ -285,8 +286,9 @@ fn find_use(
         || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
     // Match the path first, so that unrelated files, which may be on an unresponsive server, are
     // never accessed.
-    let is_on_device =
-        |link: &Path| device.is_none_or(|device| device_of(link).as_deref() == Some(device));
+    let is_on_device = |link: &Path| {
+        device.is_none_or(|device| device_of_link_target(link).as_deref() == Some(device))
+    };
     let matching_target = |link: PathBuf| {
         let path = fs::read_link(&link)
             .ok()
@@ -319,7 +321,7 @@ fn find_use(
 
 /// Returns the device of the target of a `/proc` link, from cached attributes. No FUSE request is
 /// sent, because the engine may be gone.
-fn device_of(link: &Path) -> Option<String> {
+fn device_of_link_target(link: &Path) -> Option<String> {
     let found = statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE).ok()?;
     Some(format!("{}:{}", found.stx_dev_major, found.stx_dev_minor))
 }
@@ -341,9 +343,9 @@ fn find_mapping(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Opti
     let paths = table.split(|&byte| byte == b'\n').filter_map(|line| {
         let start = line.iter().position(|&byte| byte == b'/')?;
         device
-            .is_none_or(|device| maps_device(&line[..start]).as_deref() == Some(device))
+            .is_none_or(|device| parse_maps_device(&line[..start]).as_deref() == Some(device))
             .then_some(())?;
-        Some(mounts::unescape(&line[start..]))
+        Some(mounts::unescape_path(&line[start..]))
     });
     paths
         .into_iter()
@@ -351,7 +353,7 @@ fn find_mapping(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Opti
 }
 
 /// Parses the device from the fourth field of a `maps` line (hexadecimal, such as `fd:01`).
-fn maps_device(head: &[u8]) -> Option<String> {
+fn parse_maps_device(head: &[u8]) -> Option<String> {
     let (major, minor) = std::str::from_utf8(head)
         .ok()?
         .split_whitespace()
@@ -364,7 +366,7 @@ fn maps_device(head: &[u8]) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::in_private_mounts;
+    use crate::sys::run_in_private_mount_namespace;
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::io::Write;
     use std::process::{Child, Command, Stdio};
@@ -373,7 +375,7 @@ mod tests {
     struct TestProcess(Child);
 
     impl TestProcess {
-        fn shell(script: &str, at: &Path) -> TestProcess {
+        fn spawn_shell(script: &str, at: &Path) -> TestProcess {
             let script = format!("{script}; echo set; read wait");
             let mut shell = Command::new("sh");
             shell
@@ -400,9 +402,9 @@ mod tests {
         }
     }
 
-    fn single_holder(dir: &Path) -> Holder {
+    fn expect_single_holder(dir: &Path) -> Holder {
         let found = find_holders(dir);
-        assert_eq!(found.len(), 1, "{}", describe(&found));
+        assert_eq!(found.len(), 1, "{}", describe_holders(&found));
         found.into_iter().next().unwrap()
     }
 
@@ -413,17 +415,17 @@ mod tests {
         assert_eq!(find_holders(&dir), []);
         fs::create_dir(dir.join("sub")).unwrap();
         {
-            let other = TestProcess::shell("true", &dir.join("sub"));
-            let holder = single_holder(&dir);
+            let other = TestProcess::spawn_shell("true", &dir.join("sub"));
+            let holder = expect_single_holder(&dir);
             assert_eq!((holder.pid, holder.command.as_str()), (other.0.id(), "sh"));
             assert_eq!(holder.how, HeldBy::WorkingDirectory(dir.join("sub")));
         }
-        let _other = TestProcess::shell(
+        let _other = TestProcess::spawn_shell(
             &format!("exec 5>{0}/file; rm {0}/file", dir.display()),
             Path::new("/"),
         );
         assert_eq!(
-            single_holder(&dir).how,
+            expect_single_holder(&dir).how,
             HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display())))
         );
         assert_eq!(find_holders(&dir.join("sub")), []);
@@ -439,7 +441,10 @@ mod tests {
             .spawn()
             .unwrap();
         let other = TestProcess(child);
-        assert_eq!(single_holder(&dir).how, HeldBy::Program(dir.join("cat")));
+        assert_eq!(
+            expect_single_holder(&dir).how,
+            HeldBy::Program(dir.join("cat"))
+        );
         let maps = PathBuf::from(format!("/proc/{}/maps", other.0.id()));
         assert_eq!(
             find_mapping(&maps, std::slice::from_ref(&dir), None),
@@ -454,30 +459,33 @@ mod tests {
         let (dir, volume) = (base.join("data"), base.join("volume"));
         fs::create_dir(&dir).unwrap();
         fs::create_dir(&volume).unwrap();
-        let _inside = in_private_mounts(|| {
+        let _inside = run_in_private_mount_namespace(|| {
             mount_bind(&dir, &volume).unwrap();
-            TestProcess::shell("true", &volume)
+            TestProcess::spawn_shell("true", &volume)
         });
-        assert_eq!(single_holder(&dir).how, HeldBy::WorkingDirectory(volume));
+        assert_eq!(
+            expect_single_holder(&dir).how,
+            HeldBy::WorkingDirectory(volume)
+        );
     }
 
     /// A process in the directory under a mount, or in a nested mount, does not use the mounted
     /// file system itself.
     #[test]
-    fn users_of_ignores_covered_and_nested_mounts() {
+    fn device_users_exclude_covered_and_nested_mounts() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
-        let under_mount = TestProcess::shell("true", &dir);
-        in_private_mounts(|| {
+        let under_mount = TestProcess::spawn_shell("true", &dir);
+        run_in_private_mount_namespace(|| {
             let tmpfs = |at: &Path| mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
             tmpfs(&dir);
             fs::create_dir_all(dir.join("sub")).unwrap();
             tmpfs(&dir.join("sub"));
-            let device = device_of(&dir).unwrap();
-            let _inside = TestProcess::shell("true", &dir.join("sub"));
-            assert_eq!(users_of(&device, &dir), []);
-            let shell = TestProcess::shell("true", &dir);
-            let found = users_of(&device, &dir);
+            let device = device_of_link_target(&dir).unwrap();
+            let _inside = TestProcess::spawn_shell("true", &dir.join("sub"));
+            assert_eq!(find_device_users(&device, &dir), []);
+            let shell = TestProcess::spawn_shell("true", &dir);
+            let found = find_device_users(&device, &dir);
             assert_eq!(
                 found.iter().map(|holder| holder.pid).collect::<Vec<_>>(),
                 [shell.0.id()],
@@ -515,9 +523,9 @@ mod tests {
     fn same_path_in_another_namespace_does_not_match() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
-        let _inside = in_private_mounts(|| {
+        let _inside = run_in_private_mount_namespace(|| {
             mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
-            TestProcess::shell("true", &dir)
+            TestProcess::spawn_shell("true", &dir)
         });
         assert_eq!(find_holders(&dir), []);
     }
@@ -531,7 +539,7 @@ mod tests {
             how: HeldBy::WorkingDirectory("/data/x".into()),
         };
         assert_eq!(
-            describe(&[holder]),
+            describe_holders(&[holder]),
             "bash (pid 812: working directory /data/x, user alice)"
         );
         assert_eq!(Holder::from_pid(1, HeldBy::Root("/".into())).user, "root");

@@ -1,4 +1,5 @@
-//! Durable records about the periods in which no engine held the directory.
+//! Durable records about the periods in which no engine was running, so that the directory could be
+//! modified without replication.
 //!
 //! A marker is an empty file in `.understudy` whose name contains the period, so it needs no data
 //! block on a full disk. The names are described in `docs/formats.md`.
@@ -46,7 +47,7 @@ impl Marker {
         format!("{}{}_{}", self.prefix(), stamp(after), stamp(before))
     }
 
-    fn parse(self, name: &str) -> Option<Span> {
+    fn parse_file_name(self, name: &str) -> Option<Span> {
         let stamp = |text: &str| {
             let (sec, nsec) = text.split_once('.')?;
             Some(Timestamp {
@@ -62,16 +63,16 @@ impl Marker {
     }
 
     /// Returns the periods that have this marker.
-    pub(super) fn list(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
+    pub(super) fn list_spans(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
         let names = list_names(meta_dir)?;
         let spans = names
             .iter()
-            .filter_map(|name| self.parse(name.to_str().ok()?));
+            .filter_map(|name| self.parse_file_name(name.to_str().ok()?));
         Ok(spans.collect())
     }
 
     /// Sets this marker for `spans`, durably.
-    pub(super) fn add(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
+    pub(super) fn set_for_spans(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for span in spans {
             crate::faults::step("marker-create")?;
@@ -83,7 +84,7 @@ impl Marker {
 
     /// Removes this marker from `spans`. A failure is only logged, because a leftover marker costs
     /// at most another scan or another conflict copy.
-    pub(super) fn remove(self, meta_dir: &OwnedFd, spans: &[Span]) {
+    pub(super) fn remove_for_spans(self, meta_dir: &OwnedFd, spans: &[Span]) {
         for span in spans {
             let name = self.file_name(*span);
             let removed = crate::faults::step("marker-remove")

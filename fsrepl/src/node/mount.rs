@@ -24,14 +24,14 @@ use std::sync::mpsc;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
 /// ensures that no process uses the directory, and opens private access to its files.
-pub(super) fn take_over(dir: &Path, report: &Reporter) -> Result<PrivateTree, Failure> {
-    privilege::check(true)?;
+pub(super) fn take_over_directory(dir: &Path, report: &Reporter) -> Result<PrivateTree, Failure> {
+    privilege::check_prerequisites(true)?;
     for removed in remove_stale_mounts(dir)? {
         report(EngineEvent::Notice(removed));
     }
     ensure_not_in_use(dir)?;
     let tree = PrivateTree::open(dir)?;
-    privilege::protect();
+    privilege::protect_process();
     Ok(tree)
 }
 
@@ -49,7 +49,7 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
     if holders.is_empty() {
         return Ok(());
     }
-    let reason = format!("it is in use by {}", holders::describe(&holders));
+    let reason = format!("it is in use by {}", holders::describe_holders(&holders));
     let hint = "stop these processes first (a service with `systemctl disable --now` on both \
          servers): files that they have open would not be replicated";
     Err(Failure::new(
@@ -75,7 +75,7 @@ pub(super) fn open_replicated_dir(
         )
     })?;
     let root = tree
-        .duplicate()
+        .duplicate_root_fd()
         .map_err(|err| replication_failure(&options.dir, err))?;
     let objects = match meta_dir {
         Some(meta_dir) => {
@@ -125,14 +125,14 @@ pub(super) fn unmount(
             Err(Errno::BUSY | Errno::INVAL) => {}
             Err(err) => return Err(replication_failure(dir, err)),
         }
-        // A use that belongs to no process, such as a request in flight, is usually gone at the
-        // next attempt, so do not scan at first.
+        // A reference to the mount that belongs to no process, such as a request in flight, is
+        // usually gone at the next attempt, so do not search for processes at first.
         let users = if pause < UNMOUNT_BACKOFF.1 {
             Vec::new()
         } else {
             holders::find_holders(dir)
         };
-        let description = holders::describe(&users);
+        let description = holders::describe_holders(&users);
         if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
                 "{} is still in use by {description}: stop them, or send the signal again to \
@@ -158,7 +158,7 @@ pub(super) fn unmount(
         .join()
         .map_err(|err| replication_failure(dir, err))?;
     Ok(users.map(|users| {
-        let err = format!("it was in use by {}", holders::describe(&users));
+        let err = format!("it was in use by {}", holders::describe_holders(&users));
         Failure::new(
             FailureKind::Failed,
             format!("{} was forcibly unmounted", dir.display()),
@@ -183,18 +183,20 @@ fn disconnect_mount_copies(
 ) -> Result<Option<Vec<holders::Holder>>, Failure> {
     let mut reported = false;
     while !fuse_mount.has_exited() {
-        let mut users = holders::users_of(fuse_mount.device(), dir);
-        users.extend(holders::users_of_mounts(
+        let mut users = holders::find_device_users(fuse_mount.device(), dir);
+        users.extend(holders::find_detached_mount_users(
             fuse_mount.device(),
             detached_mounts,
         ));
         if users.is_empty() {
             // Before Linux 6.16, unmapping a file only queues its dirty pages, and the end of the
             // connection discards the queue. `writeback` has kept the connection open until now.
-            let drained = fuse_mount.drain(LEAVE_TIMEOUT).unwrap_or_else(|err| {
-                tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
-                true
-            });
+            let drained = fuse_mount
+                .wait_for_pending_requests(LEAVE_TIMEOUT)
+                .unwrap_or_else(|err| {
+                    tracing::warn!(%err, "cannot check for pending writes of memory-mapped files");
+                    true
+                });
             if !drained {
                 force_disconnect(fuse_mount, writeback, dir, report)?;
                 return Ok(Some(users));
@@ -211,7 +213,7 @@ fn disconnect_mount_copies(
             return Ok(None);
         }
         if !reported {
-            let users = holders::describe(&users);
+            let users = holders::describe_holders(&users);
             let hint = "stop them, or send the signal again to force the unmount";
             report(EngineEvent::Notice(format!(
                 "{} is still in use through a detached mount or another mount namespace by \
@@ -235,7 +237,7 @@ fn force_disconnect(
     dir: &Path,
     report: &Reporter,
 ) -> EngineResult {
-    if let Err(failure) = writeback.flush(FORCED_WRITEBACK_TIMEOUT) {
+    if let Err(failure) = writeback.flush_mapped_pages(FORCED_WRITEBACK_TIMEOUT) {
         report(EngineEvent::Notice(failure.to_string()));
     }
     writeback.stop();
@@ -261,7 +263,7 @@ pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 /// An engine is still alive, a mount cannot be removed, or there are more than [`STALE_MOUNTS`].
 pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
     // A path that does not resolve has no stale mounts. `PrivateTree::open` reports the problem.
-    let Some(dir) = mounts::resolve(dir)
+    let Some(dir) = mounts::canonicalize_mount_point(dir)
         .ok()
         .filter(|_| mounts::find_untrusted_symlink(dir).is_none())
     else {
@@ -269,13 +271,13 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
     };
     let mut removed = Vec::new();
     while removed.len() < STALE_MOUNTS {
-        let Some((leftover, mount)) = topmost_leftover(&dir)? else {
+        let Some((leftover, mount)) = find_topmost_stale_mount(&dir)? else {
             return Ok(removed);
         };
-        if leftover == Leftover::Engine {
+        if leftover == StaleMountKind::Engine {
             ensure_engine_is_dead(&dir)?;
         }
-        mounts::detach(&dir, mount).map_err(|error| {
+        mounts::detach_if_on_top(&dir, mount).map_err(|error| {
             cleanup_failure(
                 &dir,
                 format!("failed to unmount {} ({error})", leftover.description()),
@@ -294,48 +296,49 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
 }
 
 /// Returns true if a read-only cover is mounted on `dir`.
-pub fn is_covered(dir: &Path) -> bool {
-    mounts::resolve(dir).is_ok_and(|dir| matches!(cover_on(&dir), Ok(Some(_))))
+pub fn has_read_only_cover(dir: &Path) -> bool {
+    mounts::canonicalize_mount_point(dir)
+        .is_ok_and(|dir| matches!(find_cover_mount_id(&dir), Ok(Some(_))))
 }
 
 /// Returns the mount ID of the topmost mount on `dir` if it is a read-only cover.
-pub(super) fn cover_on(dir: &Path) -> Result<Option<u64>, Failure> {
-    Ok(topmost_leftover(dir)?
-        .and_then(|(leftover, mount)| (leftover == Leftover::Cover).then_some(mount)))
+pub(super) fn find_cover_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
+    Ok(find_topmost_stale_mount(dir)?
+        .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Leftover {
+enum StaleMountKind {
     Engine,
     Cover,
 }
 
-impl Leftover {
+impl StaleMountKind {
     fn description(self) -> &'static str {
         match self {
-            Leftover::Engine => "the mount of an engine that was killed",
-            Leftover::Cover => "the read-only cover of an engine that was killed",
+            StaleMountKind::Engine => "the mount of an engine that was killed",
+            StaleMountKind::Cover => "the read-only cover of an engine that was killed",
         }
     }
 }
 
 /// Returns the kind and ID of the topmost mount on `dir`, or `None` if it is not ours.
-fn topmost_leftover(dir: &Path) -> Result<Option<(Leftover, u64)>, Failure> {
-    let mounts = mounts::list_or_fail()?;
-    let stack =
-        mounts::stack(&mounts, dir).map_err(|error| cleanup_failure(dir, error.to_string()))?;
+fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>, Failure> {
+    let mounts = mounts::list_mounts_or_fail()?;
+    let stack = mounts::mounts_stacked_on(&mounts, dir)
+        .map_err(|error| cleanup_failure(dir, error.to_string()))?;
     let Some(top) = stack.last() else {
         return Ok(None);
     };
     if top.fs_type == FUSE_FS_TYPE {
-        return Ok(Some((Leftover::Engine, top.id)));
+        return Ok(Some((StaleMountKind::Engine, top.id)));
     }
     let parent_mount = mounts.iter().find(|m| m.id == top.parent);
     let is_cover =
         |parent_mount: &&Mount| top.read_only && mounts::is_self_bind(top, parent_mount, dir);
     Ok(parent_mount
         .filter(is_cover)
-        .map(|_| (Leftover::Cover, top.id)))
+        .map(|_| (StaleMountKind::Cover, top.id)))
 }
 
 /// Fails if the engine behind the FUSE mount on `dir` is still alive. The probe runs in its own
@@ -392,7 +395,7 @@ fn cleanup_failure(dir: &Path, reason: impl Into<String>) -> Failure {
 mod tests {
     use super::*;
     use crate::node::mount_guard::ReadOnlyCover;
-    use crate::sys::{in_private_mounts, mount_unresponsive_engine as fuse};
+    use crate::sys::{mount_unresponsive_engine as fuse, run_in_private_mount_namespace};
     use rustix::mount::{MountFlags, mount, mount_bind};
     use std::fs;
 
@@ -410,7 +413,7 @@ mod tests {
     #[test]
     fn stacked_dead_mounts_and_covers_are_removed() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("data"), "").unwrap();
             let _ = ReadOnlyCover::attach(temp.path()).unwrap();
             let _ = ReadOnlyCover::attach(temp.path()).unwrap();
@@ -425,7 +428,7 @@ mod tests {
     #[test]
     fn removing_cover_leaves_underlying_mount() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(temp.path().join("data"), "").unwrap();
             let _ = ReadOnlyCover::attach(temp.path()).unwrap();
@@ -437,7 +440,7 @@ mod tests {
     #[test]
     fn mount_of_stopped_engine_is_refused() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let engine = fuse(temp.path());
             let failure = remove_stale_mounts(temp.path()).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
@@ -450,7 +453,7 @@ mod tests {
     #[test]
     fn foreign_mounts_are_not_removed() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let other = temp.path().join("other");
             let dir = temp.path().join("dir");
             fs::create_dir(&other).unwrap();

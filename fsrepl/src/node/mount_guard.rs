@@ -29,7 +29,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The number of read-only covers on the directory.
+/// The number of read-only bind mounts (covers) stacked on the directory.
 const COVERS: usize = 2;
 
 /// Maintains the mounts that an engine has placed on its directory.
@@ -72,7 +72,7 @@ type LookupResult = (u64, (u32, u32), u64);
 pub struct MountRepair {
     /// The replica had been unmounted.
     replica_remounted: bool,
-    /// A cover had been unmounted, but another one remained.
+    /// One read-only cover had been unmounted, but the other one still protected the directory.
     cover_restored: bool,
     /// The backing directory was briefly writable.
     pub was_exposed: bool,
@@ -98,28 +98,28 @@ enum MountStep {
 }
 
 impl MountGuard {
-    /// Covers `dir`. Foreign mounts that appear on it later are moved to `relocation_path`, which
-    /// need not exist.
+    /// Protects `dir` with read-only covers. Foreign mounts that appear on it later are moved to
+    /// `relocation_path`, which need not exist.
     pub fn install(dir: &Path, relocation_path: PathBuf) -> Result<MountGuard, Failure> {
         let attempt = || {
-            let table = mounts::list()?;
-            let preexisting = mounts::stack(&table, dir)?
+            let table = mounts::list_mounts()?;
+            let preexisting = mounts::mounts_stacked_on(&table, dir)?
                 .iter()
                 .map(|mount| mount.id)
                 .collect();
             let guard = MountGuard {
                 dir: dir.to_owned(),
-                backing_location: mounts::resolve_location(&table, dir)?,
+                backing_location: mounts::resolve_device_and_path(&table, dir)?,
                 preexisting,
                 relocation_path,
                 state: Mutex::default(),
             };
             let mut state = GuardState::default();
-            guard.repair(&mut state, &mut MountRepair::default())?;
+            guard.repair_mounts(&mut state, &mut MountRepair::default())?;
             *guard.state.lock() = Some(state);
             Ok(guard)
         };
-        attempt().map_err(|err: io::Error| failed(dir, &err))
+        attempt().map_err(|err: io::Error| guard_failure(dir, &err))
     }
 
     /// Starts guarding the replica, a file system of `device` that has just been mounted on the
@@ -130,29 +130,29 @@ impl MountGuard {
                 fs_device: device.to_owned(),
                 spares: Vec::new(),
             };
-            let table = mounts::list()?;
-            let top = mounts::stack(&table, &self.dir)?
+            let table = mounts::list_mounts()?;
+            let top = mounts::mounts_stacked_on(&table, &self.dir)?
                 .last()
                 .filter(|top| top.device == device)
                 .map(|top| top.id);
             let mount = top.map_or(Ok(None), |top| mounts::open_if_on_top(&self.dir, top))?;
-            replica.refill_spares(
+            replica.refill_spare_mounts(
                 &mount.ok_or_else(|| io::Error::other("it was unmounted immediately"))?,
             )?;
             let mut state = GuardState {
                 replica: Some(replica),
                 ..GuardState::default()
             };
-            self.repair(&mut state, &mut MountRepair::default())?;
+            self.repair_mounts(&mut state, &mut MountRepair::default())?;
             *self.state.lock() = Some(state);
             Ok(())
         };
-        attempt().map_err(|err: io::Error| failed(&self.dir, &err))
+        attempt().map_err(|err: io::Error| guard_failure(&self.dir, &err))
     }
 
     /// Starts a thread that restores the mounts whenever they change and calls `notify` with each
     /// repair. After reporting an error, the thread exits.
-    pub fn watch(
+    pub fn spawn_watcher(
         self: &Arc<MountGuard>,
         notify: impl Fn(Result<MountRepair, Failure>) + Send + 'static,
     ) -> io::Result<()> {
@@ -162,11 +162,11 @@ impl MountGuard {
         std::thread::Builder::new()
             .name("mounts".into())
             .spawn(move || {
-                while let Some(found) = guard.check() {
+                while let Some(found) = guard.check_and_repair() {
                     match found {
                         Ok(found) if found == MountRepair::default() => {}
                         Ok(found) => notify(Ok(found)),
-                        Err(err) => return notify(Err(failed(&guard.dir, &err))),
+                        Err(err) => return notify(Err(guard_failure(&guard.dir, &err))),
                     }
                     // This returns immediately if the table has changed since the last poll.
                     if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None))
@@ -181,7 +181,7 @@ impl MountGuard {
 
     /// Stops guarding, so that the engine can remove its mounts. Returns the mounts of the replica
     /// that other processes removed.
-    pub fn release(&self) -> Vec<u64> {
+    pub fn stop_guarding(&self) -> Vec<u64> {
         self.state
             .lock()
             .take()
@@ -189,7 +189,7 @@ impl MountGuard {
     }
 
     /// Repairs the mounts if necessary. Returns `None` once guarding has stopped.
-    fn check(&self) -> Option<io::Result<MountRepair>> {
+    fn check_and_repair(&self) -> Option<io::Result<MountRepair>> {
         let mut found = MountRepair::default();
         let mut tries = REMOUNT_BACKOFF.into_iter();
         loop {
@@ -199,13 +199,13 @@ impl MountGuard {
                 // Take a fast path, because every mount on this host wakes all of its engines,
                 // possibly hundreds.
                 if self
-                    .lookup()
+                    .look_up_directory()
                     .is_ok_and(|lookup_result| state.last_good == Some(lookup_result))
                     && (state.replica.is_some() || self.is_read_only())
                 {
                     return Some(Ok(found));
                 }
-                match self.repair(state, &mut found) {
+                match self.repair_mounts(state, &mut found) {
                     Ok(()) => return Some(Ok(found)),
                     Err(err) => err,
                 }
@@ -218,7 +218,7 @@ impl MountGuard {
     }
 
     /// Looks up the directory without sending a request to any engine.
-    fn lookup(&self) -> io::Result<LookupResult> {
+    fn look_up_directory(&self) -> io::Result<LookupResult> {
         let at = statx(
             CWD,
             &self.dir,
@@ -236,13 +236,14 @@ impl MountGuard {
         statvfs(&self.dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY))
     }
 
-    fn repair(&self, state: &mut GuardState, found: &mut MountRepair) -> io::Result<()> {
+    fn repair_mounts(&self, state: &mut GuardState, found: &mut MountRepair) -> io::Result<()> {
         for _ in 0..STALE_MOUNTS {
-            // Do this before reading the table, so that a change in between triggers another check.
-            let lookup_result = self.lookup()?;
-            let table = mounts::list()?;
-            let stack = mounts::stack(&table, &self.dir)?;
-            match self.next_step(
+            // Look up the directory before reading the mount table, so that a change in between
+            // triggers another check.
+            let lookup_result = self.look_up_directory()?;
+            let table = mounts::list_mounts()?;
+            let stack = mounts::mounts_stacked_on(&table, &self.dir)?;
+            match self.plan_next_step(
                 &table,
                 &stack,
                 state
@@ -255,8 +256,8 @@ impl MountGuard {
                     return Ok(());
                 }
                 MountStep::Cover { is_exposed } => {
-                    let is_backing_dir =
-                        mounts::resolve_location(&table, &self.dir)? == self.backing_location;
+                    let is_backing_dir = mounts::resolve_device_and_path(&table, &self.dir)?
+                        == self.backing_location;
                     found.cover_restored |= !is_exposed;
                     found.was_exposed |= is_exposed && is_backing_dir;
                     found.other_dir_exposed |= is_exposed && !is_backing_dir;
@@ -274,18 +275,18 @@ impl MountGuard {
                     state
                         .replica
                         .as_mut()
-                        .map_or(Ok(()), |replica| replica.attach(&self.dir))?;
+                        .map_or(Ok(()), |replica| replica.attach_spare_mount(&self.dir))?;
                 }
                 MountStep::Unmount(mount) => {
                     found.was_exposed = true;
-                    mounts::detach(&self.dir, mount)?;
+                    mounts::detach_if_on_top(&self.dir, mount)?;
                 }
                 MountStep::Relocate(mount) => {
                     let kind = stack
                         .last()
                         .map(|top| top.fs_type.clone())
                         .unwrap_or_default();
-                    if let Some(target) = self.relocate(mount)? {
+                    if let Some(target) = self.relocate_foreign_mount(mount)? {
                         found.relocated.push((kind, target));
                     }
                 }
@@ -296,7 +297,12 @@ impl MountGuard {
         ))
     }
 
-    fn next_step(&self, table: &[Mount], stack: &[&Mount], replica: Option<&str>) -> MountStep {
+    fn plan_next_step(
+        &self,
+        table: &[Mount],
+        stack: &[&Mount],
+        replica: Option<&str>,
+    ) -> MountStep {
         let later: Vec<&Mount> = stack
             .iter()
             .copied()
@@ -341,7 +347,7 @@ impl MountGuard {
 
     /// Moves a mount and its submounts elsewhere, because it may contain needed data. Returns the
     /// new location, or `None` if the mount is gone.
-    fn relocate(&self, mount: u64) -> io::Result<Option<PathBuf>> {
+    fn relocate_foreign_mount(&self, mount: u64) -> io::Result<Option<PathBuf>> {
         let Some(top) = mounts::open_if_on_top(&self.dir, mount)? else {
             return Ok(None);
         };
@@ -376,13 +382,13 @@ impl MountGuard {
             &target,
             MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
         )?;
-        mounts::detach(&self.dir, mount)?;
+        mounts::detach_if_on_top(&self.dir, mount)?;
         Ok(Some(target))
     }
 }
 
 impl Replica {
-    fn refill_spares(&mut self, mount: &OwnedFd) -> io::Result<()> {
+    fn refill_spare_mounts(&mut self, mount: &OwnedFd) -> io::Result<()> {
         while self.spares.len() < SPARE_MOUNTS {
             self.spares.push(clone_mount_at(
                 mount,
@@ -393,7 +399,7 @@ impl Replica {
         Ok(())
     }
 
-    fn attach(&mut self, dir: &Path) -> io::Result<()> {
+    fn attach_spare_mount(&mut self, dir: &Path) -> io::Result<()> {
         let spare = self
             .spares
             .pop()
@@ -408,8 +414,9 @@ impl Replica {
             self.spares.push(spare);
             return Err(err.into());
         }
-        // This fails if it has been unmounted again already, in which case another spare is used.
-        let _ = self.refill_spares(&spare);
+        // Cloning fails if the replica has been unmounted again already, in which case the next
+        // repair uses another spare clone.
+        let _ = self.refill_spare_mounts(&spare);
         Ok(())
     }
 }
@@ -464,7 +471,7 @@ impl MountRepair {
     }
 }
 
-fn failed(dir: &Path, err: &io::Error) -> Failure {
+fn guard_failure(dir: &Path, err: &io::Error) -> Failure {
     let operation = format!("cannot keep {} mounted", dir.display());
     let hint = format!(
         "inspect it with `findmnt {}`; Linux 5.12 or newer and CAP_SYS_ADMIN are required",
@@ -525,7 +532,7 @@ impl ReadOnlyCover {
     /// through them.
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
-        while let Some(id) = mount::cover_on(dir)? {
+        while let Some(id) = mount::find_cover_mount_id(dir)? {
             readers.extend(
                 ReadOnlyCover {
                     dir: dir.to_owned(),
@@ -541,22 +548,24 @@ impl ReadOnlyCover {
     /// files, and new lookups reach the directory itself.
     pub fn remove(self) -> Result<Vec<Holder>, Failure> {
         if mounts::mount_id_of(&self.dir).ok() != Some(self.id) {
-            return Err(self.failure("another file system is mounted over it, or it is gone"));
+            return Err(
+                self.removal_failure("another file system is mounted over it, or it is gone")
+            );
         }
         match unmount(&self.dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => Ok(Vec::new()),
             Err(rustix::io::Errno::BUSY) => {
                 let readers = find_holders(&self.dir);
                 // Finding the readers takes time, so the cover may be gone by now.
-                mounts::detach(&self.dir, self.id)
-                    .map_err(|error| self.failure(&error.to_string()))?;
+                mounts::detach_if_on_top(&self.dir, self.id)
+                    .map_err(|error| self.removal_failure(&error.to_string()))?;
                 Ok(readers)
             }
-            Err(error) => Err(self.failure(&error.to_string())),
+            Err(error) => Err(self.removal_failure(&error.to_string())),
         }
     }
 
-    fn failure(&self, reason: &str) -> Failure {
+    fn removal_failure(&self, reason: &str) -> Failure {
         let operation = format!(
             "cannot remove the read-only cover from {}",
             self.dir.display()
@@ -575,7 +584,7 @@ mod tests {
     use super::*;
     use crate::node::holders::HeldBy;
     use crate::node::private::PrivateTree;
-    use crate::sys::{in_private_mounts, mount_unresponsive_engine};
+    use crate::sys::{mount_unresponsive_engine, run_in_private_mount_namespace};
     use rustix::fs::{Mode, OFlags, openat};
     use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
     use std::fs;
@@ -594,7 +603,7 @@ mod tests {
     /// Runs `test` in a private mount namespace, on a covered directory that contains one file.
     fn with_covered_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let dir = fs::canonicalize(temp.path()).unwrap().join("data");
             fs::create_dir(&dir).unwrap();
             fs::write(dir.join("file"), "ours").unwrap();
@@ -612,7 +621,7 @@ mod tests {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
                 assert_eq!(
-                    guard.check().unwrap().unwrap(),
+                    guard.check_and_repair().unwrap().unwrap(),
                     MountRepair {
                         cover_restored: true,
                         ..MountRepair::default()
@@ -622,11 +631,14 @@ mod tests {
             lazy_unmount(dir);
             lazy_unmount(dir);
             assert!(!is_write_refused(dir));
-            let found = guard.check().unwrap().unwrap();
+            let found = guard.check_and_repair().unwrap().unwrap();
             assert!(found.was_exposed && is_write_refused(dir), "{found:?}");
-            assert_eq!(guard.check().unwrap().unwrap(), MountRepair::default());
-            guard.release();
-            assert!(guard.check().is_none());
+            assert_eq!(
+                guard.check_and_repair().unwrap().unwrap(),
+                MountRepair::default()
+            );
+            guard.stop_guarding();
+            assert!(guard.check_and_repair().is_none());
             assert_eq!(ReadOnlyCover::remove_all(dir).unwrap(), []);
             assert!(!is_write_refused(dir));
         });
@@ -644,7 +656,7 @@ mod tests {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
                 assert_eq!(
-                    guard.check().unwrap().unwrap(),
+                    guard.check_and_repair().unwrap().unwrap(),
                     MountRepair {
                         replica_remounted: true,
                         ..MountRepair::default()
@@ -653,7 +665,7 @@ mod tests {
                 assert_eq!(mounts::engine_device_on(dir).as_ref(), Some(&device));
             }
             // The guard no longer keeps the engine's last mount busy.
-            assert_eq!(guard.release().len(), 5);
+            assert_eq!(guard.stop_guarding().len(), 5);
             unmount(dir, UnmountFlags::empty()).unwrap();
             drop(engine);
             ReadOnlyCover::remove_all(dir).unwrap();
@@ -666,7 +678,7 @@ mod tests {
         with_covered_dir(|dir, guard| {
             mount("none", dir, "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(dir.join("theirs"), "x").unwrap();
-            let found = guard.check().unwrap().unwrap();
+            let found = guard.check_and_repair().unwrap().unwrap();
             let [(kind, target)] = &found.relocated[..] else {
                 panic!("{found:?}")
             };
@@ -688,14 +700,16 @@ mod tests {
         with_covered_dir(|dir, guard| {
             rustix::mount::mount_remount(dir, MountFlags::BIND, "").unwrap();
             assert!(!is_write_refused(dir));
-            assert!(guard.check().unwrap().unwrap().was_exposed && is_write_refused(dir));
+            assert!(
+                guard.check_and_repair().unwrap().unwrap().was_exposed && is_write_refused(dir)
+            );
         });
     }
 
     #[test]
     fn preexisting_mounts_are_preserved() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let dir = fs::canonicalize(temp.path()).unwrap();
             mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
             mount_bind(&dir, &dir).unwrap();
@@ -704,11 +718,11 @@ mod tests {
             let (sender, receiver) = mpsc::channel();
             let guard = Arc::new(guard);
             guard
-                .watch(move |found| sender.send(found.unwrap()).unwrap())
+                .spawn_watcher(move |found| sender.send(found.unwrap()).unwrap())
                 .unwrap();
             lazy_unmount(&dir);
             assert!(receiver.recv().unwrap().cover_restored);
-            guard.release();
+            guard.stop_guarding();
             ReadOnlyCover::remove_all(&dir).unwrap();
             assert_eq!(fs::read(dir.join("file")).unwrap(), b"ours");
             fs::write(dir.join("new"), "x").unwrap();
@@ -718,7 +732,7 @@ mod tests {
     #[test]
     fn only_the_engine_can_write_below_the_cover() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("old"), "x").unwrap();
             let tree = PrivateTree::open(temp.path()).unwrap();
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
@@ -741,7 +755,7 @@ mod tests {
     #[test]
     fn readers_are_reported_and_do_not_block_removal() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
             let mut reader = Command::new("cat")
                 .current_dir(temp.path())
@@ -766,7 +780,7 @@ mod tests {
     #[test]
     fn second_detach_does_not_unmount_the_disk() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             rustix::mount::mount(
                 "none",
                 temp.path(),
@@ -778,7 +792,7 @@ mod tests {
             fs::write(temp.path().join("data"), "x").unwrap();
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
             for _ in 0..2 {
-                mounts::detach(&cover.dir, cover.id).unwrap();
+                mounts::detach_if_on_top(&cover.dir, cover.id).unwrap();
                 assert_eq!(fs::read(temp.path().join("data")).unwrap(), b"x");
             }
             fs::write(temp.path().join("data"), "open").unwrap();
@@ -788,7 +802,7 @@ mod tests {
     #[test]
     fn removing_a_cover_leaves_foreign_mounts_alone() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();
             rustix::mount::mount(
                 "none",

@@ -36,12 +36,12 @@ pub struct Mount {
 ///
 /// # Errors
 /// Fails if `/proc` cannot be read.
-pub fn list() -> io::Result<Vec<Mount>> {
-    read(Path::new("/proc/thread-self/mountinfo"))
+pub fn list_mounts() -> io::Result<Vec<Mount>> {
+    read_mountinfo(Path::new("/proc/thread-self/mountinfo"))
 }
 
 /// Parses a `mountinfo` file.
-pub fn read(file: &Path) -> io::Result<Vec<Mount>> {
+pub fn read_mountinfo(file: &Path) -> io::Result<Vec<Mount>> {
     let text = std::fs::read(file)?;
     Ok(text
         .split(|&byte| byte == b'\n')
@@ -49,9 +49,9 @@ pub fn read(file: &Path) -> io::Result<Vec<Mount>> {
         .collect())
 }
 
-/// Like [`list`], with the error converted for the operator.
-pub fn list_or_fail() -> Result<Vec<Mount>, Failure> {
-    list().map_err(|error| {
+/// Like [`list_mounts`], with the error converted for the operator.
+pub fn list_mounts_or_fail() -> Result<Vec<Mount>, Failure> {
+    list_mounts().map_err(|error| {
         Failure::new(
             FailureKind::Failed,
             "cannot read the mount table",
@@ -66,8 +66,8 @@ fn parse_line(line: &[u8]) -> Option<Mount> {
     let id = parse_number(fields.next()?)?;
     let parent = parse_number(fields.next()?)?;
     let device = String::from_utf8_lossy(fields.next()?).into_owned();
-    let root = unescape(fields.next()?);
-    let mount_point = unescape(fields.next()?);
+    let root = unescape_path(fields.next()?);
+    let mount_point = unescape_path(fields.next()?);
     let read_only = fields
         .next()?
         .split(|&byte| byte == b',')
@@ -91,11 +91,11 @@ fn parse_number(field: &[u8]) -> Option<u64> {
 }
 
 /// Decodes the kernel's `\ooo` escapes for spaces, newlines and backslashes.
-pub fn unescape(field: &[u8]) -> PathBuf {
+pub fn unescape_path(field: &[u8]) -> PathBuf {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&byte, tail)) = rest.split_first() {
-        match (byte, tail.get(..3).and_then(octal)) {
+        match (byte, tail.get(..3).and_then(parse_octal)) {
             (b'\\', Some(value)) => {
                 bytes.push(value);
                 rest = &tail[3..];
@@ -109,7 +109,7 @@ pub fn unescape(field: &[u8]) -> PathBuf {
     PathBuf::from(OsString::from_vec(bytes))
 }
 
-fn octal(digits: &[u8]) -> Option<u8> {
+fn parse_octal(digits: &[u8]) -> Option<u8> {
     digits.iter().try_fold(0u8, |value, digit| match digit {
         b'0'..=b'7' => value.checked_mul(8)?.checked_add(digit - b'0'),
         _ => None,
@@ -132,7 +132,7 @@ pub fn mount_id_of(path: &Path) -> io::Result<u64> {
 /// Returns the mounts stacked directly on `dir`, lowest first. The search starts at the parent
 /// directory's mount, so shadowed mounts elsewhere in the table are ignored and a dead mount on
 /// `dir` is never accessed.
-pub fn stack<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> {
+pub fn mounts_stacked_on<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> {
     let Some(parent) = dir.parent() else {
         return Ok(Vec::new());
     };
@@ -152,7 +152,7 @@ pub fn stack<'a>(mounts: &'a [Mount], dir: &Path) -> io::Result<Vec<&'a Mount>> 
 ///
 /// Unmounting by path could race with another process and remove the mount below, which may be the
 /// data disk itself.
-pub fn detach(dir: &Path, id: u64) -> io::Result<()> {
+pub fn detach_if_on_top(dir: &Path, id: u64) -> io::Result<()> {
     match open_if_on_top(dir, id)? {
         Some(top) => Ok(rustix::mount::unmount(
             format!("/proc/self/fd/{}", top.as_raw_fd()),
@@ -176,8 +176,8 @@ pub fn open_if_on_top(dir: &Path, id: u64) -> io::Result<Option<OwnedFd>> {
 }
 
 /// Returns the device to which `dir` resolves, and the path within that file system.
-pub fn resolve_location(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
-    if let Some(top) = stack(mounts, dir)?.last() {
+pub fn resolve_device_and_path(mounts: &[Mount], dir: &Path) -> io::Result<(String, PathBuf)> {
+    if let Some(top) = mounts_stacked_on(mounts, dir)?.last() {
         return Ok((top.device.clone(), top.root.clone()));
     }
     let containing_id = mount_id_of(dir.parent().unwrap_or(dir))?;
@@ -195,8 +195,8 @@ pub fn is_self_bind(top: &Mount, lower: &Mount, dir: &Path) -> bool {
 
 /// Returns the device of the engine's file system on `dir`, or `None` if that is not the top mount.
 pub fn engine_device_on(dir: &Path) -> Option<String> {
-    let mounts = list().ok()?;
-    stack(&mounts, dir)
+    let mounts = list_mounts().ok()?;
+    mounts_stacked_on(&mounts, dir)
         .ok()?
         .last()
         .filter(|top| top.fs_type == FUSE_FS_TYPE)
@@ -218,7 +218,7 @@ pub fn path_in_fs(mount: &Mount, dir: &Path) -> Option<PathBuf> {
 ///
 /// # Errors
 /// Those of realpath(3), except the errors that a dead mount on `dir` itself returns.
-pub fn resolve(dir: &Path) -> io::Result<PathBuf> {
+pub fn canonicalize_mount_point(dir: &Path) -> io::Result<PathBuf> {
     std::fs::canonicalize(dir).or_else(|error| {
         let is_dead_mount = matches!(
             error.raw_os_error(),

@@ -18,7 +18,7 @@ use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-/// The name of the identity file while the directory is being released.
+/// The name of the identity file while the replica is being turned back into an ordinary directory.
 const RELEASED: &str = "released";
 
 /// A replica without a running engine.
@@ -40,7 +40,8 @@ impl OfflineReplica {
         Ok(offline)
     }
 
-    /// Like [`OfflineReplica::open`], but also opens a directory whose release was interrupted.
+    /// Like [`OfflineReplica::open`], but also opens a replica whose conversion back into an
+    /// ordinary directory was interrupted.
     ///
     /// # Errors
     /// As for [`OfflineReplica::open`].
@@ -64,7 +65,7 @@ impl OfflineReplica {
 
     fn check_registry(&self, state: &Path) -> Result<(), Failure> {
         let set = self.identity.as_ref().map(|identity| identity.set);
-        Registry::new(state).check(self.tree.path(), set)
+        Registry::new(state).check_identity_present(self.tree.path(), set)
     }
 
     /// Returns the identity, or `None` if the directory is not a replica.
@@ -86,7 +87,10 @@ impl OfflineReplica {
         &self.tree
     }
 
-    pub(super) fn store(&mut self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
+    pub(super) fn update_identity(
+        &mut self,
+        change: impl FnOnce(&mut Identity),
+    ) -> Result<(), Failure> {
         let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
@@ -117,7 +121,7 @@ impl OfflineReplica {
             ));
         };
         if !change.applies_to(current) {
-            return Err(super::handlers::stale_change(
+            return Err(super::handlers::stale_change_failure(
                 "it refers to another session or generation",
             ));
         }
@@ -136,7 +140,7 @@ impl OfflineReplica {
     ///
     /// # Errors
     /// Fails if the metadata cannot be removed. The application's files are untouched.
-    pub fn release(self, state: &Path) -> Result<(), Failure> {
+    pub fn convert_to_ordinary_directory(self, state: &Path) -> Result<(), Failure> {
         let failed = |error: Errno| {
             let operation = format!(
                 "cannot make {} a plain directory again",
@@ -152,7 +156,7 @@ impl OfflineReplica {
         };
         let root = self
             .tree
-            .duplicate()
+            .duplicate_root_fd()
             .map_err(|error| failed(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
         let name = CString::new(META_DIR).expect("the constant contains no NUL");
         let never_cancel = AtomicBool::new(false);

@@ -36,13 +36,13 @@ pub trait Dial: Send + Sync + std::fmt::Debug {
     fn dial(&self) -> io::Result<TcpStream>;
 
     /// Returns the secondary's name for messages.
-    fn peer(&self) -> String;
+    fn peer_label(&self) -> String;
 }
 
 /// The cluster's decision to make this node primary.
 #[derive(Clone, Debug)]
 pub struct Promotion {
-    /// The generation that was granted.
+    /// The data generation that the arbiter (the peer or the quorum) granted to this node.
     pub generation: Uuid,
     /// Generations that were claimed and then abandoned in favour of this one.
     pub superseded: Vec<Uuid>,
@@ -59,7 +59,7 @@ pub struct ClusterOptions {
     pub dial: Arc<dyn Dial>,
     /// The generation that begins with this start.
     pub promotion: Promotion,
-    /// The write order shared with the module's other directories.
+    /// Orders writes across all replicated directories of the module.
     pub write_order: WriteOrder,
 }
 
@@ -70,7 +70,7 @@ pub struct MountOptions {
     pub dir: PathBuf,
     /// The secondary's address. `None` with `passthrough`, and in a cluster.
     pub to: Option<SocketAddr>,
-    /// The keys, or no authentication.
+    /// The shared keys that authenticate the peer, or the choice to run without authentication.
     pub auth: crate::wire::keys::Auth,
     /// The replica's name for `status` and `sync`.
     pub name: String,
@@ -100,10 +100,10 @@ pub struct MountOptions {
 
 impl MountOptions {
     /// Returns the secondary's name or address for messages.
-    pub fn peer(&self) -> Option<String> {
+    pub fn peer_label(&self) -> Option<String> {
         self.clustered
             .as_ref()
-            .map(|clustered| clustered.dial.peer())
+            .map(|clustered| clustered.dial.peer_label())
             .or_else(|| self.to.map(|to| to.to_string()))
     }
 }
@@ -125,7 +125,7 @@ pub struct ReceiveOptions {
     pub dir: PathBuf,
     /// The source of the primary's connections.
     pub listen: Listen,
-    /// The keys, or no authentication.
+    /// The shared keys that authenticate the peer, or the choice to run without authentication.
     pub auth: crate::wire::keys::Auth,
     /// The replica's name for `status`.
     pub name: String,
@@ -138,7 +138,7 @@ pub struct ReceiveOptions {
     /// The maximum size of the pre-resync snapshot in bytes. 0 disables the snapshot, and `None`
     /// selects the default share of the free space.
     pub snapshot_budget: Option<u64>,
-    /// The write order shared with the module's other directories.
+    /// Orders writes across all replicated directories of the module.
     pub write_order: WriteOrder,
     /// The state and run directories.
     pub dirs: RuntimeDirs,

@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 /// which is the case after a crash, and only for a replica that has had a session.
 ///
 /// If the peer is empty too, this has no effect.
-pub(super) fn check_emptied(
+pub(super) fn mark_modified_if_empty(
     root: &OwnedFd,
     meta_dir: &OwnedFd,
     activity_log: &ActivityLog,
@@ -39,20 +39,21 @@ pub(super) fn check_emptied(
     if has_data(list_names(root)?.iter().map(|name| name.as_bytes())) {
         return Ok(());
     }
-    let earlier = Marker::Modified.list(meta_dir)?;
-    let span = ctime_scan::until_now(meta_dir)?;
-    Marker::Modified.add(meta_dir, &[span])?;
+    let earlier = Marker::Modified.list_spans(meta_dir)?;
+    let span = ctime_scan::span_until_now(meta_dir)?;
+    Marker::Modified.set_for_spans(meta_dir, &[span])?;
     // The new period contains the others, which would pile up in a crash loop.
     let earlier: Vec<Span> = earlier.into_iter().filter(|old| *old != span).collect();
-    Marker::Modified.remove(meta_dir, &earlier);
-    activity_log.merge_peer_regions(regions_of(ObjectId::ROOT, Kind::Directory).into_iter())
+    Marker::Modified.remove_for_spans(meta_dir, &earlier);
+    activity_log
+        .merge_peer_regions(whole_object_regions(ObjectId::ROOT, Kind::Directory).into_iter())
 }
 
 /// The primary's knowledge of out-of-band modifications to its own tree.
 pub(super) struct OutOfBand {
     meta_dir: OwnedFd,
     is_scanning: AtomicBool,
-    /// The periods that the scan looks for.
+    /// The periods without a running engine that have not yet been scanned for modifications.
     unscanned: Vec<Span>,
     /// Periods with modifications for which the secondary has not made a conflict copy yet.
     modified: Mutex<Vec<Span>>,
@@ -60,13 +61,13 @@ pub(super) struct OutOfBand {
 
 impl OutOfBand {
     /// Loads the markers of earlier runs. If `unscanned` is not empty, the caller must call
-    /// [`OutOfBand::scan`].
+    /// [`OutOfBand::scan_and_mark_dirty`].
     pub(super) fn open(meta_dir: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
         Ok(OutOfBand {
             meta_dir: meta_dir.try_clone()?,
             is_scanning: AtomicBool::new(!unscanned.is_empty()),
             unscanned: unscanned.to_vec(),
-            modified: Mutex::new(Marker::Modified.list(meta_dir)?),
+            modified: Mutex::new(Marker::Modified.list_spans(meta_dir)?),
         })
     }
 
@@ -75,7 +76,7 @@ impl OutOfBand {
     /// regions.
     ///
     /// The scan is repeated at the next start unless all of its results are durable.
-    pub(super) fn scan(
+    pub(super) fn scan_and_mark_dirty(
         &self,
         objects: &Objects,
         activity_log: &ActivityLog,
@@ -84,17 +85,17 @@ impl OutOfBand {
         disconnect: impl Fn(),
     ) {
         let (mut keys, mut recorded) = (Vec::new(), Ok(()));
-        let found = ctime_scan::scan(objects, spans, stop, |id, kind| {
+        let found = ctime_scan::scan_for_changes(objects, spans, stop, |id, kind| {
             if keys.is_empty() {
-                recorded = self.require_copy(spans);
+                recorded = self.require_conflict_copy(spans);
                 disconnect();
             }
-            keys.extend(regions_of(id, kind));
+            keys.extend(whole_object_regions(id, kind));
         });
-        // Mark them at the end, because a checkpoint during a long scan would clear earlier
-        // regions.
+        // Mark the regions dirty only after the scan, because a checkpoint during a long scan would
+        // clear those marked earlier.
         let outcome = recorded
-            .and_then(|()| activity_log.begin().mark_keys(keys.iter().copied()))
+            .and_then(|()| activity_log.begin_op().mark_keys(keys.iter().copied()))
             .and(found.map_err(io::Error::from));
         match outcome {
             Ok(found) => {
@@ -107,7 +108,7 @@ impl OutOfBand {
                     );
                 }
                 if !stop.load(SeqCst) {
-                    Marker::Unscanned.remove(&self.meta_dir, spans);
+                    Marker::Unscanned.remove_for_spans(&self.meta_dir, spans);
                 }
             }
             Err(err) => {
@@ -126,14 +127,14 @@ impl OutOfBand {
         self.is_scanning.store(false, SeqCst);
     }
 
-    fn require_copy(&self, spans: &[Span]) -> io::Result<()> {
+    fn require_conflict_copy(&self, spans: &[Span]) -> io::Result<()> {
         self.modified.lock().extend(spans);
-        Ok(Marker::Modified.add(&self.meta_dir, spans)?)
+        Ok(Marker::Modified.set_for_spans(&self.meta_dir, spans)?)
     }
 
     /// Returns true if the scan is still running and a resync of `dirty` would replicate a
     /// modification.
-    pub(super) fn affects(&self, objects: &Objects, dirty: &DirtySet) -> bool {
+    pub(super) fn may_affect_resync(&self, objects: &Objects, dirty: &DirtySet) -> bool {
         self.is_scanning.load(SeqCst) && is_any_modified(objects, dirty, &self.unscanned)
     }
 
@@ -173,7 +174,7 @@ impl OutOfBand {
         ) else {
             return Ok(());
         };
-        let unmodified = unmodified_since(objects, since, progress)
+        let unmodified = find_unmodified_id_ranges(objects, since, progress)
             .map_err(|err| format!("failed to read the primary's directory: {err}"))?;
         let query = QueryRequest::PreserveModified {
             request,
@@ -191,7 +192,7 @@ impl OutOfBand {
             _ => return Err("the secondary sent an unexpected response".into()),
         }
         self.modified.lock().retain(|span| !spans.contains(span));
-        Marker::Modified.remove(&self.meta_dir, &spans);
+        Marker::Modified.remove_for_spans(&self.meta_dir, &spans);
         Ok(())
     }
 }
@@ -214,7 +215,7 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
         if kind == Kind::Directory {
             // Recently created objects have no ID on a returning secondary. The resync finds them
             // by name, below a dirty directory.
-            crate::conflict_copy::walk(object.as_fd(), |dir, name, path| {
+            crate::conflict_copy::walk_tree(object.as_fd(), |dir, name, path| {
                 if is_modified || id == ObjectId::ROOT && path == Path::new(META_DIR) {
                     return Ok(false);
                 }
@@ -224,43 +225,43 @@ pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span
                 };
                 is_modified = is_in_spans(&stat);
                 let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
-                Ok(is_directory && objects.table.by_inode(stat.st_ino).is_none())
+                Ok(is_directory && objects.table.find_by_inode(stat.st_ino).is_none())
             })?;
         }
         Ok(is_modified)
     };
-    credentials::as_root();
+    credentials::switch_to_root();
     dirty.is_everything()
         || objects
-            .named_by(dirty)
+            .list_dirty_objects(dirty)
             .any(|(id, kind)| check(id, kind).unwrap_or(true))
 }
 
 /// Returns the regions that make a resync compare all of an object.
-pub(super) fn regions_of(id: ObjectId, kind: Kind) -> [RegionKey; 2] {
+pub(super) fn whole_object_regions(id: ObjectId, kind: Kind) -> [RegionKey; 2] {
     let body = match kind {
         Kind::Directory => Aspect::Entries,
         _ => Aspect::Content,
     };
-    [body, Aspect::Attrs].map(|aspect| RegionKey::object(aspect, id))
+    [body, Aspect::Attrs].map(|aspect| RegionKey::for_object(aspect, id))
 }
 
 /// Returns the objects in the tree whose ctime is not later than `since`, as ranges of IDs.
-fn unmodified_since(
+fn find_unmodified_id_ranges(
     objects: &Objects,
     since: Timestamp,
     progress: &Progress,
 ) -> io::Result<Vec<(ObjectId, ObjectId)>> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let mut ids = Vec::new();
-    let walked = crate::conflict_copy::walk(objects.root(), |dir, name, path| {
+    let walked = crate::conflict_copy::walk_tree(objects.root(), |dir, name, path| {
         progress.steps.fetch_add(1, Relaxed);
         let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
             Err(Errno::NOENT) => return Ok(false),
             other => other?,
         };
         if ctime_scan::ctime(&stat) <= since {
-            ids.extend(objects.table.by_inode(stat.st_ino));
+            ids.extend(objects.table.find_by_inode(stat.st_ino));
         }
         Ok(Kind::from_mode(stat.st_mode) == Kind::Directory && path != Path::new(META_DIR))
     });
@@ -270,11 +271,11 @@ fn unmodified_since(
         Err(err) if err.kind() == io::ErrorKind::NotFound => {}
         other => other?,
     }
-    Ok(longest_ranges(ids, OUT_OF_BAND_RANGES))
+    Ok(select_longest_id_ranges(ids, OUT_OF_BAND_RANGES))
 }
 
 /// Returns at most `limit` sorted, inclusive ranges that contain only members of `ids`.
-fn longest_ranges(mut ids: Vec<ObjectId>, limit: usize) -> Vec<(ObjectId, ObjectId)> {
+fn select_longest_id_ranges(mut ids: Vec<ObjectId>, limit: usize) -> Vec<(ObjectId, ObjectId)> {
     ids.sort_unstable();
     let mut ranges: Vec<_> = ids
         .chunk_by(|id, next| next.0 - id.0 <= 1)
@@ -294,7 +295,7 @@ mod tests {
     fn ranges_never_cover_a_missing_id() {
         let ids = [9, 3, 4, 4, 5, 20, 21, 7].map(ObjectId).to_vec();
         let ranges = |limit| -> Vec<_> {
-            let ranges = longest_ranges(ids.clone(), limit);
+            let ranges = select_longest_id_ranges(ids.clone(), limit);
             ranges.iter().map(|(a, b)| (a.0, b.0)).collect()
         };
         assert_eq!(ranges(10), [(3, 5), (7, 7), (9, 9), (20, 21)]);

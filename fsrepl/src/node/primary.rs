@@ -1,7 +1,9 @@
 //! The lifecycle of a primary: startup, mounting the replicated directory, and shutdown.
 
 use super::identity::{Activity, Cache, Identity, Side, boot_id};
-use super::mount::{open_meta_dir, open_replicated_dir, replication_failure, take_over, unmount};
+use super::mount::{
+    open_meta_dir, open_replicated_dir, replication_failure, take_over_directory, unmount,
+};
 use super::mount_guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::options::{EngineResult, MountOptions};
 use super::out_of_band::{self, OutOfBand};
@@ -35,8 +37,9 @@ use uuid::Uuid;
 
 /// Runs a primary until it is asked to stop.
 pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
-    let tree = take_over(&options.dir, &report)?;
-    let stop = StopSignal::listen().map_err(|err| replication_failure(&options.dir, err))?;
+    let tree = take_over_directory(&options.dir, &report)?;
+    let stop =
+        StopSignal::install_handlers().map_err(|err| replication_failure(&options.dir, err))?;
     if let Err(err) = privilege::drop_sys_resource() {
         tracing::warn!(
             %err,
@@ -84,10 +87,10 @@ fn run_replicated(
 ) -> EngineResult {
     let registry = Registry::new(&options.dirs.state);
     let found = Identity::load(tree)?;
-    registry.check(tree.path(), found.as_ref().map(|identity| identity.set))?;
+    registry.check_identity_present(tree.path(), found.as_ref().map(|identity| identity.set))?;
     let mut identity = check_may_serve(options, found)?;
     // An engine that was killed may have left writes in the page cache that the disk rejects.
-    if identity.state.cache() == Some(Cache::Intact)
+    if identity.state.cache_state() == Some(Cache::Intact)
         && let Err(err) = crate::sys::syncfs(tree)
     {
         tracing::error!(
@@ -119,8 +122,8 @@ fn run_replicated(
         open_activity_log(&meta_dir).map_err(|error| replication_failure(&options.dir, error))?;
     let activity_log = Arc::new(activity_log);
     if spans.is_empty() && identity.session > 0 {
-        tree.duplicate()
-            .and_then(|root| out_of_band::check_emptied(&root, &meta_dir, &activity_log))
+        tree.duplicate_root_fd()
+            .and_then(|root| out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log))
             .map_err(|err| replication_failure(&options.dir, err))?;
     }
     let mut volume = open_replicated_dir(options, tree, Some(&meta_dir))?;
@@ -128,8 +131,8 @@ fn run_replicated(
         .objects
         .init_unnamed_dir(&meta_dir)
         .map_err(|error| replication_failure(&options.dir, error))?;
-    if identity.state.cache() == Some(Cache::Lost) {
-        evict_cached_pages(&volume.objects, &activity_log.dirty());
+    if identity.state.cache_state() == Some(Cache::Lost) {
+        evict_cached_pages(&volume.objects, &activity_log.dirty_regions());
     }
     // IDs must never be reused, because dirty regions of an earlier run and the handles of file
     // server clients refer to that run's objects. A crash may have lost the record of the last IDs
@@ -139,7 +142,11 @@ fn run_replicated(
         .objects
         .table
         .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
-    if let Err(error) = volume.objects.table.commit(volume.objects.table.floor()) {
+    if let Err(error) = volume
+        .objects
+        .table
+        .commit(volume.objects.table.id_high_water())
+    {
         tracing::warn!(
             %error,
             "failed to record the next inode number: some numbers may be reused after a crash"
@@ -156,11 +163,11 @@ fn run_replicated(
     };
     let shared = Arc::new(PrimaryShared {
         options: options.clone(),
-        volume: Arc::new(volume),
+        replicated_dir: Arc::new(volume),
         primary,
         activity_log,
         root: tree
-            .duplicate()
+            .duplicate_root_fd()
             .map_err(|error| replication_failure(&options.dir, error))?,
         identity: Mutex::new(identity),
         arbiter: options.clustered.as_ref().map_or_else(
@@ -193,7 +200,8 @@ fn run_replicated(
         Some(clustered) => shared.begin_granted_generation(&clustered.promotion)?,
         None => shared.store_identity(|_| ())?,
     }
-    // Only now does the identity record that this node serves the data as it is.
+    // The pre-resync snapshot can be dropped only now that the identity records that this node
+    // serves its current data.
     super::rollback::drop_snapshot(None, &meta_dir);
     registry.register(&options.name, tree.path(), shared.identity.lock().set)?;
     let control_shared = shared.clone();
@@ -208,8 +216,8 @@ fn run_replicated(
             .spawn(move || scanning.scan_out_of_band(&spans))
             .map_err(|err| replication_failure(&options.dir, err))?;
     }
-    let outcome = serve(&shared, tree, stop, &report, losses);
-    // A primary that has served returns `Ok` only after `leave` has flushed the tree.
+    let outcome = serve_until_stopped(&shared, tree, stop, &report, losses);
+    // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed the tree.
     if outcome.is_ok() && shared.serving.load(SeqCst) {
         super::consistency::record_primary_stop(&meta_dir, &shared.identity.lock());
     }
@@ -230,7 +238,7 @@ fn run_replicated(
 /// reached the disk look clean. Serving them would hide the loss until the next reboot.
 fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
     let files = objects
-        .named_by(dirty)
+        .list_dirty_objects(dirty)
         .filter(|(_, kind)| *kind == Kind::File);
     for (id, _) in files {
         let evicted = objects
@@ -242,16 +250,17 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
     }
 }
 
-/// Marks the objects that were modified while the directory was briefly exposed, and starts a
-/// resync. `span` also covers the application's latest writes, so no conflict copy is requested.
+/// Marks the objects that were modified while the backing directory was briefly writable without
+/// replication, and starts a resync. `span` also covers the application's latest writes, so no
+/// conflict copy is requested.
 fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
-    let found = ctime_scan::scan(
-        &shared.volume.objects,
+    let found = ctime_scan::scan_for_changes(
+        &shared.replicated_dir.objects,
         &[span],
         &shared.stopping,
         |id, kind| {
-            let keys = out_of_band::regions_of(id, kind).into_iter();
-            if let Err(err) = shared.activity_log.begin().mark_keys(keys) {
+            let keys = out_of_band::whole_object_regions(id, kind).into_iter();
+            if let Err(err) = shared.activity_log.begin_op().mark_keys(keys) {
                 tracing::error!(%err, %id, "failed to mark an out-of-band change as dirty");
             }
         },
@@ -263,7 +272,7 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
                 paths = ?found.paths,
                 "modified while nothing was mounted; resynchronising the secondary"
             );
-            shared.primary.drop_peer(
+            shared.primary.disconnect_peer(
                 "the directory was modified while nothing was mounted",
                 "changed_underneath",
             );
@@ -289,7 +298,7 @@ fn check_may_serve(options: &MountOptions, found: Option<Identity>) -> Result<Id
     // Outdated data may become primary again if no newer generation exists, which the cluster has
     // established. Inconsistent data requires the operator's `--accept`.
     if promotion
-        .is_some_and(|promotion| promotion.accepted || identity.data() == DataState::Outdated)
+        .is_some_and(|promotion| promotion.accepted || identity.data_state() == DataState::Outdated)
     {
         return Ok(identity);
     }
@@ -306,7 +315,7 @@ fn check_may_serve(options: &MountOptions, found: Option<Identity>) -> Result<Id
             hint,
         ))
     };
-    match (identity.data(), identity.current.is_nil()) {
+    match (identity.data_state(), identity.current.is_nil()) {
         (DataState::Inconsistent, _) | (_, true) => {
             refused("this copy is inconsistent, because its resync did not complete")
         }
@@ -330,7 +339,7 @@ fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(Activit
     Ok((activity_log, recovered.id_high_water))
 }
 
-fn serve(
+fn serve_until_stopped(
     shared: &Arc<PrimaryShared>,
     tree: &PrivateTree,
     stop: &StopSignal,
@@ -339,7 +348,7 @@ fn serve(
 ) -> EngineResult {
     let options = &shared.options;
     let _low_latency = if options.low_latency {
-        LowLatency::hold()
+        LowLatency::acquire()
             .map_err(|err| tracing::warn!(%err, "failed to request low CPU latency"))
             .ok()
     } else {
@@ -349,8 +358,9 @@ fn serve(
     if options.alone && options.clustered.is_none() {
         shared.enter_degraded_mode("started without a secondary, as requested", "started_alone")?;
     }
-    let supervisor = supervise::start(shared.clone(), losses, first_sender, stop.sender())
-        .map_err(|err| replication_failure(&options.dir, err))?;
+    let supervisor =
+        supervise::start_supervisor(shared.clone(), losses, first_sender, stop.sender())
+            .map_err(|err| replication_failure(&options.dir, err))?;
     if !options.alone && options.clustered.is_none() {
         // The application may start as soon as the secondary has accepted the session.
         loop {
@@ -372,7 +382,7 @@ fn serve(
     shared.mounted.store(true, SeqCst);
     shared.status.notify_watchers();
     report(EngineEvent::Ready);
-    shared.status.report_again();
+    shared.status.report_current_state();
     let mut fatal = None;
     loop {
         match stop.wait(MOUNT_POLL_INTERVAL) {
@@ -409,7 +419,7 @@ fn serve(
              acknowledged early"
         );
     }
-    let detached = guard.release();
+    let detached = guard.stop_guarding();
     let unmounted = unmount(
         &mut mounted,
         &shared.writeback,
@@ -450,13 +460,19 @@ fn mount_replica(
         &dir,
         options.dirs.relocation_path(&options.name),
     )?);
-    let mounted = fuse::mount(shared.volume.clone(), &dir, options.idmap).map_err(failed)?;
+    let mounted =
+        fuse::mount(shared.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
     guard.guard_replica(mounted.device())?;
     let reporting = shared.clone();
     let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
     shared
         .writeback
-        .start(&dir, mounted.device(), shared.volume.clone(), on_exit)
+        .start(
+            &dir,
+            mounted.device(),
+            shared.replicated_dir.clone(),
+            on_exit,
+        )
         .map_err(failed)?;
     let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
     let meta_dir = open_meta_dir(tree)?;
@@ -476,13 +492,13 @@ fn mount_replica(
         }
         Err(failure) => notify_shared.fail_fatally(failure, &wake),
     };
-    guard.watch(on_repair).map_err(failed)?;
+    guard.spawn_watcher(on_repair).map_err(failed)?;
     Ok((mounted, guard))
 }
 
 /// Ends the session cleanly: flushes both disks and clears the activity log.
 fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
-    shared.volume.objects.write_pending_mtimes(0);
+    shared.replicated_dir.objects.write_pending_mtimes(0);
     // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
     shared.flush().map_err(|err| {
         Failure::new(
@@ -495,18 +511,18 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     })?;
     let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
-    let table = &shared.volume.objects.table;
+    let table = &shared.replicated_dir.objects.table;
     let highest_id = ObjectId(table.next_id().0 - 1);
     shared
         .primary
         .request_flush(kind::LEAVE, (highest_id, 0), sender);
     let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
     let still_mirrored = shared.primary.mode() == Mode::Mirror;
-    let (highest, _) = shared.primary.progress();
+    let (highest, _) = shared.primary.assigned_and_acked_seq();
     let (stable, high_water) = if mirrored && still_mirrored && matches!(peer_flush, Ok(Ok(()))) {
         (highest, highest_id)
     } else {
-        (0, table.floor())
+        (0, table.id_high_water())
     };
     let stable = match table.commit(high_water) {
         Ok(()) => stable,

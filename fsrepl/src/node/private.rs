@@ -29,7 +29,7 @@ impl PrivateTree {
                  root's writes",
                 link.display()
             );
-            return Err(refused(
+            return Err(refusal_failure(
                 dir,
                 reason,
                 "specify the directory itself, or create the link as root",
@@ -38,21 +38,25 @@ impl PrivateTree {
         let path = std::fs::canonicalize(dir).map_err(|error| access_failure(dir, &error))?;
         let metadata = std::fs::metadata(&path).map_err(|error| access_failure(dir, &error))?;
         if !metadata.is_dir() {
-            return Err(refused(dir, "it is not a directory", "specify a directory"));
+            return Err(refusal_failure(
+                dir,
+                "it is not a directory",
+                "specify a directory",
+            ));
         }
         if path == Path::new("/") {
-            return Err(refused(
+            return Err(refusal_failure(
                 dir,
                 "it is the root directory",
                 "specify a subdirectory",
             ));
         }
         refuse_mounts_inside(dir, &path)?;
-        let (mount, root) = clone_and_open(&path).map_err(|error| {
+        let (mount, root) = clone_mount_and_open_root(&path).map_err(|error| {
             let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
             Failure::new(
                 FailureKind::Failed,
-                failed_operation(dir),
+                describe_failed_operation(dir),
                 format!("failed to create a private mount ({error})"),
                 hint,
             )
@@ -70,7 +74,7 @@ impl PrivateTree {
     }
 
     /// Duplicates the root descriptor. The copy is usable as long as the tree exists.
-    pub fn duplicate(&self) -> io::Result<OwnedFd> {
+    pub fn duplicate_root_fd(&self) -> io::Result<OwnedFd> {
         self.root.try_clone()
     }
 }
@@ -85,7 +89,7 @@ impl AsFd for PrivateTree {
 
 /// Clones the mount and opens its root for reading, because `open_by_handle_at` rejects `O_PATH`
 /// descriptors.
-fn clone_and_open(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
+fn clone_mount_and_open_root(path: &Path) -> io::Result<(OwnedFd, OwnedFd)> {
     let mount = clone_mount(path)?;
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(&mount, ".", flags, Mode::empty())?;
@@ -118,14 +122,14 @@ pub(super) fn clone_mount_at(
 }
 
 fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
-    let mounts = mounts::list_or_fail()?;
+    let mounts = mounts::list_mounts_or_fail()?;
     let containing_id = mounts::mount_id_of(path).map_err(|error| access_failure(dir, &error))?;
     let inside = mounts.iter().find(|m| {
         m.parent == containing_id && m.mount_point != path && m.mount_point.starts_with(path)
     });
     match inside {
         None => Ok(()),
-        Some(mount) => Err(refused(
+        Some(mount) => Err(refusal_failure(
             dir,
             format!(
                 "another file system ({}) is mounted inside it at {}",
@@ -137,42 +141,47 @@ fn refuse_mounts_inside(dir: &Path, path: &Path) -> Result<(), Failure> {
     }
 }
 
-fn failed_operation(dir: &Path) -> String {
+fn describe_failed_operation(dir: &Path) -> String {
     format!("cannot replicate {}", dir.display())
 }
 
-fn refused(dir: &Path, reason: impl Into<String>, hint: &str) -> Failure {
-    Failure::new(FailureKind::Refused, failed_operation(dir), reason, hint)
+fn refusal_failure(dir: &Path, reason: impl Into<String>, hint: &str) -> Failure {
+    Failure::new(
+        FailureKind::Refused,
+        describe_failed_operation(dir),
+        reason,
+        hint,
+    )
 }
 
 fn access_failure(dir: &Path, error: &io::Error) -> Failure {
     match error.kind() {
-        io::ErrorKind::NotFound => refused(
+        io::ErrorKind::NotFound => refusal_failure(
             dir,
             "it does not exist",
             "create it, or mount the disk that contains it",
         ),
-        io::ErrorKind::NotADirectory => refused(
+        io::ErrorKind::NotADirectory => refusal_failure(
             dir,
             "part of the path is not a directory",
             "specify a directory",
         ),
-        _ => refused(dir, error.to_string(), "make it accessible to root"),
+        _ => refusal_failure(dir, error.to_string(), "make it accessible to root"),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sys::in_private_mounts;
+    use crate::sys::run_in_private_mount_namespace;
     use rustix::mount::{MountFlags, mount};
     use std::fs;
 
-    fn tmpfs(at: &Path) {
+    fn mount_tmpfs(at: &Path) {
         mount("none", at, "tmpfs", MountFlags::empty(), None).unwrap();
     }
 
-    fn create(tree: &PrivateTree, name: &str) -> rustix::io::Result<OwnedFd> {
+    fn create_file_in_tree(tree: &PrivateTree, name: &str) -> rustix::io::Result<OwnedFd> {
         openat(
             tree,
             name,
@@ -184,12 +193,12 @@ mod tests {
     #[test]
     fn tree_is_unaffected_by_a_later_overmount() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("below"), "x").unwrap();
             let tree = PrivateTree::open(temp.path()).unwrap();
-            tmpfs(temp.path());
+            mount_tmpfs(temp.path());
             assert!(!temp.path().join("below").exists());
-            create(&tree, "new").unwrap();
+            create_file_in_tree(&tree, "new").unwrap();
             openat(&tree, "below", OFlags::RDONLY, Mode::empty()).unwrap();
         });
         assert!(temp.path().join("new").exists());
@@ -199,13 +208,13 @@ mod tests {
     fn later_mounts_do_not_propagate_into_the_tree() {
         use rustix::mount::{MountPropagationFlags, mount_change};
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
-            tmpfs(temp.path());
+        run_in_private_mount_namespace(|| {
+            mount_tmpfs(temp.path());
             mount_change(temp.path(), MountPropagationFlags::SHARED).unwrap();
             let dir = temp.path().join("d");
             fs::create_dir_all(dir.join("sub")).unwrap();
             let tree = PrivateTree::open(&dir).unwrap();
-            tmpfs(&dir.join("sub"));
+            mount_tmpfs(&dir.join("sub"));
             fs::write(dir.join("sub/above"), "x").unwrap();
             assert!(openat(&tree, "sub/above", OFlags::RDONLY, Mode::empty()).is_err());
         });
@@ -259,10 +268,10 @@ mod tests {
     #[test]
     fn rejects_and_reports_a_nested_mount() {
         let temp = tempfile::tempdir().unwrap();
-        in_private_mounts(|| {
+        run_in_private_mount_namespace(|| {
             let inside = temp.path().join("a b");
             fs::create_dir(&inside).unwrap();
-            tmpfs(&inside);
+            mount_tmpfs(&inside);
             let failure = PrivateTree::open(temp.path()).unwrap_err();
             assert_eq!(failure.kind, FailureKind::Refused);
             assert!(failure.reason.contains("a b"), "{failure}");

@@ -1,7 +1,8 @@
 //! The privileges that an engine requires, and the settings that protect the engine and its host.
 //!
-//! At startup, call [`check`], then [`protect`] on the main thread before any other thread starts,
-//! and then [`drop_sys_resource`] on the threads that apply the application's writes.
+//! At startup, call [`check_prerequisites`], then [`protect_process`] on the main thread before any
+//! other thread starts, and then [`drop_sys_resource`] on the threads that apply the application's
+//! writes.
 
 use crate::report::{Failure, FailureKind};
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -32,7 +33,7 @@ const CAPABILITIES: [(CapabilitySet, MissingPrerequisite); 2] = [
 
 /// Checks all prerequisites and reports every missing one, with its hint, on one line. `needs_fuse`
 /// is true for a primary.
-pub fn check(needs_fuse: bool) -> Result<(), Failure> {
+pub fn check_prerequisites(needs_fuse: bool) -> Result<(), Failure> {
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
     let root = rustix::process::geteuid().is_root();
     let device = if needs_fuse {
@@ -93,7 +94,7 @@ fn evaluate_prerequisites(
 ///
 /// This is best effort: a failed step is logged and replication continues. Threads that were
 /// started earlier do not become I/O flushers.
-pub fn protect() {
+pub fn protect_process() {
     warn_on_error("raise the open file limit", raise_descriptor_limit());
     // Otherwise an allocation could wait for writeback that in turn waits for this process.
     warn_on_error(
@@ -137,7 +138,8 @@ fn raise_descriptor_limit() -> io::Result<()> {
 }
 
 /// Drops `CAP_SYS_RESOURCE` from this thread and the threads that it starts, so that quotas and
-/// reserved blocks apply to their writes. Call this after [`protect`], which needs the capability.
+/// reserved blocks apply to their writes. Call this after [`protect_process`], which needs the
+/// capability.
 pub fn drop_sys_resource() -> io::Result<()> {
     let mut sets = capabilities(None)?;
     sets.effective.remove(CapabilitySet::SYS_RESOURCE);
@@ -155,7 +157,7 @@ pub struct LowLatency {
 
 impl LowLatency {
     /// Holds `/dev/cpu_dma_latency` at 0 until the value is dropped.
-    pub fn hold() -> io::Result<LowLatency> {
+    pub fn acquire() -> io::Result<LowLatency> {
         let mut request = File::options().write(true).open("/dev/cpu_dma_latency")?;
         request.write_all(&0i32.to_ne_bytes())?;
         Ok(LowLatency { _request: request })
@@ -192,7 +194,7 @@ mod tests {
     #[test]
     fn this_machine_can_run_the_tests() {
         testbed::require_root();
-        check(true).unwrap();
+        check_prerequisites(true).unwrap();
     }
 
     #[test]
@@ -218,7 +220,7 @@ mod tests {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
-            protect();
+            protect_process();
             if capabilities(None)
                 .unwrap()
                 .effective
@@ -260,6 +262,6 @@ mod tests {
         if !Path::new("/dev/cpu_dma_latency").exists() {
             return testbed::skip("/dev/cpu_dma_latency is missing");
         }
-        drop(LowLatency::hold().unwrap());
+        drop(LowLatency::acquire().unwrap());
     }
 }

@@ -5,8 +5,8 @@ use super::api::{
     RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse, encode_response,
 };
 use super::identity::Identity;
-use super::listen::listen;
-use super::mount::{open_meta_dir, take_over};
+use super::listen::start_listener;
+use super::mount::{open_meta_dir, take_over_directory};
 use super::mount_guard::{MountGuard, ReadOnlyCover};
 use super::options::{EngineResult, Listen, ReceiveOptions};
 use super::registry::Registry;
@@ -21,7 +21,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-pub(super) fn failed(dir: &Path, err: impl std::fmt::Display) -> Failure {
+pub(super) fn build_receive_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot receive into {}", dir.display()),
@@ -32,24 +32,27 @@ pub(super) fn failed(dir: &Path, err: impl std::fmt::Display) -> Failure {
 
 /// Runs a secondary until it is asked to stop.
 pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
-    let tree = take_over(&options.dir, &report)?;
-    let stop = StopSignal::listen().map_err(|error| failed(&options.dir, error))?;
+    let tree = take_over_directory(&options.dir, &report)?;
+    let stop = StopSignal::install_handlers()
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
     let registry = Registry::new(&options.dirs.state);
     let identity = Identity::load(&tree)?;
-    registry.check(tree.path(), identity.as_ref().map(|identity| identity.set))?;
+    registry.check_identity_present(tree.path(), identity.as_ref().map(|identity| identity.set))?;
     let meta_dir = open_meta_dir(&tree)?;
     let root = tree
-        .duplicate()
-        .map_err(|error| failed(&options.dir, error))?;
-    let spans = ctime_scan::record_start(&meta_dir).map_err(|error| failed(&options.dir, error))?;
+        .duplicate_root_fd()
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
+    let spans = ctime_scan::record_start(&meta_dir)
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
     let (activity_log, _) = ActivityLog::open(&meta_dir, activity_log::Limits::default())
-        .map_err(|error| failed(&options.dir, error))?;
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
     if spans.is_empty() && identity.as_ref().is_some_and(|local| local.session > 0) {
-        out_of_band::check_emptied(&root, &meta_dir, &activity_log)
-            .map_err(|err| failed(&options.dir, err))?;
+        out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log)
+            .map_err(|err| build_receive_failure(&options.dir, err))?;
     }
-    conflict_copy::remove_unfinished(&meta_dir).map_err(|error| failed(&options.dir, error))?;
-    rollback::remove_stale(&meta_dir, identity.as_ref());
+    conflict_copy::remove_unfinished(&meta_dir)
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
+    rollback::remove_stale_snapshot(&meta_dir, identity.as_ref());
     let guard = Arc::new(MountGuard::install(
         tree.path(),
         options.dirs.relocation_path(&options.name),
@@ -65,25 +68,25 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     );
     if !spans.is_empty() {
         secondary
-            .start_scan(spans)
-            .map_err(|err| failed(&options.dir, err))?;
+            .start_out_of_band_scan(spans)
+            .map_err(|err| build_receive_failure(&options.dir, err))?;
     }
     start_mount_guard(&guard, tree.path(), &secondary, &stop)
-        .map_err(|error| failed(&options.dir, error))?;
+        .map_err(|error| build_receive_failure(&options.dir, error))?;
     let control_secondary = secondary.clone();
     let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
         handle_request(&control_secondary, request)
     });
     let outcome = control.and_then(|control| {
-        let outcome = serve(&options, &secondary, &stop, &report);
+        let outcome = serve_until_stopped(&options, &secondary, &stop, &report);
         drop(control);
         outcome
     });
     if outcome.is_ok() {
         ctime_scan::record_stop(secondary.meta_dir())
-            .map_err(|error| failed(&options.dir, error))?;
+            .map_err(|error| build_receive_failure(&options.dir, error))?;
     }
-    guard.release();
+    guard.stop_guarding();
     for holder in ReadOnlyCover::remove_all(tree.path())? {
         report(EngineEvent::Notice(format!(
             "{holder} still has {} open through the read-only cover",
@@ -106,13 +109,13 @@ fn start_mount_guard(
         stop.sender(),
         dir.to_owned(),
     );
-    // The scan also finds the primary's recent changes, possibly only those, so no conflict copy is
-    // made.
+    // This scan also finds changes recently replicated from the primary, possibly only those, so no
+    // conflict copy is made.
     let scan_requests =
         ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
             scan_secondary.scan_out_of_band(&[span], false)
         })?;
-    guard.watch(move |found| match found {
+    guard.spawn_watcher(move |found| match found {
         Ok(found) => {
             notify_secondary
                 .status
@@ -126,13 +129,13 @@ fn start_mount_guard(
     })
 }
 
-fn serve(
+fn serve_until_stopped(
     options: &ReceiveOptions,
     secondary: &Arc<Secondary>,
     stop: &StopSignal,
     report: &Reporter,
 ) -> EngineResult {
-    let listening = listen(secondary.clone()).map_err(|err| {
+    let listening = start_listener(secondary.clone()).map_err(|err| {
         let operation = match &options.listen {
             Listen::Address(address) => format!("cannot listen on {address}"),
             Listen::FromDaemon(_) => "cannot accept connections from the daemon".to_owned(),
@@ -145,7 +148,7 @@ fn serve(
         )
     })?;
     report(EngineEvent::Ready);
-    secondary.status.report_again();
+    secondary.status.report_current_state();
     let wake = loop {
         if let Some(wake) = stop.wait(Duration::from_secs(3600)) {
             break wake;
@@ -171,10 +174,10 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
     };
     match request {
         Request::Status {} => encode_response(build_status(secondary)),
-        Request::Watch { seen, wait_ms } => encode_response(wait_for_view(
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_engine_view(
             secondary,
             seen,
-            handlers::watch_timeout(wait_ms),
+            handlers::clamp_watch_timeout(wait_ms),
         )),
         Request::Quiesce {} => {
             let failed = |reason: String| {
@@ -191,8 +194,8 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         Request::Record { change } => {
             let identity = Some(
                 secondary
-                    .apply_change(&change)
-                    .map_err(|reason| handlers::stale_change(&reason))?,
+                    .apply_identity_change(&change)
+                    .map_err(|reason| handlers::stale_change_failure(&reason))?,
             );
             encode_response(RecordResponse {
                 schema: SCHEMA,
@@ -205,18 +208,18 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
             consistent: secondary.snapshot_status(),
             crash_consistent: secondary.is_crash_consistent(),
             last_sync: secondary.identity().and_then(|identity| identity.last_sync),
-            pending: Vec::from_iter(has_pending_copy(secondary).then(|| PendingCopy {
+            pending: Vec::from_iter(has_pending_conflict_copy(secondary).then(|| PendingCopy {
                 path: secondary.options.dir.clone(),
-                error: secondary.resync_blocked(),
+                error: secondary.resync_blocked_reason(),
             })),
         }),
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export(
+        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
             secondary.meta_dir(),
             (&id, &secondary.options.dir),
             &to,
         )?),
         Request::KeptRemove { id } => {
-            let removed = conflict_commands::remove(secondary.meta_dir(), &id);
+            let removed = conflict_commands::remove_copy(secondary.meta_dir(), &id);
             secondary.status.notify_watchers();
             removed.and(encode_response(DONE))
         }
@@ -228,8 +231,8 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
             at_risk: Vec::from_iter(
-                (dry_run && has_pending_copy(secondary))
-                    .then(|| conflict_commands::data_at_risk(&secondary.options.dir))
+                (dry_run && has_pending_conflict_copy(secondary))
+                    .then(|| conflict_commands::measure_data_at_risk(&secondary.options.dir))
                     .flatten(),
             ),
             waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
@@ -266,24 +269,25 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
     }
 }
 
-/// Returns true if a conflict copy is outstanding, that is, if there is one to waive.
-fn has_pending_copy(secondary: &Secondary) -> bool {
+/// Returns true if a conflict copy must still be made before the next resync, that is, if an
+/// operator could waive one.
+fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
     let dry_run = true;
     secondary.waive_conflict_copy(dry_run) == Ok(true)
 }
 
 fn list_conflict_copies(secondary: &Secondary) -> Vec<ConflictCopyInfo> {
-    conflict_commands::list(secondary.meta_dir(), &secondary.options.dir)
+    conflict_commands::list_copies(secondary.meta_dir(), &secondary.options.dir)
 }
 
 fn build_status(secondary: &Arc<Secondary>) -> Status {
     let (line, since) = secondary.status.get();
-    let (applied, objects) = secondary.metrics();
+    let (applied, objects) = secondary.applied_seq_and_object_count();
     Status {
         name: secondary.options.name.clone(),
         role: "secondary".into(),
         directory: secondary.options.dir.clone(),
-        peer: secondary.peer(),
+        peer: secondary.peer_address(),
         transport: secondary.transport(),
         generation: secondary.generation(),
         consistent: secondary.snapshot_status(),
@@ -294,11 +298,11 @@ fn build_status(secondary: &Arc<Secondary>) -> Status {
             ("objects".to_owned(), objects as u64),
         ]
         .into(),
-        ..handlers::base_status(line, since)
+        ..handlers::build_base_status(line, since)
     }
 }
 
-fn wait_for_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
+fn wait_for_engine_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
     let version = secondary.status.wait_for_change(seen, timeout);
     let (line, since) = secondary.status.get();
     let session = secondary.has_session();
@@ -309,10 +313,10 @@ fn wait_for_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> En
         transport: secondary.transport(),
         in_sync: session && line.reason_code == "in_sync",
         is_retired: secondary.is_quiesced(),
-        resync_blocked: secondary.resync_blocked(),
+        resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),
-        kept: conflict_commands::summarize_newest(list_conflict_copies(secondary)),
+        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(secondary)),
         identity: secondary.identity(),
-        ..handlers::base_view(version, line, since)
+        ..handlers::build_base_view(version, line, since)
     }
 }

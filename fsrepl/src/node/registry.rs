@@ -41,7 +41,7 @@ impl Registry {
     }
 
     /// Returns the path of the record of `dir`, which must be canonical.
-    pub fn path(&self, dir: &Path) -> PathBuf {
+    pub fn record_path(&self, dir: &Path) -> PathBuf {
         let digest = blake3::hash(dir.as_os_str().as_bytes()).to_hex();
         self.records
             .join(format!("{}.json", &digest.as_str()[..32]))
@@ -59,28 +59,28 @@ impl Registry {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&record).expect("plain data always encodes as JSON");
-        self.write(&self.path(dir), &bytes)
-            .map_err(|error| self.failed("write", &error))
+        self.write_record_atomically(&self.record_path(dir), &bytes)
+            .map_err(|error| self.build_io_failure("write", &error))
     }
 
     /// Returns the record of `dir`, or `None` if it is not registered.
     pub fn lookup(&self, dir: &Path) -> Result<Option<ReplicaRecord>, Failure> {
-        self.read_record(&self.path(dir))
+        self.read_record(&self.record_path(dir))
     }
 
     fn read_record(&self, path: &Path) -> Result<Option<ReplicaRecord>, Failure> {
-        let bytes = match read(path) {
+        let bytes = match read_record_file(path) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(self.failed("read", &error)),
+            Err(error) => return Err(self.build_io_failure("read", &error)),
         };
         match serde_json::from_slice::<ReplicaRecord>(&bytes) {
             Ok(record) if record.schema == SCHEMA => Ok(Some(record)),
-            Ok(record) => Err(unreadable(
+            Ok(record) => Err(build_unreadable_record_failure(
                 path,
                 &format!("it has schema {}, not {SCHEMA}", record.schema),
             )),
-            Err(error) => Err(unreadable(path, &error.to_string())),
+            Err(error) => Err(build_unreadable_record_failure(path, &error.to_string())),
         }
     }
 
@@ -91,7 +91,7 @@ impl Registry {
     pub fn list(&self) -> Result<Vec<ReplicaRecord>, Failure> {
         let files = match fs::read_dir(&self.records) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            files => files.map_err(|error| self.failed("read", &error))?,
+            files => files.map_err(|error| self.build_io_failure("read", &error))?,
         };
         let paths = files
             .flatten()
@@ -106,11 +106,11 @@ impl Registry {
 
     /// Removes the record of `dir`, if there is one.
     pub fn unregister(&self, dir: &Path) -> Result<(), Failure> {
-        let removed =
-            fs::remove_file(self.path(dir)).and_then(|()| File::open(&self.records)?.sync_all());
+        let removed = fs::remove_file(self.record_path(dir))
+            .and_then(|()| File::open(&self.records)?.sync_all());
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(self.failed("remove", &error))
+                Err(self.build_io_failure("remove", &error))
             }
             _ => Ok(()),
         }
@@ -118,7 +118,7 @@ impl Registry {
 
     /// Refuses `dir` if it is registered but has no identity. `found` is the set named in its
     /// identity.
-    pub fn check(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
+    pub fn check_identity_present(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
         let Some(record) = self.lookup(dir)? else {
             return Ok(());
         };
@@ -134,12 +134,12 @@ impl Registry {
             ),
             format!(
                 "mount the disk that contains it; if the replica was deleted on purpose, remove {}",
-                self.path(dir).display()
+                self.record_path(dir).display()
             ),
         ))
     }
 
-    fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+    fn write_record_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.records)?;
         let new = path.with_extension("new");
         crate::faults::step("record-write")?;
@@ -151,7 +151,7 @@ impl Registry {
         File::open(&self.records)?.sync_all()
     }
 
-    fn failed(&self, verb: &str, error: &io::Error) -> Failure {
+    fn build_io_failure(&self, verb: &str, error: &io::Error) -> Failure {
         let operation = format!(
             "cannot {verb} the record of a replica in {}",
             self.records.display()
@@ -165,7 +165,7 @@ impl Registry {
     }
 }
 
-fn read(path: &Path) -> io::Result<Vec<u8>> {
+fn read_record_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?
         .take(IDENTITY_FILE)
@@ -173,7 +173,7 @@ fn read(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-fn unreadable(path: &Path, reason: &str) -> Failure {
+fn build_unreadable_record_failure(path: &Path, reason: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("cannot use the record {}", path.display()),
@@ -206,17 +206,19 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let registry = Registry::new(temp.path());
         let (dir, set) = (Path::new("/some/dir"), Uuid::new_v4());
-        registry.check(dir, None).unwrap();
+        registry.check_identity_present(dir, None).unwrap();
         registry.register("n", dir, set).unwrap();
-        registry.check(dir, Some(set)).unwrap();
-        let failure = registry.check(dir, None).unwrap_err();
+        registry.check_identity_present(dir, Some(set)).unwrap();
+        let failure = registry.check_identity_present(dir, None).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Refused);
         assert!(
-            failure.hint.contains(registry.path(dir).to_str().unwrap()),
+            failure
+                .hint
+                .contains(registry.record_path(dir).to_str().unwrap()),
             "{failure}"
         );
-        fs::remove_file(registry.path(dir)).unwrap();
-        registry.check(dir, None).unwrap();
+        fs::remove_file(registry.record_path(dir)).unwrap();
+        registry.check_identity_present(dir, None).unwrap();
     }
 
     #[test]
@@ -225,7 +227,7 @@ mod tests {
         let registry = Registry::new(temp.path());
         let dir = Path::new("/some/dir");
         registry.register("n", dir, Uuid::new_v4()).unwrap();
-        fs::write(registry.path(dir), "{").unwrap();
-        assert!(registry.check(dir, None).is_err());
+        fs::write(registry.record_path(dir), "{").unwrap();
+        assert!(registry.check_identity_present(dir, None).is_err());
     }
 }

@@ -41,44 +41,44 @@ pub(super) fn prepare_snapshot(
     let (generation, consistency, is_flushed) =
         match consistency::plan_snapshot(local, record.as_ref(), &boot, lost_power) {
             SnapshotPlan::Continue => return Ok(()),
-            SnapshotPlan::NoData => return snapshot::discard(meta_dir),
+            SnapshotPlan::NoData => return snapshot::discard_snapshot(meta_dir),
             SnapshotPlan::Create {
                 generation,
                 consistency,
                 is_flushed,
             } => (generation, consistency, is_flushed),
         };
-    snapshot::discard(meta_dir)?;
+    snapshot::discard_snapshot(meta_dir)?;
     let budget = match budget {
         Some(0) => return Ok(()),
         Some(budget) => budget,
-        None => snapshot::default_budget(root)?,
+        None => snapshot::default_size_limit(root)?,
     };
     let header = UndoHeader {
         id: Uuid::new_v4(),
         stage: Stage::Prepared,
         generation,
         source_generation,
-        since: super::handlers::rfc3339(std::time::SystemTime::now()),
+        since: super::handlers::format_rfc3339(std::time::SystemTime::now()),
         boot: if is_flushed { String::new() } else { boot },
         budget,
         consistency,
     };
-    match snapshot::prepare(meta_dir, header) {
+    match snapshot::prepare_snapshot(meta_dir, header) {
         // Only the resync can free space here, by applying the primary's deletions.
         Err(err) if is_out_of_space(&err) => {
             tracing::warn!(
                 %err,
                 "failed to create the pre-resync snapshot; the resync runs without one"
             );
-            snapshot::discard(meta_dir)
+            snapshot::discard_snapshot(meta_dir)
         }
         other => other,
     }
 }
 
-/// Starts or resumes saving changes to the snapshot, if there is one. Must precede the first change
-/// of every session. `budget` is the configured one.
+/// Starts or resumes saving changes to the pre-resync snapshot, if there is one. Must precede the
+/// first change of every session. `budget` is the configured size limit of the snapshot.
 ///
 /// # Errors
 /// The snapshot can neither be maintained nor safely dropped, so the session must apply nothing.
@@ -103,7 +103,7 @@ pub(super) fn activate_snapshot(
                 %err,
                 "failed to open the pre-resync snapshot; the resync runs without it"
             );
-            discard_in_background(meta_dir).map_err(|err| {
+            discard_snapshot_in_background(meta_dir).map_err(|err| {
                 format!("failed to remove an unusable pre-resync snapshot: {err}; check the disk")
             })?;
             None
@@ -121,8 +121,8 @@ pub(super) fn activate_snapshot(
 }
 
 /// Invalidates the snapshot durably and frees its space in the background.
-fn discard_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
-    snapshot::discard(meta_dir)?;
+fn discard_snapshot_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
+    snapshot::discard_snapshot(meta_dir)?;
     let meta_dir = rustix::io::dup(meta_dir)?;
     let work = move || {
         if let Err(err) = snapshot::remove_discarded(&meta_dir) {
@@ -139,10 +139,11 @@ fn discard_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
 }
 
 /// Removes a snapshot whose deletion was interrupted. Called when a secondary starts.
-pub(super) fn remove_stale(meta_dir: &OwnedFd, identity: Option<&Identity>) {
-    let is_stale = identity.is_some_and(|identity| identity.data() != DataState::Inconsistent);
+pub(super) fn remove_stale_snapshot(meta_dir: &OwnedFd, identity: Option<&Identity>) {
+    let is_stale =
+        identity.is_some_and(|identity| identity.data_state() != DataState::Inconsistent);
     let discarded = if is_stale {
-        snapshot::discard(meta_dir)
+        snapshot::discard_snapshot(meta_dir)
     } else {
         Ok(())
     };
@@ -160,7 +161,7 @@ pub(super) fn drop_snapshot(objects: Option<&Objects>, meta_dir: &OwnedFd) {
     if let Some(objects) = objects {
         objects.set_snapshot_writer(None);
     }
-    if let Err(err) = discard_in_background(meta_dir) {
+    if let Err(err) = discard_snapshot_in_background(meta_dir) {
         tracing::warn!(%err, "failed to remove the pre-resync snapshot; the next session retries");
     }
     if let Err(err) = FlushRecord::remove(meta_dir) {
@@ -168,7 +169,7 @@ pub(super) fn drop_snapshot(objects: Option<&Objects>, meta_dir: &OwnedFd) {
     }
 }
 
-fn restore_refused(reason: impl Into<String>, hint: &str) -> Failure {
+fn build_restore_refusal(reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
         "cannot restore the pre-resync snapshot",
@@ -183,26 +184,27 @@ pub(super) fn check_restorable(
     identity: Option<Identity>,
 ) -> Result<Identity, Failure> {
     let stored_header = snapshot::read_header(meta_dir).map_err(|cause| {
-        restore_refused(
+        build_restore_refusal(
             cause.to_string(),
             "complete the resync, or accept the data as it is",
         )
     })?;
     let hint = "complete the resync by starting the node that has the data";
-    let Some(identity) = identity.filter(|identity| identity.data() == DataState::Inconsistent)
+    let Some(identity) =
+        identity.filter(|identity| identity.data_state() == DataState::Inconsistent)
     else {
-        return Err(restore_refused(
+        return Err(build_restore_refusal(
             "this copy has no interrupted resync",
             "run `understudy status` to see the state of the local data",
         ));
     };
     match stored_header.map(|header| (header.stage, header.generation)) {
-        None => Err(restore_refused("there is no snapshot", hint)),
-        Some((Stage::Abandoned(cause), _)) => Err(restore_refused(
+        None => Err(build_restore_refusal("there is no snapshot", hint)),
+        Some((Stage::Abandoned(cause), _)) => Err(build_restore_refusal(
             format!("the snapshot was abandoned: {cause}"),
             hint,
         )),
-        Some((_, generation)) if generation != identity.current => Err(restore_refused(
+        Some((_, generation)) if generation != identity.current => Err(build_restore_refusal(
             "the snapshot belongs to a different generation than this copy",
             hint,
         )),
@@ -255,7 +257,7 @@ pub(super) fn restore_snapshot(
         bytes = report.bytes,
         "restored the pre-resync snapshot on request"
     );
-    if let Err(err) = discard_in_background(meta_dir) {
+    if let Err(err) = discard_snapshot_in_background(meta_dir) {
         tracing::warn!(%err, "failed to remove the restored snapshot; the next session retries");
     }
     Ok(report)
@@ -283,7 +285,9 @@ impl OfflineReplica {
         }
         let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
         let objects = Objects::open(root, &meta_dir).map_err(failed)?;
-        let report = restore_snapshot(&objects, &meta_dir, &identity, |change| self.store(change))?;
+        let report = restore_snapshot(&objects, &meta_dir, &identity, |change| {
+            self.update_identity(change)
+        })?;
         // The next start must not mistake the rollback for an out-of-band modification.
         if let Err(err) = super::ctime_scan::record_stop(&meta_dir) {
             tracing::warn!(%err, "failed to record the end of the rollback");

@@ -101,7 +101,8 @@ pub(super) struct Secondary {
     /// True once no primary is admitted any more, because the old session must not continue after a
     /// new generation has begun.
     quiesced: AtomicBool,
-    /// [`Secondary::close_session`] has flushed the tree, which cannot have changed since.
+    /// True once [`Secondary::close_session`] has flushed the tree, which cannot have changed
+    /// since.
     flushed_on_close: AtomicBool,
 }
 
@@ -117,7 +118,7 @@ impl Secondary {
     ) -> Arc<Secondary> {
         let data = identity
             .as_ref()
-            .map_or(DataState::Inconsistent, Identity::data);
+            .map_or(DataState::Inconsistent, Identity::data_state);
         let line = StateLine {
             state: State::Wait,
             data,
@@ -178,14 +179,15 @@ impl Secondary {
         }
         self.persist_object_ids();
         if let Err(err) = crate::sys::syncfs(&self.root) {
-            self.flush_failed();
+            self.record_flush_failure();
             return Err(format!("cannot flush {}: {err}", self.dir.display()));
         }
         self.flushed_on_close.store(true, SeqCst);
         let state = self.identity().map(|identity| identity.state);
-        if state.is_some_and(|state| state.flush_secondary() != state)
-            && let Err(err) =
-                self.update_identity(|identity| identity.state = identity.state.flush_secondary())
+        if state.is_some_and(|state| state.mark_secondary_flushed() != state)
+            && let Err(err) = self.update_identity(|identity| {
+                identity.state = identity.state.mark_secondary_flushed()
+            })
         {
             tracing::warn!(%err, "cannot record the flush; a reboot will count as a power cut");
         }
@@ -195,7 +197,7 @@ impl Secondary {
     /// Prepares for the engine's exit. A complete copy is flushed, so that it keeps its precedence
     /// over a crashed primary even if this node is rebooted.
     pub fn close(&self) {
-        if self.data() == DataState::Inconsistent {
+        if self.data_state() == DataState::Inconsistent {
             return self.persist_object_ids();
         }
         // A promotion calls `close_session` first and should not wait for a second flush.
@@ -216,7 +218,7 @@ impl Secondary {
             return;
         };
         objects.write_pending_mtimes(0);
-        if let Err(err) = objects.table.commit(objects.table.floor()) {
+        if let Err(err) = objects.table.commit(objects.table.id_high_water()) {
             tracing::warn!(%err, "failed to write the object table: objects created since the \
                  last checkpoint will get new inode numbers");
         }
@@ -224,12 +226,12 @@ impl Secondary {
 
     /// Changes the identity at the cluster's request. A change that was meant for another session
     /// or generation is refused.
-    pub fn apply_change(&self, change: &IdentityChange) -> Result<Identity, String> {
+    pub fn apply_identity_change(&self, change: &IdentityChange) -> Result<Identity, String> {
         if change.ends_session() {
             self.close_session()?;
         }
-        self.store_checked(change)?;
-        let data = self.data();
+        self.store_change_if_applicable(change)?;
+        let data = self.data_state();
         self.status.update(|line| StateLine {
             data,
             ..line.clone()
@@ -240,7 +242,7 @@ impl Secondary {
             .ok_or_else(|| "the replica has no identity yet".into())
     }
 
-    fn store_checked(&self, change: &IdentityChange) -> Result<(), String> {
+    fn store_change_if_applicable(&self, change: &IdentityChange) -> Result<(), String> {
         let is_applicable = self
             .identity
             .lock()
@@ -280,7 +282,7 @@ impl Secondary {
     }
 
     /// Returns the address of the primary, if one is connected.
-    pub fn peer(&self) -> Option<String> {
+    pub fn peer_address(&self) -> Option<String> {
         self.current
             .lock()
             .as_ref()
@@ -301,22 +303,22 @@ impl Secondary {
     }
 
     /// Returns the highest applied sequence number and the number of objects in the table.
-    pub fn metrics(&self) -> (u64, usize) {
+    pub fn applied_seq_and_object_count(&self) -> (u64, usize) {
         let active_session = self
             .current
             .lock()
             .as_ref()
             .and_then(|current| current.active_session.clone());
         active_session.map_or((0, 0), |session| {
-            (session.applied(), session.objects().table.len())
+            (session.last_applied_seq(), session.objects().table.len())
         })
     }
 
-    fn data(&self) -> DataState {
+    fn data_state(&self) -> DataState {
         self.identity
             .lock()
             .as_ref()
-            .map_or(DataState::Inconsistent, Identity::data)
+            .map_or(DataState::Inconsistent, Identity::data_state)
     }
 
     fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), String> {
@@ -346,7 +348,7 @@ impl Secondary {
         let Some(session) = active_session.filter(|session| !session.has_ended()) else {
             return;
         };
-        session.fail("the secondary was stopped");
+        session.report_failure_to_primary("the secondary was stopped");
         // The primary closes the connection once it has recorded that it continues degraded.
         let deadline = Instant::now() + Duration::from_secs(2);
         while self.current.lock().is_some() && Instant::now() < deadline {
@@ -367,7 +369,7 @@ impl Secondary {
         }
     }
 
-    fn objects(&self) -> io::Result<Arc<Objects>> {
+    fn get_or_open_objects(&self) -> io::Result<Arc<Objects>> {
         let mut cached = self.objects.lock();
         if let Some(objects) = &*cached {
             return Ok(objects.clone());
@@ -379,14 +381,14 @@ impl Secondary {
         Ok(objects)
     }
 
-    fn serve_ordered(
+    fn serve_ordered_connection(
         self: &Arc<Secondary>,
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
         let (link, receiver) =
             transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
-        let objects = self.objects()?;
+        let objects = self.get_or_open_objects()?;
         let (timeout, exclude, from, compare, sender_dirty) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
@@ -403,7 +405,7 @@ impl Secondary {
         };
         let snapshot =
             rollback::activate_snapshot(&objects, &self.meta_dir, self.options.snapshot_budget);
-        let included = self.mark_newly_included(&exclude)?;
+        let included = self.mark_dirty_if_exclusions_removed(&exclude)?;
         let write_order = self.options.write_order.clone();
         let session = Session::new(
             objects.clone(),
@@ -423,7 +425,7 @@ impl Secondary {
             self.publish_resync_status();
         }
         let exclude = Exclude::new(&exclude).map_err(io::Error::other)?;
-        let keepalive_thread = keepalive::start(self.clone(), session.clone(), timeout)?;
+        let keepalive_thread = keepalive::spawn_monitor(self.clone(), session.clone(), timeout)?;
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
@@ -435,8 +437,8 @@ impl Secondary {
         let ended = match prepared {
             Ok(()) => session.serve(reader, &self.meta_dir, exclude),
             Err(reason) => {
-                session.set_cause(reason.clone(), RESYNC_BLOCKED);
-                session.decline(reader, &reason)
+                session.set_end_cause(reason.clone(), RESYNC_BLOCKED);
+                session.decline_session(reader, &reason)
             }
         };
         let _ = keepalive_thread.join();
@@ -451,7 +453,7 @@ impl Secondary {
             ("the primary stopped".to_owned(), "primary_left")
         } else {
             session
-                .cause()
+                .end_cause()
                 .unwrap_or_else(|| (format!("lost the primary: {ended}"), "primary_lost"))
         };
         if session.has_failed()
@@ -466,7 +468,8 @@ impl Secondary {
         if !self.primary_stopped_cleanly.load(SeqCst) && (failed.is_none() || before != failed) {
             tracing::warn!(reason, "the replication session ended");
         }
-        self.status.set(State::Wait, self.data(), reason, code);
+        self.status
+            .set(State::Wait, self.data_state(), reason, code);
         Ok(())
     }
 
@@ -477,7 +480,7 @@ impl Secondary {
         if current.compare != Compare::Changed {
             objects.clear()?;
         } else if objects.table.incarnation() != current.incarnation {
-            objects.forget_above(
+            objects.forget_ids_above(
                 current
                     .id_high_water
                     .min(self.common_id_high_water(objects)),
@@ -490,9 +493,9 @@ impl Secondary {
     /// Returns the highest ID up to which this node's IDs certainly match the peer's.
     fn common_id_high_water(&self, objects: &Objects) -> ObjectId {
         self.activity_log
-            .dirty()
+            .dirty_regions()
             .id_high_water
-            .min(objects.table.floor())
+            .min(objects.table.id_high_water())
     }
 
     /// Scans for modifications that were made while no engine held the directory, and marks them
@@ -501,14 +504,14 @@ impl Secondary {
     pub fn scan_out_of_band(&self, spans: &[ctime_scan::Span], preserve: bool) {
         let mut keys = Vec::new();
         let scan_result = self
-            .objects()
+            .get_or_open_objects()
             .map_err(|error| error.to_string())
             .and_then(|objects| {
                 let mark = |id, kind| {
-                    self.note_modification();
-                    keys.extend(out_of_band::regions_of(id, kind));
+                    self.record_modification_found();
+                    keys.extend(out_of_band::whole_object_regions(id, kind));
                 };
-                ctime_scan::scan(&objects, spans, &self.stopping, mark)
+                ctime_scan::scan_for_changes(&objects, spans, &self.stopping, mark)
                     .map_err(|error| error.to_string())
             });
         // The next start repeats an interrupted scan, possibly as the primary.
@@ -517,7 +520,7 @@ impl Secondary {
         }
         let found = match scan_result {
             Ok(found) if found.changed > 0 => found,
-            Ok(_) => return Marker::Unscanned.remove(&self.meta_dir, spans),
+            Ok(_) => return Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
             Err(error) => {
                 return tracing::warn!(
                     error,
@@ -543,11 +546,11 @@ impl Secondary {
         *out_of_band_keys = keys.clone();
         // If this node is promoted before the modifications are undone, it sends them to the peer.
         let marked = Marker::Modified
-            .add(&self.meta_dir, spans)
+            .set_for_spans(&self.meta_dir, spans)
             .map_err(io::Error::from)
-            .and_then(|()| self.activity_log.begin().mark_keys(keys.into_iter()));
+            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()));
         match marked {
-            Ok(()) => Marker::Unscanned.remove(&self.meta_dir, spans),
+            Ok(()) => Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
             Err(error) => {
                 tracing::error!(
                     %error,
@@ -570,17 +573,17 @@ impl Secondary {
     }
 
     /// Returns one batch of this node's dirty regions, starting at index `from`.
-    fn dirty_regions_batch(&self, from: u64) -> QueryResult {
+    fn build_dirty_regions_batch(&self, from: u64) -> QueryResult {
         let mut out_of_band_keys = self.out_of_band_keys.lock();
-        let dirty = self.activity_log.dirty();
+        let dirty = self.activity_log.dirty_regions();
         if from == 0 {
-            // This session is now receiving them.
+            // The current session is now receiving the out-of-band dirty regions.
             out_of_band_keys.clear();
         }
         drop(out_of_band_keys);
         let id_high_water = self
-            .objects()
-            .map_or(ObjectId(0), |objects| objects.table.floor());
+            .get_or_open_objects()
+            .map_or(ObjectId(0), |objects| objects.table.id_high_water());
         let mut keys = dirty.to_wire();
         keys.sort_unstable();
         let rest: Vec<_> = keys.into_iter().skip(from as usize).collect();
@@ -593,8 +596,8 @@ impl Secondary {
     }
 
     /// Returns the lowest object ID that has not been used on this node.
-    fn next_id(&self) -> ObjectId {
-        self.objects()
+    fn next_object_id(&self) -> ObjectId {
+        self.get_or_open_objects()
             .map_or(ObjectId(0), |objects| objects.table.next_id())
     }
 
@@ -611,7 +614,7 @@ impl Secondary {
         }
     }
 
-    fn serve_bulk(&self, stream: TcpStream, established: Established) -> io::Result<()> {
+    fn serve_bulk_connection(&self, stream: TcpStream, established: Established) -> io::Result<()> {
         let (link, receiver) =
             transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
         if let Some(current) = self.current.lock().as_mut() {
@@ -650,7 +653,9 @@ impl Secondary {
                         ranges: chunks,
                     } => {
                         // After a failed flush, the page cache can hold data that is not on disk.
-                        let cache = self.identity().and_then(|identity| identity.state.cache());
+                        let cache = self
+                            .identity()
+                            .and_then(|identity| identity.state.cache_state());
                         let direct = cache == Some(Cache::Lost);
                         QueryResult::Digests(digest::compute_digests(
                             session.objects(),
@@ -662,7 +667,7 @@ impl Secondary {
                     QueryRequest::Stats(ids) => {
                         QueryResult::Stats(digest::stat_files(session.objects(), ids))
                     }
-                    QueryRequest::Marks(from) => self.dirty_regions_batch(*from),
+                    QueryRequest::Marks(from) => self.build_dirty_regions_batch(*from),
                     QueryRequest::Created => QueryResult::Created(session.take_created_ranges()),
                     QueryRequest::PreserveModified {
                         request,
@@ -673,10 +678,10 @@ impl Secondary {
                         unmodified,
                     )),
                     QueryRequest::Details(ids) => {
-                        QueryResult::Details(verify::details_response(session.objects(), ids))
+                        QueryResult::Details(verify::build_details_response(session.objects(), ids))
                     }
                     QueryRequest::Entries { dir, after } => QueryResult::Entries(
-                        verify::entries_response(session.objects(), *dir, after),
+                        verify::build_entries_response(session.objects(), *dir, after),
                     ),
                     QueryRequest::Blocks {
                         direct,
@@ -688,11 +693,13 @@ impl Secondary {
                         *block,
                         chunks,
                     )),
-                    QueryRequest::Data(id, from) => {
-                        QueryResult::Data(verify::data_response(session.objects(), *id, *from))
-                    }
+                    QueryRequest::Data(id, from) => QueryResult::Data(verify::build_data_response(
+                        session.objects(),
+                        *id,
+                        *from,
+                    )),
                     QueryRequest::Preserve(selection) => {
-                        let copy = crate::conflict_copy::preserve(
+                        let copy = crate::conflict_copy::preserve_differing_objects(
                             session.objects(),
                             &self.meta_dir,
                             selection,
@@ -728,7 +735,7 @@ impl Secondary {
     fn wait_until_applied(&self, seq: u64) -> Option<Arc<Session>> {
         loop {
             let session = self.current.lock().as_ref()?.active_session.clone();
-            if let Some(session) = session.filter(|session| session.applied() >= seq) {
+            if let Some(session) = session.filter(|session| session.last_applied_seq() >= seq) {
                 return Some(session);
             }
             std::thread::sleep(Duration::from_micros(200));
@@ -744,7 +751,7 @@ impl Secondary {
         let deadline = Instant::now() + crate::faults::handshake_timeout();
         let mut own_session_id = None;
         let response = |channel: Channel, hello: &[u8]| {
-            let response = self.respond(from, channel, hello);
+            let response = self.respond_to_greeting(from, channel, hello);
             own_session_id = match op::decode(hello) {
                 Ok(Hello::Ordered { session, .. }) if response.is_ok() => Some(session),
                 _ => None,
@@ -759,9 +766,9 @@ impl Secondary {
         drop(slot);
         let outcome = match accepted {
             Ok(established) if established.channel == Channel::Ordered => {
-                self.serve_ordered(stream, established)
+                self.serve_ordered_connection(stream, established)
             }
-            Ok(established) => self.serve_bulk(stream, established),
+            Ok(established) => self.serve_bulk_connection(stream, established),
             Err(HandshakeError::Refusing(text)) => {
                 self.report_refusal(from, &Refusal::from_text(&text));
                 Ok(())
@@ -804,12 +811,14 @@ impl SessionObserver for Secondary {
         let mut out_of_band_keys = self.out_of_band_keys.lock();
         let cleared = if out_of_band_keys.is_empty() {
             // The resync has undone every out-of-band modification that was found.
-            let undone = Marker::Modified.list(&self.meta_dir).unwrap_or_default();
-            Marker::Modified.remove(&self.meta_dir, &undone);
+            let undone = Marker::Modified
+                .list_spans(&self.meta_dir)
+                .unwrap_or_default();
+            Marker::Modified.remove_for_spans(&self.meta_dir, &undone);
             self.activity_log.clear_all(id_high_water)
         } else {
-            // These were found after this session had queried the dirty regions. Retain the whole
-            // log for the next session.
+            // These out-of-band modifications were found after this session had queried the dirty
+            // regions. Retain the whole activity log for the next session.
             out_of_band_keys.clear();
             self.activity_log.raise_high_water(id_high_water)
         };
@@ -817,10 +826,11 @@ impl SessionObserver for Secondary {
         drop(out_of_band_keys);
         let boot = boot_id().unwrap_or_default();
         self.update_identity(|identity| {
-            identity.adopt(&sender);
+            identity.adopt_history(&sender);
             identity.checkpoint = sender.checkpoint + 1;
             identity.record_in_sync(Side::Secondary, boot);
-            identity.last_sync = Some(super::handlers::rfc3339(std::time::SystemTime::now()));
+            identity.last_sync =
+                Some(super::handlers::format_rfc3339(std::time::SystemTime::now()));
         })?;
         rollback::drop_snapshot(self.objects.lock().as_deref(), &self.meta_dir);
         *self.last_rejection.lock() = None;
@@ -842,8 +852,9 @@ impl SessionObserver for Secondary {
             .map_err(|err| err.to_string())?;
         self.update_identity(|identity| {
             identity.checkpoint = u64::from(number);
-            if identity.data() == DataState::Uptodate {
-                identity.last_sync = Some(super::handlers::rfc3339(std::time::SystemTime::now()));
+            if identity.data_state() == DataState::Uptodate {
+                identity.last_sync =
+                    Some(super::handlers::format_rfc3339(std::time::SystemTime::now()));
             }
         })
     }
@@ -856,7 +867,7 @@ impl SessionObserver for Secondary {
         self.update_identity(Identity::close_after_flush)
     }
 
-    fn flush_failed(&self) {
+    fn record_flush_failure(&self) {
         if let Some(identity) = self.identity.lock().as_mut() {
             identity.record_failed_flush(&self.root);
         }
@@ -864,16 +875,16 @@ impl SessionObserver for Secondary {
     }
 }
 
-/// Starts the thread that writes pending modification times while the session lasts.
+/// Starts the thread that writes pending modification times while the replication session lasts.
 fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("times".into())
         .spawn(move || {
-            let mut housekeeper = Housekeeper::new(session.applied());
+            let mut housekeeper = Housekeeper::new(session.last_applied_seq());
             let mut pause = LAZY_MTIME_DELAY;
             crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
             while !session.wait_for_end(pause) {
-                pause = housekeeper.run_once(session.objects(), session.applied());
+                pause = housekeeper.run_once(session.objects(), session.last_applied_seq());
             }
         })
 }
@@ -890,7 +901,7 @@ impl Secondary {
             .and_then(|objects| objects.snapshot_writer());
         // Held so that the identity and the snapshot cannot belong to different sessions.
         let identity = self.identity.lock();
-        let mut status = consistency::snapshot_status(
+        let mut status = consistency::read_snapshot_status(
             &self.meta_dir,
             identity.as_ref()?,
             self.options.snapshot_budget,
@@ -950,7 +961,7 @@ impl Secondary {
             )
         };
         let outcome = self
-            .objects()
+            .get_or_open_objects()
             .map_err(|cause| failed(cause.to_string()))
             .and_then(|objects| {
                 rollback::restore_snapshot(&objects, &self.meta_dir, &identity, |change| {
@@ -961,7 +972,7 @@ impl Secondary {
         let report = outcome?;
         let reason = "the pre-resync snapshot was restored".to_owned();
         self.status
-            .set(State::Wait, self.data(), reason, "put_back");
+            .set(State::Wait, self.data_state(), reason, "put_back");
         Ok(Some(report))
     }
 }

@@ -105,7 +105,7 @@ impl StatusCell {
 
     /// Reports the current state again, so that a client that starts reading after `ready` does not
     /// miss it.
-    pub fn report_again(&self) {
+    pub fn report_current_state(&self) {
         let current = self.line.lock();
         (self.report)(EngineEvent::State(current.0.clone()));
     }

@@ -25,7 +25,7 @@ pub struct StopSignal {
 impl StopSignal {
     /// Installs handlers so that SIGTERM, SIGINT and SIGHUP shut the engine down cleanly instead of
     /// killing it.
-    pub fn listen() -> io::Result<StopSignal> {
+    pub fn install_handlers() -> io::Result<StopSignal> {
         let (sender, receiver) = bounded(16);
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
         let forward = sender.clone();

@@ -11,7 +11,7 @@
 mod degraded;
 mod keepalive;
 
-use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect};
+use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
 use super::faults;
 use super::identity::{Activity, Identity, Origin, Side, boot_id};
 use super::options::{Ack, MountOptions};
@@ -53,7 +53,7 @@ const RESYNC_STUCK: &str = "resync_stuck";
 /// The state that the threads of a primary share.
 pub(super) struct PrimaryShared {
     pub options: MountOptions,
-    pub volume: Arc<ReplicatedDir>,
+    pub replicated_dir: Arc<ReplicatedDir>,
     pub primary: Arc<Primary>,
     pub activity_log: Arc<ActivityLog>,
     pub root: OwnedFd,
@@ -74,8 +74,8 @@ pub(super) struct PrimaryShared {
     /// True if this machine crashed or lost power while the pair was in sync, and the pair has not
     /// been in sync since.
     pub lost_power: AtomicBool,
-    /// A flush has failed, so the page cache may hold data that is not on disk. A resync sends
-    /// that data to the secondary, but does not write it locally.
+    /// True if a flush has failed, so the page cache may hold data that is not on disk. A resync
+    /// sends that data to the secondary, but does not write it locally.
     pub has_failed_flush: AtomicBool,
     /// Set to request an immediate checkpoint.
     pub checkpoint_due: EventFlag,
@@ -138,14 +138,14 @@ impl PrimaryShared {
                 "cannot flush the replicated directory; its unflushed writes may be lost"
             );
             self.has_failed_flush.store(true, SeqCst);
-            self.activity_log.begin().report_unknown_outcome();
+            self.activity_log.begin_op().report_unknown_outcome();
             self.identity.lock().record_failed_flush(&self.root);
             self.status.notify_watchers();
         })?;
         if let Some(generation) = completes_origin {
             let recorded = self.store_identity(|identity| {
                 if identity.current == generation {
-                    identity.state = identity.state.flush_primary();
+                    identity.state = identity.state.mark_primary_flushed();
                 }
             });
             if let Err(err) = recorded {
@@ -155,8 +155,8 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// Returns the generation if this node acknowledges alone and has not yet flushed the writes
-    /// that it acknowledged in sync.
+    /// Returns the current generation if this node is degraded and has not yet flushed the writes
+    /// that it acknowledged while in sync.
     fn unflushed_generation(&self) -> Option<Uuid> {
         let identity = self.identity.lock();
         let state = identity.state;
@@ -171,7 +171,7 @@ impl PrimaryShared {
     }
 
     /// Returns this node's role in an in-sync pair.
-    fn side(&self) -> Side {
+    fn in_sync_side(&self) -> Side {
         match self.options.ack {
             Ack::Async => Side::AsyncPrimary,
             Ack::Disk => Side::DiskPrimary,
@@ -184,7 +184,7 @@ impl PrimaryShared {
         self.fenced.store(true, SeqCst);
         self.primary.fence(rustix::io::Errno::IO);
         self.primary
-            .drop_peer("this node may no longer serve", "fenced");
+            .disconnect_peer("this node may no longer serve", "fenced");
     }
 
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
@@ -214,18 +214,19 @@ impl PrimaryShared {
     pub fn begin_shutdown(&self) {
         self.stopping.store(true, SeqCst);
         self.retry.set();
-        self.verify.stop();
-        self.primary.drop_peer("this node is stopping", "stopping");
+        self.verify.request_stop();
+        self.primary
+            .disconnect_peer("this node is stopping", "stopping");
     }
 
     /// Scans for modifications made in `spans`, while no engine held the directory.
     pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
         let disconnect = || {
             let reason = "the directory was modified while it was not mounted";
-            self.primary.drop_peer(reason, "changed_underneath");
+            self.primary.disconnect_peer(reason, "changed_underneath");
         };
-        let objects = &self.volume.objects;
-        self.out_of_band.scan(
+        let objects = &self.replicated_dir.objects;
+        self.out_of_band.scan_and_mark_dirty(
             objects,
             &self.activity_log,
             spans,
@@ -234,9 +235,11 @@ impl PrimaryShared {
         );
     }
 
-    fn opening(&self) -> RunInfo {
-        let dirty = self.activity_log.dirty();
-        let id_high_water = dirty.id_high_water.min(self.volume.objects.table.floor());
+    fn build_run_info(&self) -> RunInfo {
+        let dirty = self.activity_log.dirty_regions();
+        let id_high_water = dirty
+            .id_high_water
+            .min(self.replicated_dir.objects.table.id_high_water());
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
         } else {
@@ -264,7 +267,7 @@ fn spawn_named(
 
 /// Starts the supervisor and housekeeping threads. `first_contact` is notified when the secondary
 /// first accepts a session, and `stop` receives fatal errors.
-pub(super) fn start(
+pub(super) fn start_supervisor(
     shared: Arc<PrimaryShared>,
     losses: Receiver<Lost>,
     first_contact: Sender<FirstContact>,
@@ -301,14 +304,14 @@ fn run_housekeeping(shared: &Arc<PrimaryShared>) {
         if due {
             shared.checkpoint_due.clear();
         }
-        let (seq, _) = shared.primary.progress();
-        delay = housekeeper.run_once(&shared.volume.objects, seq);
+        let (seq, _) = shared.primary.assigned_and_acked_seq();
+        delay = housekeeper.run_once(&shared.replicated_dir.objects, seq);
         let has_work = || seq != last_seq || shared.activity_log.is_clearable();
         if due || last_checkpoint.elapsed() >= faults::checkpoint_interval() && has_work() {
             last_checkpoint = Instant::now();
             last_seq = seq;
             // The checkpoint consumes a sequence number, which must not trigger another checkpoint.
-            if take_checkpoint(shared) && shared.primary.progress().0 == seq + 1 {
+            if take_checkpoint(shared) && shared.primary.assigned_and_acked_seq().0 == seq + 1 {
                 last_seq = seq + 1;
             }
         }
@@ -320,16 +323,16 @@ fn run_housekeeping(shared: &Arc<PrimaryShared>) {
 /// Dirty regions are cleared and the ID high-water mark is raised only if the same session was in
 /// sync throughout, because recovery may rely only on data that is on both disks.
 fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
-    let table = &shared.volume.objects.table;
+    let table = &shared.replicated_dir.objects.table;
     let highest_id = ObjectId(table.next_id().0 - 1);
     shared.activity_log.end_epoch(highest_id);
     wait_for_epoch_drain(&shared.activity_log);
     let started = std::time::SystemTime::now();
     let mirrored = shared.mirrored_epoch();
-    let (seq, _) = shared.primary.progress();
-    // Write pending times first. Otherwise they would be covered by the checkpoint without being on
-    // any disk.
-    shared.volume.objects.write_pending_mtimes(0);
+    let (seq, _) = shared.primary.assigned_and_acked_seq();
+    // Write pending modification times first. Otherwise they would be covered by the checkpoint
+    // without being on any disk.
+    shared.replicated_dir.objects.write_pending_mtimes(0);
     let (sender, remote_result) = bounded(1);
     let number = shared.identity.lock().checkpoint + 1;
     shared
@@ -346,7 +349,7 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
         table.commit(if both_flushed {
             highest_id
         } else {
-            table.floor()
+            table.id_high_water()
         })
     });
     faults::point("checkpoint-committed");
@@ -418,10 +421,10 @@ impl Supervisor {
                     identity.state = identity.state.begin_sending();
                 })
             };
-            match connect(
+            match connect_to_secondary(
                 &self.shared.options,
                 &identity,
-                self.shared.opening(),
+                self.shared.build_run_info(),
                 record_session,
             ) {
                 Ok(connected) => {
@@ -515,12 +518,14 @@ impl Supervisor {
         let (link, sealer, reader) = connected.ordered;
         let links = [link.clone(), connected.bulk.link()];
         shared
-            .volume
+            .replicated_dir
             .resync_state
             .supports_staging
             .store(connected.version >= crate::wire::STAGING_VERSION, SeqCst);
         let primary = &shared.primary;
-        if let Err(err) = primary.attach(self.epoch, connected.version, link, sealer, reader) {
+        if let Err(err) =
+            primary.attach_connection(self.epoch, connected.version, link, sealer, reader)
+        {
             tracing::warn!(%err, "failed to start the send thread; retrying the connection");
             return Ok(());
         }
@@ -528,19 +533,21 @@ impl Supervisor {
             // Shutdown was requested while connecting, so no other thread will close this session.
             shared
                 .primary
-                .drop_peer("this node is stopping", "stopping");
+                .disconnect_peer("this node is stopping", "stopping");
         }
         if shared.is_new_generation_requested() {
             // A new generation was requested while connecting.
-            shared.primary.drop_peer(DIRECTORY_LOST, "directory_lost");
+            shared
+                .primary
+                .disconnect_peer(DIRECTORY_LOST, "directory_lost");
         }
         shared
-            .volume
+            .replicated_dir
             .objects
             .table
             .reserve_ids_below(connected.welcome.next);
         let reason = format!("resync of the secondary: {}", connected.welcome.reason);
-        keepalive::start(&shared, self.epoch, links, reason.clone());
+        keepalive::spawn_session_monitor(&shared, self.epoch, links, reason.clone());
         if let Some(first_contact) = self.first_contact.take() {
             // From now on, writes are tracked in the activity log and do not wait for the
             // secondary, which has recorded itself as inconsistent until the resync completes.
@@ -562,7 +569,7 @@ impl Supervisor {
         );
         *shared.progress.lock() = None;
         if let Some(in_sync) = in_sync {
-            self.wait_for_mirror(&shared, &in_sync)?;
+            self.wait_until_in_sync(&shared, &in_sync)?;
         }
         let resync_activity = *progress.activity.lock();
         self.handle_peer_loss(&shared, resync_activity)
@@ -582,7 +589,7 @@ impl Supervisor {
             Ok(()) => self.received_data_flushed = true,
             Err(err) => shared
                 .primary
-                .drop_peer(format!("failed to flush the local disk: {err}"), "disk"),
+                .disconnect_peer(format!("failed to flush the local disk: {err}"), "disk"),
         }
     }
 
@@ -595,18 +602,18 @@ impl Supervisor {
         mut bulk: BulkClient,
         compare: Compare,
     ) -> Option<Receiver<()>> {
-        bulk.bind(shared.primary.clone(), self.epoch);
-        if let Err(reason) = self.protect_secondary(progress, &mut bulk, compare) {
-            shared.primary.drop_peer(
+        bulk.bind_to_session(shared.primary.clone(), self.epoch);
+        if let Err(reason) = self.preserve_secondary_files(progress, &mut bulk, compare) {
+            shared.primary.disconnect_peer(
                 format!("the resync cannot start: {reason}"),
                 "resync_failed",
             );
             return None;
         }
-        let plan = match self.build_plan(shared, &mut bulk, compare) {
+        let plan = match self.build_resync_plan(shared, &mut bulk, compare) {
             Ok(plan) => plan,
             Err(err) => {
-                shared.primary.drop_peer(
+                shared.primary.disconnect_peer(
                     format!("failed to fetch the secondary's dirty regions: {err}"),
                     "resync_failed",
                 );
@@ -617,17 +624,17 @@ impl Supervisor {
         let state_before_closing = std::cell::Cell::new(None);
         let finish = || {
             let sender = sender.clone();
-            let is_queue_empty = || shared.volume.resync_queue.lock().is_empty();
-            let floor = shared.volume.objects.table.next_id().0 - 1;
+            let is_queue_empty = || shared.replicated_dir.resync_queue.lock().is_empty();
+            let floor = shared.replicated_dir.objects.table.next_id().0 - 1;
             if state_before_closing.get().is_none() {
                 // Record this before the secondary can record that it is up to date, because from
                 // then on it may be promoted.
                 let boot = boot_id().unwrap_or_default();
                 let previous = shared.identity.lock().state;
-                if let Err(err) =
-                    shared.store_identity(|identity| identity.begin_mirroring(shared.side(), boot))
-                {
-                    shared.primary.drop_peer(
+                if let Err(err) = shared.store_identity(|identity| {
+                    identity.begin_mirroring(shared.in_sync_side(), boot)
+                }) {
+                    shared.primary.disconnect_peer(
                         format!("failed to record the start of mirroring: {err}"),
                         "disk",
                     );
@@ -650,7 +657,7 @@ impl Supervisor {
             )
         };
         let sync = ResyncSource::new(
-            &shared.volume,
+            &shared.replicated_dir,
             &shared.primary,
             progress,
             self.epoch,
@@ -665,7 +672,7 @@ impl Supervisor {
             Err(err) => {
                 shared
                     .primary
-                    .drop_peer(format!("the resync failed: {err}"), "resync_failed");
+                    .disconnect_peer(format!("the resync failed: {err}"), "resync_failed");
                 // SYNC_DONE was not sent, so the secondary cannot have recorded that it is up to
                 // date.
                 if let Some(previous) = state_before_closing.get()
@@ -681,9 +688,10 @@ impl Supervisor {
         }
     }
 
-    /// Returns once a resync cannot replace the secondary's files with out-of-band modifications
-    /// without a conflict copy.
-    fn protect_secondary(
+    /// Makes the secondary save a conflict copy of the files that the resync would overwrite with
+    /// the primary's out-of-band modifications. Waits for the scan for such modifications if
+    /// necessary.
+    fn preserve_secondary_files(
         &self,
         progress: &Progress,
         bulk: &mut BulkClient,
@@ -693,10 +701,12 @@ impl Supervisor {
         let is_connected = || shared.primary.attached_epoch() == Some(self.epoch);
         // An initial sync replaces nothing.
         if compare != Compare::Attributes {
-            let dirty = shared.activity_log.dirty();
+            let dirty = shared.activity_log.dirty_regions();
             let needs_result = compare == Compare::Content
                 || shared.full_resync_requested.load(SeqCst)
-                || shared.out_of_band.affects(&shared.volume.objects, &dirty);
+                || shared
+                    .out_of_band
+                    .may_affect_resync(&shared.replicated_dir.objects, &dirty);
             shared
                 .out_of_band
                 .wait_for_scan(needs_result, progress, is_connected);
@@ -706,7 +716,7 @@ impl Supervisor {
         }
         shared
             .out_of_band
-            .preserve_on_secondary(&shared.volume.objects, bulk, progress)
+            .preserve_on_secondary(&shared.replicated_dir.objects, bulk, progress)
     }
 
     /// Determines the regions that this session must compare.
@@ -714,7 +724,7 @@ impl Supervisor {
     /// It must run after the session has started. An operation that was logged earlier is then in
     /// the dirty set, and one that is logged later is replicated normally, because it gets its
     /// sequence number in this session.
-    fn build_plan(
+    fn build_resync_plan(
         &self,
         shared: &Arc<PrimaryShared>,
         bulk: &mut BulkClient,
@@ -728,25 +738,26 @@ impl Supervisor {
         if full || compare != Compare::Changed {
             // Mark everything dirty, so that the full comparison restarts after an interruption or
             // a crash of this node.
-            self.mark_dirty(shared, Plan::everything().dirty.keys())?;
+            self.mark_dirty(shared, Plan::compare_everything().dirty.keys())?;
         }
         if full {
-            return Ok(Plan::everything());
+            return Ok(Plan::compare_everything());
         }
         match compare {
-            Compare::Content => Ok(Plan::everything()),
+            Compare::Content => Ok(Plan::compare_everything()),
             Compare::Attributes => Ok(Plan {
                 hash: false,
-                ..Plan::everything()
+                ..Plan::compare_everything()
             }),
             Compare::Changed => {
-                let local_dirty = shared.activity_log.dirty();
+                let local_dirty = shared.activity_log.dirty_regions();
                 let remote_dirty = bulk.fetch_dirty_regions()?;
                 // The secondary clears its dirty regions early, so keep them here until both disks
                 // are known to have the resynced data and its IDs.
                 self.mark_dirty(shared, remote_dirty.keys())?;
-                let plan = Plan::changed(
-                    &local_dirty.with_dirty_above(shared.volume.objects.table.floor()),
+                let plan = Plan::from_dirty_regions(
+                    &local_dirty
+                        .with_dirty_above(shared.replicated_dir.objects.table.id_high_water()),
                     &remote_dirty,
                 );
                 tracing::debug!(
@@ -772,7 +783,7 @@ impl Supervisor {
             .map_err(|err| format!("failed to write the activity log: {err}"))
     }
 
-    fn wait_for_mirror(
+    fn wait_until_in_sync(
         &self,
         shared: &Arc<PrimaryShared>,
         in_sync: &Receiver<()>,
@@ -804,18 +815,18 @@ impl Supervisor {
         let boot = boot_id().unwrap_or_default();
         shared.store_identity(|identity| {
             identity.checkpoint += 1;
-            identity.record_in_sync(shared.side(), boot);
+            identity.record_in_sync(shared.in_sync_side(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
         faults::point("in-sync-before-journal");
-        let (seq, _) = shared.primary.progress();
+        let (seq, _) = shared.primary.assigned_and_acked_seq();
         shared.activity_log.set_in_sync(seq);
         // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
         shared.checkpoint_due.set();
         if let Ok(meta_dir) = crate::identity::create_meta_dir(&shared.root) {
-            super::exclusions::record(&meta_dir, &shared.options.exclude);
+            super::exclusions::record_patterns(&meta_dir, &shared.options.exclude);
         }
-        let to = shared.options.peer().unwrap_or_default();
+        let to = shared.options.peer_label().unwrap_or_default();
         shared.status.set(
             State::Prim,
             DataState::Uptodate,
@@ -837,7 +848,7 @@ impl Supervisor {
             // No more writes are possible and the secondary has recorded all of them, so no new
             // generation is needed.
             if lost.suspended {
-                shared.primary.resume(false);
+                shared.primary.resume_suspended(false);
             }
             return Ok(());
         }
@@ -856,7 +867,7 @@ impl Supervisor {
             // Resolve the path here rather than in the keepalive thread, because it may block on
             // the disk.
             let location =
-                resync_activity.describe(|id| crate::verify::place_of(&shared.volume, id));
+                resync_activity.describe(|id| crate::verify::place_of(&shared.replicated_dir, id));
             let next = if self.stalled_resyncs > 1 {
                 format!("retrying every {} s", RESYNC_STALL_BACKOFF.as_secs())
             } else {
@@ -884,7 +895,7 @@ impl Supervisor {
             );
         }
         if lost.suspended {
-            shared.primary.resume(true);
+            shared.primary.resume_suspended(true);
         }
         Ok(())
     }

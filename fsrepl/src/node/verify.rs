@@ -9,7 +9,7 @@ use super::api::{self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyReque
 use super::connect::BulkClient;
 use super::identity::create_meta_dir;
 use super::supervise::PrimaryShared;
-use super::verify_job::{VerifyJob, refused};
+use super::verify_job::{VerifyJob, verify_refusal};
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
 use crate::report::{Failure, FailureKind};
@@ -30,14 +30,14 @@ pub(super) fn start_job(
 ) -> Result<api::VerifyStatus, Failure> {
     if !request.full && shared.mirrored_epoch().is_none() {
         let cause = format!("the pair is not in sync ({})", shared.status.get().0.reason);
-        return Err(refused(
+        return Err(verify_refusal(
             cause,
             "wait until the state is PRIM; the resync compares the differing data automatically",
         ));
     }
     let mut slot = shared.verify.job.lock();
     if slot.as_ref().is_some_and(|job| job.is_running()) {
-        return Err(refused(
+        return Err(verify_refusal(
             "a verify or a full resync is already running",
             "wait for it to finish, or stop it with `understudy verify NAME --stop`",
         ));
@@ -45,7 +45,8 @@ pub(super) fn start_job(
     let job = Arc::new(VerifyJob::new(request));
     let (thread_job, shared) = (job.clone(), shared.clone());
     let work = move || {
-        // A daemon postpones failback while a verify is running.
+        // Publish the status change, because the daemon postpones failback while a verify is
+        // running.
         shared.status.notify_watchers();
         let outcome = run_job(&shared, &thread_job);
         if let Err(cause) = &outcome {
@@ -73,14 +74,14 @@ pub(super) fn start_job(
 fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyError> {
     let request = job.request;
     if request.full && request.repair && request.preserve == Preserve::Nothing {
-        return overwrite(shared, job, &Differences::default());
+        return overwrite_secondary_by_resync(shared, job, &Differences::default());
     }
     if request.full {
         // An ordinary resync first transfers the changes that the activity logs explain, so that
         // only unexplained differences are preserved.
         wait_until_in_sync(shared, job)?;
     }
-    let differences = with_secondary(shared, job, &job.progress, |verify| verify.run())?;
+    let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
     {
         let mut state = job.state.lock();
         (state.listed, state.count) = (differences.listed.clone(), differences.count);
@@ -89,7 +90,7 @@ fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyErr
     if differences.count == 0 && !request.full {
         return Ok(());
     }
-    preserve(shared, job, &differences)?;
+    create_conflict_copies(shared, job, &differences)?;
     if !request.repair {
         return Ok(());
     }
@@ -99,8 +100,8 @@ fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyErr
         let is_released = || job.released.load(SeqCst);
         wait_until(shared, job, is_released, VerifyError::NotReleased)?;
     }
-    overwrite(shared, job, &differences)?;
-    let remaining = count_remaining(shared, job, &differences)?;
+    overwrite_secondary_by_resync(shared, job, &differences)?;
+    let remaining = count_remaining_differences(shared, job, &differences)?;
     tracing::info!(
         repaired = differences.count.saturating_sub(remaining),
         remaining,
@@ -131,20 +132,20 @@ fn log_result(job: &VerifyJob, differences: &Differences) {
 }
 
 /// Creates the conflict copies that the request calls for. They are durable when this returns.
-fn preserve(
+fn create_conflict_copies(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     differences: &Differences,
 ) -> Result<(), VerifyError> {
     for side in [Side::Primary, Side::Secondary] {
         let selection = differences.selection(side);
-        if !job.request.preserves(side) || selection.is_empty() {
+        if !job.request.should_preserve(side) || selection.is_empty() {
             continue;
         }
         job.state.lock().phase = Phase::Preserving;
         let copy = match side {
-            Side::Primary => preserve_locally(shared, selection),
-            Side::Secondary => preserve_remotely(shared, job, selection),
+            Side::Primary => create_conflict_copy_on_primary(shared, selection),
+            Side::Secondary => create_conflict_copy_on_secondary(shared, job, selection),
         }?;
         job.state
             .lock()
@@ -158,7 +159,7 @@ fn preserve(
     Ok(())
 }
 
-fn preserve_locally(
+fn create_conflict_copy_on_primary(
     shared: &PrimaryShared,
     selection: &Selection,
 ) -> Result<Option<Preserved>, VerifyError> {
@@ -169,22 +170,27 @@ fn preserve_locally(
             reason: err.to_string(),
         })
     })?;
-    // Only a secondary removes incomplete copies when it starts.
+    // Only a secondary removes incomplete conflict copies when it starts, so the primary has to do
+    // it here.
     if let Err(err) = conflict_copy::remove_unfinished(&meta_dir) {
         tracing::warn!(%err, "failed to remove an incomplete conflict copy");
     }
-    let copy = conflict_copy::preserve(&shared.volume.objects, &meta_dir, selection);
+    let copy = conflict_copy::preserve_differing_objects(
+        &shared.replicated_dir.objects,
+        &meta_dir,
+        selection,
+    );
     shared.status.notify_watchers();
     copy.map_err(failed)
 }
 
-fn preserve_remotely(
+fn create_conflict_copy_on_secondary(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     selection: &Selection,
 ) -> Result<Option<Preserved>, VerifyError> {
     let request = |verify: Verifier<'_>| verify.preserve_on_secondary(selection);
-    with_secondary(shared, job, &job.progress, request).map_err(|err| match err {
+    with_verifier(shared, job, &job.progress, request).map_err(|err| match err {
         VerifyError::Peer(reason) => {
             let code = PreserveFailure::Interrupted;
             VerifyError::Preserve(Side::Secondary, PreserveError { code, reason })
@@ -194,15 +200,15 @@ fn preserve_remotely(
 }
 
 /// Compares the repaired objects again and returns the number of remaining differences.
-fn count_remaining(
+fn count_remaining_differences(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     differences: &Differences,
 ) -> Result<u64, VerifyError> {
-    let (objects, progress) = (differences.objects(), VerifyProgress::default());
+    let (objects, progress) = (differences.objects_to_recheck(), VerifyProgress::default());
     let mut attempts = 1;
     loop {
-        match with_secondary(shared, job, &progress, |verify| {
+        match with_verifier(shared, job, &progress, |verify| {
             verify.run_for_objects(&objects)
         }) {
             Err(VerifyError::Peer(_)) if attempts < VERIFY_RECHECKS => attempts += 1,
@@ -213,19 +219,19 @@ fn count_remaining(
 }
 
 /// Runs `operation` with exclusive use of the session's bulk connection.
-fn with_secondary<T>(
+fn with_verifier<T>(
     shared: &Arc<PrimaryShared>,
     job: &VerifyJob,
     progress: &VerifyProgress,
     operation: impl FnOnce(Verifier<'_>) -> Result<T, VerifyError>,
 ) -> Result<T, VerifyError> {
-    let mut bulk = take_bulk(shared)?;
+    let mut bulk = take_bulk_connection(shared)?;
     let options = VerifyOptions {
         direct: job.request.direct,
         max_rate: job.request.max_rate,
     };
     let result = operation(Verifier::new(
-        &shared.volume,
+        &shared.replicated_dir,
         &shared.primary,
         &mut bulk,
         options,
@@ -234,14 +240,14 @@ fn with_secondary<T>(
     ));
     // A failed connection cannot be reused.
     if !matches!(result, Err(VerifyError::Peer(_))) {
-        return_bulk(shared, bulk);
+        return_bulk_connection(shared, bulk);
     }
     result
 }
 
-/// Takes the bulk connection. A session that has just got in sync may need a moment to make it
-/// available.
-fn take_bulk(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
+/// Takes the bulk connection for exclusive use. Waits briefly, because a session whose resync has
+/// just completed may not have made it available yet.
+fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
     while shared.mirrored_epoch().is_some() {
         if Instant::now() > deadline {
@@ -260,7 +266,7 @@ fn take_bulk(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
 }
 
 /// Returns the bulk connection for reuse, unless its session has ended.
-fn return_bulk(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
+fn return_bulk_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
     let mut slot = shared.bulk.lock();
     if slot.is_none() && shared.mirrored_epoch() == bulk.epoch() {
         *slot = Some(bulk);
@@ -268,7 +274,7 @@ fn return_bulk(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
 }
 
 /// Restarts the session and waits until its resync has overwritten the differing objects.
-fn overwrite(
+fn overwrite_secondary_by_resync(
     shared: &PrimaryShared,
     job: &VerifyJob,
     differences: &Differences,
@@ -289,8 +295,9 @@ fn overwrite(
             REPAIR_REASON_CODE,
         )
     };
-    shared.primary.drop_peer(reason, code);
-    // The order matters: a session that is in sync after the request was taken has completed it.
+    shared.primary.disconnect_peer(reason, code);
+    // Check in this order: a new session that is in sync after the repair request was consumed has
+    // carried out the repair.
     let is_repaired = || {
         let is_planned = regions.lock().is_empty() && !shared.full_resync_requested.load(SeqCst);
         is_planned
@@ -298,8 +305,9 @@ fn overwrite(
                 .mirrored_epoch()
                 .is_some_and(|now| Some(now) != previous)
     };
-    let result = wait_until(shared, job, is_repaired, resync_timed_out());
-    // A later session must not carry out a repair that was reported as stopped or failed.
+    let result = wait_until(shared, job, is_repaired, resync_timeout_error());
+    // Withdraw the request, so that a later session does not carry out a repair that was reported
+    // as stopped or failed.
     regions.lock().clear();
     shared.full_resync_requested.store(false, SeqCst);
     result
@@ -307,10 +315,10 @@ fn overwrite(
 
 fn wait_until_in_sync(shared: &PrimaryShared, job: &VerifyJob) -> Result<(), VerifyError> {
     let is_in_sync = || shared.mirrored_epoch().is_some();
-    wait_until(shared, job, is_in_sync, resync_timed_out())
+    wait_until(shared, job, is_in_sync, resync_timeout_error())
 }
 
-fn resync_timed_out() -> VerifyError {
+fn resync_timeout_error() -> VerifyError {
     VerifyError::Peer("timed out waiting for the pair to get in sync".into())
 }
 

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 #[derive(Default)]
 pub(super) struct VerifySlot {
     pub(super) job: Mutex<Option<Arc<VerifyJob>>>,
-    /// The regions that the next session repairs.
+    /// The regions that the next replication session overwrites on the secondary to repair it.
     ///
     /// They enter the activity log only after the secondary has recorded that it is inconsistent.
     /// If they were logged earlier and this node then failed, the secondary would take over and
@@ -71,7 +71,7 @@ impl VerifyJob {
 
     pub(super) fn finish(&self, outcome: Result<(), VerifyError>) {
         let mut state = self.state.lock();
-        state.seconds = Some(self.progress.seconds());
+        state.seconds = Some(self.progress.elapsed_seconds());
         match outcome {
             Ok(()) => state.phase = Phase::Done,
             Err(VerifyError::Stopped) => state.phase = Phase::Stopped,
@@ -101,8 +101,12 @@ impl VerifyJob {
             objects_total: progress.objects.0.load(Relaxed),
             objects_done: progress.objects.1.load(Relaxed),
             bytes_done: progress.bytes.load(Relaxed),
-            rate_bytes_per_second: progress.rate(),
-            eta_seconds: if running { progress.eta() } else { None },
+            rate_bytes_per_second: progress.bytes_per_second(),
+            eta_seconds: if running {
+                progress.estimate_remaining_seconds()
+            } else {
+                None
+            },
             rechecked: progress.rechecked.load(Relaxed),
             difference_count: if running {
                 progress.differences.load(Relaxed)
@@ -110,7 +114,7 @@ impl VerifyJob {
                 state.count
             },
             left_count: state.remaining,
-            seconds: state.seconds.unwrap_or_else(|| progress.seconds()),
+            seconds: state.seconds.unwrap_or_else(|| progress.elapsed_seconds()),
             ..api::VerifyStatus::default()
         }
     }
@@ -142,27 +146,29 @@ impl VerifySlot {
     pub(super) fn status(&self) -> Result<api::VerifyStatus, Failure> {
         let job = self.job.lock().clone();
         job.map(|job| job.detailed_status()).ok_or_else(|| {
-            refused(
+            verify_refusal(
                 "no verify has been run since this engine started",
                 "start one with `understudy verify NAME`",
             )
         })
     }
 
-    /// Lets a repair that waits in [`Phase::Preserved`] continue.
-    pub(super) fn release(&self) {
+    /// Lets a repair that is paused after creating its conflict copies ([`Phase::Preserved`])
+    /// continue.
+    pub(super) fn resume_paused_repair(&self) {
         if let Some(job) = self.job.lock().as_ref() {
             job.released.store(true, SeqCst);
         }
     }
 
-    /// Removes and returns the regions that the session being planned has to repair.
+    /// Removes and returns the regions that the next resync must repair. Called while that resync
+    /// is planned.
     pub(super) fn take_repair_regions(&self) -> Vec<RegionKey> {
         std::mem::take(&mut self.repair_regions.lock())
     }
 
     /// Requests that the job stop, without waiting for it. Returns true if it was running.
-    pub(super) fn stop(&self) -> bool {
+    pub(super) fn request_stop(&self) -> bool {
         let job = self.job.lock().clone();
         job.is_some_and(|job| {
             job.stop.store(true, SeqCst);
@@ -171,6 +177,6 @@ impl VerifySlot {
     }
 }
 
-pub(super) fn refused(reason: impl Into<String>, hint: &str) -> Failure {
+pub(super) fn verify_refusal(reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(FailureKind::Refused, "cannot verify", reason, hint)
 }

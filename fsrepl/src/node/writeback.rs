@@ -63,7 +63,7 @@ impl Writeback {
         let writeback = self.clone();
         std::thread::Builder::new()
             .name("writeback".into())
-            .spawn(move || writeback.supervise(on_exit))?;
+            .spawn(move || writeback.supervise_periodic_helper(on_exit))?;
         Ok(())
     }
 
@@ -79,11 +79,14 @@ impl Writeback {
     ///
     /// # Errors
     /// The helper failed or exceeded `timeout`, or a writeback has failed since the previous call.
-    pub(super) fn flush(&self, timeout: Duration) -> Result<(), Failure> {
+    pub(super) fn flush_mapped_pages(&self, timeout: Duration) -> Result<(), Failure> {
         let Some(volume) = self.0.lock().as_ref().map(|active| active.volume.clone()) else {
             return Ok(());
         };
-        let flushed = self.flush_files(&volume.objects.table.cached_files(), timeout);
+        let flushed = self.flush_files(
+            &volume.objects.table.list_files_with_cached_pages(),
+            timeout,
+        );
         let failure = |kind, cause: String, hint| {
             Failure::new(kind, "cannot write back memory-mapped files", cause, hint)
         };
@@ -117,13 +120,14 @@ impl Writeback {
         let bytes: Vec<u8> = files.iter().flat_map(|id| id.0.to_ne_bytes()).collect();
         list.write_all(&bytes)?;
         list.rewind()?;
-        // The helper cannot be killed while the engine holds one of its requests, so the caller
-        // must not be the thread that waits for it.
+        // The helper process cannot be killed while the engine is handling one of its FUSE
+        // requests. A separate thread waits for it, so that the caller can time out.
         let (sender, result) = bounded(1);
         std::thread::Builder::new()
             .name("writeback-once".into())
             .spawn(move || {
-                let _ = sender.send(spawn(helper::ONCE, list.into(), mount).and_then(wait));
+                let _ = sender
+                    .send(spawn_helper(helper::ONCE, list.into(), mount).and_then(wait_for_helper));
             })?;
         result.recv_timeout(timeout).map_err(|err| match err {
             RecvTimeoutError::Timeout => io::Error::new(
@@ -144,12 +148,12 @@ impl Writeback {
     }
 
     /// Keeps the periodic helper running until [`Writeback::stop`].
-    fn supervise(&self, on_exit: impl Fn(String)) {
+    fn supervise_periodic_helper(&self, on_exit: impl Fn(String)) {
         let (shortest, longest) = WRITEBACK_RESTART_BACKOFF;
         let mut backoff = shortest;
         loop {
             let started = Instant::now();
-            let result = self.run_periodic();
+            let result = self.run_periodic_helper();
             if self.0.lock().is_none() {
                 return;
             }
@@ -166,22 +170,23 @@ impl Writeback {
         }
     }
 
-    fn run_periodic(&self) -> io::Result<()> {
+    fn run_periodic_helper(&self) -> io::Result<()> {
         let Some(mount) = self.duplicate_mount()? else {
             return Ok(());
         };
-        let mut child = spawn(helper::PERIODIC, Stdio::piped(), mount)?;
+        let mut child = spawn_helper(helper::PERIODIC, Stdio::piped(), mount)?;
         if let Some(active) = self.0.lock().as_mut() {
             active.lifeline = child.stdin.take();
         }
-        // If `stop` came first, the pipe is closed here.
+        // If `stop` was called before the helper started, this closes the pipe and the helper
+        // exits.
         drop(child.stdin.take());
-        wait(child)
+        wait_for_helper(child)
     }
 }
 
-/// Starts a helper. The kernel kills it when the calling thread exits.
-fn spawn(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
+/// Starts a writeback helper process. The kernel kills it when the calling thread exits.
+fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
     // This link leads to the engine's own version, even after an upgrade has replaced the file.
     Command::new("/proc/self/exe")
         .arg0("understudy")
@@ -190,14 +195,15 @@ fn spawn(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
         .stdin(input)
         .stdout(mount)
         .stderr(Stdio::piped())
-        // Ctrl-C is for the engine, which needs writeback until it has unmounted.
+        // Use a separate process group, so that Ctrl-C reaches only the engine, which needs
+        // writeback until it has unmounted.
         .process_group(0)
         .spawn()
         .map_err(|err| io::Error::other(format!("cannot start the helper process: {err}")))
 }
 
 /// Waits until a helper has exited. The error is its message, or else its exit status.
-fn wait(mut child: Child) -> io::Result<()> {
+fn wait_for_helper(mut child: Child) -> io::Result<()> {
     let mut message = String::new();
     if let Some(stderr) = child.stderr.take() {
         let _ = stderr

@@ -32,17 +32,17 @@ pub trait SnapshotWriter: Send + Sync {
     /// empty. Returns false if the caller must remove it.
     fn save_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
     /// Moves `name` in `dir`, with its whole subtree, into the snapshot instead of removing it.
-    /// Returns a name to pass to [`SnapshotWriter::account_trees`], or `None` if the caller must
-    /// remove the tree.
+    /// Returns a name to pass to [`SnapshotWriter::charge_trees_to_budget`], or `None` if the
+    /// caller must remove the tree.
     fn save_tree(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>>;
-    /// Charges the moved trees to the snapshot's space budget. This walks them, so it must not run
-    /// in the thread that applies operations.
-    fn account_trees(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
+    /// Counts the size of the trees that were moved into the snapshot against its space limit. This
+    /// walks them, so it must not run in the thread that applies operations.
+    fn charge_trees_to_budget(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
     /// Registers a directory that is not part of the replicated tree.
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
     /// Abandons the snapshot to release its space, because the file system is full.
     fn abandon_to_free_space(&self) -> Sys<()>;
-    /// Returns the number of bytes of the budget that are in use.
+    /// Returns the number of bytes that the snapshot uses.
     fn used_bytes(&self) -> u64;
 }
 
@@ -78,27 +78,27 @@ impl Objects {
     }
 
     /// Must be called before the attributes of an object change.
-    pub fn before_attributes(&self, object: impl AsFd) -> Sys<()> {
+    pub fn snapshot_before_attribute_change(&self, object: impl AsFd) -> Sys<()> {
         self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
     }
 
     /// Must be called before the bytes `from..to` of a file change.
-    pub fn before_content(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
+    pub fn snapshot_before_content_change(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
     }
 
     /// Must be called before the size of a file changes. Saves the bytes that a truncation removes.
-    pub fn before_size(&self, file: impl AsFd, old_size: u64, new_size: u64) -> Sys<()> {
-        self.before_content(file, new_size.min(old_size), old_size)
+    pub fn snapshot_before_resize(&self, file: impl AsFd, old_size: u64, new_size: u64) -> Sys<()> {
+        self.snapshot_before_content_change(file, new_size.min(old_size), old_size)
     }
 
     /// Must be called before a name is created or renamed.
-    pub fn before_name(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
-        self.before_names(dir, std::iter::once(name))
+    pub fn snapshot_before_name_change(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
+        self.snapshot_before_name_changes(dir, std::iter::once(name))
     }
 
-    /// Like [`Objects::before_name`], for several names in one directory.
-    pub fn before_names<'a>(
+    /// Like [`Objects::snapshot_before_name_change`], for several names in one directory.
+    pub fn snapshot_before_name_changes<'a>(
         &self,
         dir: impl AsFd,
         names: impl Iterator<Item = &'a CStr>,
@@ -108,7 +108,7 @@ impl Objects {
     }
 
     /// Must be called before a name is removed or replaced. `stat` describes its current object.
-    pub fn before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
+    pub fn snapshot_before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
         self.with_snapshot(|writer| writer.save_last_link(dir.as_fd(), name, stat))
     }
 
@@ -119,7 +119,7 @@ impl Objects {
     }
 
     /// Moves a whole tree into the snapshot instead of removing it. Returns a name for
-    /// [`SnapshotWriter::account_trees`], or `None` if the caller must remove the tree.
+    /// [`SnapshotWriter::charge_trees_to_budget`], or `None` if the caller must remove the tree.
     pub fn move_tree_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<Option<CString>> {
         self.with_snapshot(|writer| writer.save_tree(dir.as_fd(), name))
     }
@@ -131,9 +131,14 @@ impl Objects {
 
     /// Must be called before the immutable or append-only flag of these objects is temporarily
     /// cleared.
-    pub fn before_unlocking<'a>(&self, fds: impl IntoIterator<Item = BorrowedFd<'a>>) -> Sys<()> {
+    pub fn snapshot_before_clearing_flags<'a>(
+        &self,
+        fds: impl IntoIterator<Item = BorrowedFd<'a>>,
+    ) -> Sys<()> {
         fds.into_iter()
-            .filter(|fd| super::flags::get_fd(*fd).unwrap_or(0) & super::flags::LOCKING != 0)
-            .try_for_each(|fd| self.before_attributes(fd))
+            .filter(|fd| {
+                super::flags::get_flags_by_fd(*fd).unwrap_or(0) & super::flags::LOCKING != 0
+            })
+            .try_for_each(|fd| self.snapshot_before_attribute_change(fd))
     }
 }

@@ -34,15 +34,15 @@ fn switch_to(ids: FsIds) {
 }
 
 /// Switches this thread to root's file system credentials.
-pub fn as_root() {
+pub fn switch_to_root() {
     switch_to(ROOT);
 }
 
 /// Switches this thread to the file system credentials of a request's caller, or to root if the
 /// request has no caller.
-pub fn as_caller(uid: u32, gid: u32) {
+pub fn switch_to_caller(uid: u32, gid: u32) {
     if uid == NO_CALLER {
-        return as_root();
+        return switch_to_root();
     }
     switch_to(FsIds { uid, gid });
 }
@@ -68,15 +68,15 @@ pub fn set_umask(mask: u32) {
 /// Runs `action` with the caller's credentials, including supplementary groups. A FUSE request does
 /// not carry them, so they are read from `/proc`. Use this only for the rare requests whose outcome
 /// depends on them.
-pub fn with_groups<T>(uid: u32, gid: u32, pid: u32, action: impl FnOnce() -> T) -> T {
-    as_root();
+pub fn with_caller_groups<T>(uid: u32, gid: u32, pid: u32, action: impl FnOnce() -> T) -> T {
+    switch_to_root();
     let [groups] = read_proc_status(pid, ["Groups:"]);
     if let Err(err) = sys::set_thread_groups(&groups) {
         tracing::debug!(pid, %err, "failed to set the caller's supplementary groups");
     }
-    as_caller(uid, gid);
+    switch_to_caller(uid, gid);
     let result = action();
-    as_root();
+    switch_to_root();
     let _ = sys::set_thread_groups(&[]);
     result
 }
@@ -86,7 +86,7 @@ pub fn with_groups<T>(uid: u32, gid: u32, pid: u32, action: impl FnOnce() -> T) 
 ///
 /// Supplementary groups are set only if the file has a set-GID bit without group execute
 /// permission, because they decide whether that bit survives.
-pub fn with_credentials<T>(
+pub fn with_caller_credentials<T>(
     uid: u32,
     gid: u32,
     pid: u32,
@@ -95,18 +95,18 @@ pub fn with_credentials<T>(
 ) -> T {
     if uid != 0
         && uid != NO_CALLER
-        && file.has_set_id()
+        && file.has_set_id_bits()
         && rustix::fs::fstat(file).is_ok_and(|stat| stat.st_mode & 0o2010 == 0o2000)
     {
-        return with_groups(uid, gid, pid, action);
+        return with_caller_groups(uid, gid, pid, action);
     }
-    as_caller(uid, gid);
+    switch_to_caller(uid, gid);
     action()
 }
 
 /// Returns the file system UID and GID of a thread. Returns `None` if they cannot be read, and for
 /// kernel threads, which act on behalf of others (as the NFS server does).
-pub fn thread_fs_ids(pid: u32) -> Option<(u32, u32)> {
+pub fn read_thread_fs_ids(pid: u32) -> Option<(u32, u32)> {
     let [uids, gids, kthread] = read_proc_status(pid, ["Uid:", "Gid:", "Kthread:"]);
     (kthread != [1]).then_some((*uids.get(3)?, *gids.get(3)?))
 }
@@ -114,7 +114,7 @@ pub fn thread_fs_ids(pid: u32) -> Option<(u32, u32)> {
 /// Parses the numbers in the given lines of `/proc/PID/status`. The lists are empty if the thread
 /// is not visible to this process.
 fn read_proc_status<const N: usize>(pid: u32, keys: [&str; N]) -> [Vec<u32>; N] {
-    as_root();
+    switch_to_root();
     let status = std::fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
     // The thread's name can contain arbitrary bytes.
     let status = String::from_utf8_lossy(&status);

@@ -57,10 +57,11 @@ pub struct Entry {
     pub close_count: u32,
     /// The FUSE lookup count: references returned to the kernel and not yet released with FORGET.
     pub lookups: u64,
-    /// The kernel has read or written this file since it last forgot it, and may cache its pages.
+    /// True if the kernel has read or written this file since its last FORGET, and may therefore
+    /// cache its pages.
     pub(super) has_cached_pages: bool,
-    /// The application flushed it while it was not replicated, so the secondary must flush it too
-    /// when it receives it.
+    /// True if the application flushed this file while it was not replicated, so the secondary must
+    /// flush it too when it receives it.
     pub flushed_locally: bool,
 }
 
@@ -119,7 +120,7 @@ pub(super) struct PendingChanges {
 }
 
 impl PendingChanges {
-    pub(super) fn record(&mut self, id: ObjectId, change: EntryChange) {
+    pub(super) fn record_change(&mut self, id: ObjectId, change: EntryChange) {
         let before = self.pending.get(&id.0).copied();
         let being_written = self.writing.contains_key(&id.0);
         let next = match (before, change) {
@@ -160,7 +161,7 @@ impl PendingChanges {
     }
 
     /// Returns the number of new objects minus the number of removed ones.
-    pub(super) fn net_growth(&self) -> i64 {
+    pub(super) fn net_object_count_change(&self) -> i64 {
         let count = |change: &EntryChange| match change {
             EntryChange::New => 1,
             EntryChange::Put => 0,
@@ -173,7 +174,7 @@ impl PendingChanges {
             .sum()
     }
 
-    /// Marks all pending changes as being written, and returns them sorted by ID.
+    /// Marks all pending changes as being written to disk, and returns them sorted by ID.
     pub(super) fn begin_write(&mut self) -> Vec<(ObjectId, EntryChange)> {
         self.writing = std::mem::take(&mut self.pending);
         let mut changes: Vec<_> = self
@@ -185,7 +186,7 @@ impl PendingChanges {
         changes
     }
 
-    /// Discards the changes that were written successfully.
+    /// Drops the changes that were being written, now that they are on disk.
     pub(super) fn finish_write(&mut self) {
         self.writing = FxHashMap::default();
     }
@@ -219,7 +220,7 @@ pub(super) struct EvictedEpochs {
 
 impl EvictedEpochs {
     /// Saves the epochs of an entry that is being evicted. Only the newest session is retained.
-    pub(super) fn save(&mut self, id: ObjectId, (names, content): (u32, u32)) {
+    pub(super) fn save_epochs(&mut self, id: ObjectId, (names, content): (u32, u32)) {
         let newest = names.max(content);
         if newest > self.epoch {
             self.epoch = newest;
@@ -235,7 +236,7 @@ impl EvictedEpochs {
     }
 
     /// Removes and returns the saved epochs as (names, content). An epoch is 0 if none was saved.
-    pub(super) fn take(&mut self, id: ObjectId) -> (u32, u32) {
+    pub(super) fn take_epochs(&mut self, id: ObjectId) -> (u32, u32) {
         let bit = 1 << (id.0 % 64);
         let Some(bitmaps) = self.bits.get_mut(&(id.0 / 64)) else {
             return (0, 0);

@@ -19,12 +19,13 @@ pub struct ExcludedNames {
 impl ExcludedNames {
     /// Records that some object is gaining a name that is not excluded. This invalidates concurrent
     /// checks of its names.
-    pub fn record_crossing(&self) {
+    pub fn record_new_replicated_name(&self) {
         self.crossings.fetch_add(1, SeqCst);
     }
 
-    /// Returns the number of crossings recorded so far.
-    pub fn crossing_count(&self) -> u64 {
+    /// Returns how often an object has gained a name that is not excluded. A change of this count
+    /// invalidates a check of an object's names.
+    pub fn new_replicated_name_count(&self) -> u64 {
         self.crossings.load(SeqCst)
     }
 

@@ -115,7 +115,7 @@ impl OpenObject {
 
     /// Returns true if the inode is append-only. Its descriptor then writes at the end, regardless
     /// of the offset.
-    pub fn append_only(&self) -> bool {
+    pub fn is_append_only(&self) -> bool {
         self.append_only
     }
 
@@ -123,7 +123,7 @@ impl OpenObject {
     ///
     /// A negative result is cached. The caller must hold the object's lock, and code that changes
     /// the mode must call [`OpenObject::invalidate_mode`].
-    pub fn has_set_id(&self) -> bool {
+    pub fn has_set_id_bits(&self) -> bool {
         if self.known_no_set_id.load(Ordering::Relaxed) {
             return false;
         }
@@ -132,7 +132,7 @@ impl OpenObject {
         has
     }
 
-    /// Invalidates the cached result of `has_set_id`. Call it before changing the mode.
+    /// Invalidates the cached result of `has_set_id_bits`. Call it before changing the mode.
     pub fn invalidate_mode(&self) {
         self.known_no_set_id.store(false, Ordering::Relaxed);
     }
@@ -212,12 +212,12 @@ fn open_file_limit() -> Option<usize> {
 }
 
 impl DescriptorCache {
-    fn shard(&self, id: ObjectId) -> &DescriptorShard {
+    fn shard_for(&self, id: ObjectId) -> &DescriptorShard {
         &self.shards[id.0 as usize % SHARDS]
     }
 
     pub(super) fn get(&self, id: ObjectId) -> Option<Arc<OpenObject>> {
-        if let Some(object) = self.shard(id).read().get(&id.0) {
+        if let Some(object) = self.shard_for(id).read().get(&id.0) {
             object.recently_used.store(true, Ordering::Relaxed);
             return Some(object.clone());
         }
@@ -237,7 +237,7 @@ impl DescriptorCache {
     ) -> Option<Arc<OpenObject>> {
         let object = Arc::new(object);
         {
-            let mut shard = self.shard(object.id).write();
+            let mut shard = self.shard_for(object.id).write();
             if let Some(existing) = shard.get(&object.id.0) {
                 return Some(existing.clone());
             }
@@ -262,14 +262,14 @@ impl DescriptorCache {
         for _ in 0..2 {
             if self.count.load(Ordering::Relaxed) + self.pinned.load(Ordering::Relaxed) > self.limit
             {
-                self.evict(eviction_queue);
+                self.evict_one_descriptor(eviction_queue);
             }
         }
     }
 
     /// Evicts one descriptor with the second-chance algorithm: the oldest that has not been used
     /// since it was last skipped.
-    fn evict(&self, eviction_queue: &mut VecDeque<Weak<OpenObject>>) {
+    fn evict_one_descriptor(&self, eviction_queue: &mut VecDeque<Weak<OpenObject>>) {
         for _ in 0..2 * eviction_queue.len() {
             let Some(oldest) = eviction_queue.pop_front() else {
                 return;
@@ -281,7 +281,7 @@ impl DescriptorCache {
                 eviction_queue.push_back(oldest);
                 continue;
             }
-            let mut shard = self.shard(object.id).write();
+            let mut shard = self.shard_for(object.id).write();
             if shard
                 .get(&object.id.0)
                 .is_some_and(|cached| Arc::ptr_eq(cached, &object))
@@ -295,7 +295,7 @@ impl DescriptorCache {
 
     /// Removes an object from the map and returns it.
     fn take(&self, id: ObjectId) -> Option<Arc<OpenObject>> {
-        let object = self.shard(id).write().remove(&id.0)?;
+        let object = self.shard_for(id).write().remove(&id.0)?;
         self.count.fetch_sub(1, Ordering::Relaxed);
         Some(object)
     }

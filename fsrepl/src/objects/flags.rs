@@ -24,7 +24,7 @@ pub fn lock_flags() -> ReentrantMutexGuard<'static, ()> {
     FLAGS_LOCK.lock()
 }
 
-fn read_raw(fd: BorrowedFd<'_>) -> Option<[u8; 8]> {
+fn read_raw_flags(fd: BorrowedFd<'_>) -> Option<[u8; 8]> {
     let mut data = [0; 8];
     sys::inode_flags_ioctl(fd, sys::GET_FLAGS, &mut data).ok()?;
     Some(data)
@@ -35,25 +35,25 @@ fn decode_flags(data: [u8; 8]) -> u32 {
 }
 
 /// Returns the replicated flags of an object, or `None` if its file system does not support flags.
-pub fn get(object: &OpenObject) -> Option<u32> {
-    get_fd(object.as_fd())
+pub fn get_flags(object: &OpenObject) -> Option<u32> {
+    get_flags_by_fd(object.as_fd())
 }
 
-/// Like [`get`], for any descriptor that was not opened with `O_PATH`.
-pub fn get_fd(fd: BorrowedFd<'_>) -> Option<u32> {
+/// Like [`get_flags`], for any descriptor that was not opened with `O_PATH`.
+pub fn get_flags_by_fd(fd: BorrowedFd<'_>) -> Option<u32> {
     let _guard = lock_flags();
-    read_raw(fd).map(|data| decode_flags(data) & REPLICATED_FLAGS)
+    read_raw_flags(fd).map(|data| decode_flags(data) & REPLICATED_FLAGS)
 }
 
 /// Sets the replicated flags if they differ. Returns true if they were changed.
-pub fn set(object: &OpenObject, desired: u32) -> bool {
-    set_fd(object.as_fd(), desired)
+pub fn set_flags(object: &OpenObject, desired: u32) -> bool {
+    set_flags_by_fd(object.as_fd(), desired)
 }
 
-/// Like [`set`], for any descriptor that was not opened with `O_PATH`.
-pub fn set_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
+/// Like [`set_flags`], for any descriptor that was not opened with `O_PATH`.
+pub fn set_flags_by_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
     let _guard = lock_flags();
-    let Some(mut data) = read_raw(fd) else {
+    let Some(mut data) = read_raw_flags(fd) else {
         return false;
     };
     let current = decode_flags(data);
@@ -66,7 +66,7 @@ pub fn set_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
 }
 
 /// Gives `file` the project ID of `dir`, as if it had been created there.
-pub fn inherit_project(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
+pub fn inherit_project_id(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
     /// The position of `fsx_projid` in `struct fsxattr`.
     const PROJECT_ID: std::ops::Range<usize> = 12..16;
     let _guard = lock_flags();
@@ -78,12 +78,12 @@ pub fn inherit_project(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
 }
 
 /// Runs `action` with the object's immutable and append-only flags cleared, and then restores them.
-pub fn with_unlocked<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
+pub fn with_locking_flags_cleared<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
     let _guard = lock_flags();
-    let flags = get(object).unwrap_or(0);
-    set(object, flags & !LOCKING);
+    let flags = get_flags(object).unwrap_or(0);
+    set_flags(object, flags & !LOCKING);
     let outcome = action();
-    set(object, flags);
+    set_flags(object, flags);
     outcome
 }
 
@@ -95,7 +95,7 @@ pub struct UnlockGuard<'a> {
 }
 
 impl<'a> UnlockGuard<'a> {
-    /// Clears the locking flags. Returns `None` if the object has none.
+    /// Clears the immutable and append-only flags. Returns `None` if the object has neither.
     fn new(fd: BorrowedFd<'a>) -> Sys<Option<UnlockGuard<'a>>> {
         let guard = lock_flags();
         let mut data = [0; 8];
@@ -127,7 +127,7 @@ impl Drop for UnlockGuard<'_> {
 }
 
 /// Clears the immutable and append-only flags of all `fds` until the returned guards are dropped.
-pub fn unlock_all<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
+pub fn clear_locking_flags<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
     fds.iter()
         .filter_map(|fd| UnlockGuard::new(*fd).transpose())
         .collect()
@@ -135,11 +135,14 @@ pub fn unlock_all<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
 
 /// Runs `action`. If it fails with `EPERM`, retries it with the immutable and append-only flags of
 /// all `fds` temporarily cleared.
-pub fn retry_unlocked<T>(fds: &[BorrowedFd<'_>], action: impl Fn() -> Sys<T>) -> Sys<T> {
+pub fn retry_with_locking_flags_cleared<T>(
+    fds: &[BorrowedFd<'_>],
+    action: impl Fn() -> Sys<T>,
+) -> Sys<T> {
     match action() {
         Err(Errno::PERM) => {}
         other => return other,
     }
-    let _unlocked = unlock_all(fds)?;
+    let _unlocked = clear_locking_flags(fds)?;
     action()
 }

@@ -31,7 +31,7 @@ impl Default for Locks {
 }
 
 impl Locks {
-    fn shard(id: ObjectId) -> usize {
+    fn shard_index(id: ObjectId) -> usize {
         (id.0.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize % LOCK_SHARDS
     }
 
@@ -52,7 +52,12 @@ impl Locks {
     /// Locks one object.
     pub fn lock_one(&self, id: ObjectId) -> LockGuard<'_> {
         LockGuard {
-            _guards: [Some(self.lock_shard(Self::shard(id))), None, None, None],
+            _guards: [
+                Some(self.lock_shard(Self::shard_index(id))),
+                None,
+                None,
+                None,
+            ],
         }
     }
 
@@ -60,7 +65,7 @@ impl Locks {
     pub fn try_lock_one(&self, id: ObjectId) -> Option<LockGuard<'_>> {
         Some(LockGuard {
             _guards: [
-                Some(self.shards[Self::shard(id)].try_lock()?),
+                Some(self.shards[Self::shard_index(id)].try_lock()?),
                 None,
                 None,
                 None,
@@ -73,7 +78,7 @@ impl Locks {
         assert!(ids.len() <= 4, "an operation may lock at most four objects");
         let mut shards = [usize::MAX; 4];
         for (slot, id) in shards.iter_mut().zip(ids) {
-            *slot = Self::shard(*id);
+            *slot = Self::shard_index(*id);
         }
         shards.sort_unstable();
         let mut guards = [None, None, None, None];

@@ -51,11 +51,11 @@ pub struct Objects {
     /// Modification times that have been assigned but not yet written.
     pub times: Times,
     /// The excluded names encountered so far.
-    pub outside: ExcludedNames,
+    pub excluded_names: ExcludedNames,
     /// Whether this is a mirror with exclusions, so that a directory may still hold local entries
     /// when the primary removes it.
     pub has_leftovers: AtomicBool,
-    live: fd_cache::DescriptorCache,
+    descriptors: fd_cache::DescriptorCache,
     unnamed: unnamed::Unnamed,
     /// The pre-resync snapshot, while this node is the target of a resync.
     snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
@@ -96,9 +96,9 @@ impl Objects {
             table,
             locks: Locks::default(),
             times: Times::default(),
-            outside: ExcludedNames::default(),
+            excluded_names: ExcludedNames::default(),
             has_leftovers: AtomicBool::new(false),
-            live: fd_cache::DescriptorCache::default(),
+            descriptors: fd_cache::DescriptorCache::default(),
             unnamed: Default::default(),
             snapshot: RwLock::default(),
             has_snapshot: AtomicBool::new(false),
@@ -107,17 +107,17 @@ impl Objects {
 
     /// Forgets all objects with IDs above `floor`, except the root, and closes their descriptors.
     /// They must not be in use.
-    pub fn forget_above(&self, floor: ObjectId) -> io::Result<()> {
+    pub fn forget_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let floor = floor.max(ObjectId::ROOT);
         self.write_pending_mtimes(0);
-        self.live.clear();
+        self.descriptors.clear();
         self.table.remove_above(floor)
     }
 
     /// Forgets all objects except the root. They must not be in use.
     pub fn clear(&self) -> io::Result<()> {
         self.write_pending_mtimes(0);
-        self.live.clear();
+        self.descriptors.clear();
         self.table.clear()
     }
 
@@ -127,8 +127,8 @@ impl Objects {
     }
 
     fn open_object(&self, id: ObjectId, entry: &Entry) -> Sys<OpenObject> {
-        let live = |fd, writable| OpenObject::new(id, entry.kind, fd, writable);
-        credentials::as_root();
+        let object = |fd, writable| OpenObject::new(id, entry.kind, fd, writable);
+        credentials::switch_to_root();
         let open = |flags| {
             sys::open_by_handle(
                 self.root.as_fd(),
@@ -138,19 +138,19 @@ impl Objects {
         };
         match entry.kind {
             Kind::File => match open(libc::O_RDWR) {
-                Ok(fd) => Ok(live(fd, Ok(()))),
+                Ok(fd) => Ok(object(fd, Ok(()))),
                 // An append-only inode can be opened for writing only with `O_APPEND`, and an
                 // immutable one not at all.
                 Err(err @ (Errno::PERM | Errno::ROFS | Errno::ACCESS)) => {
                     match open(libc::O_RDWR | libc::O_APPEND) {
-                        Ok(fd) => Ok(live(fd, Ok(())).into_append_only()),
-                        Err(_) => Ok(live(open(libc::O_RDONLY)?, Err(err))),
+                        Ok(fd) => Ok(object(fd, Ok(())).into_append_only()),
+                        Err(_) => Ok(object(open(libc::O_RDONLY)?, Err(err))),
                     }
                 }
                 Err(err) => Err(err),
             },
-            Kind::Directory => Ok(live(open(libc::O_RDONLY | libc::O_DIRECTORY)?, Ok(()))),
-            _ => Ok(live(open(libc::O_PATH)?, Err(Errno::PERM))),
+            Kind::Directory => Ok(object(open(libc::O_RDONLY | libc::O_DIRECTORY)?, Ok(()))),
+            _ => Ok(object(open(libc::O_PATH)?, Err(Errno::PERM))),
         }
     }
 
@@ -158,55 +158,56 @@ impl Objects {
     ///
     /// Fails with `ESTALE` if the object no longer exists.
     pub fn get_or_open(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
-        if let Some(live) = self.live.get(id) {
-            if live.is_flushable() {
-                return Ok(live);
+        if let Some(object) = self.descriptors.get(id) {
+            if object.is_flushable() {
+                return Ok(object);
             }
-            credentials::as_root();
-            match self.live.open_orphan(live) {
-                // It is no longer an orphan: it was either linked or forgotten.
+            credentials::switch_to_root();
+            match self.descriptors.open_orphan(object) {
+                // The object is no longer an orphan: it was either linked or released.
                 Err(Errno::STALE) => {}
                 other => return other,
             }
         }
         loop {
             let entry = self.table.get(id).ok_or(Errno::STALE)?;
-            let live = self.open_object(id, &entry)?;
+            let object = self.open_object(id, &entry)?;
             // Another thread may have closed the object meanwhile because its permitted access mode
             // changed. In that case, open it again.
-            if let Some(live) = self.live.insert(live, || {
+            if let Some(object) = self.descriptors.insert(object, || {
                 self.table.with_entry(id, |now| now.close_count) == Some(entry.close_count)
             }) {
-                return Ok(live);
+                return Ok(object);
             }
         }
     }
 
     /// Caches the descriptor of a newly created object. A file must be open for reading and
     /// writing.
-    pub fn adopt(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
-        self.live
+    pub fn cache_new_descriptor(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
+        self.descriptors
             .insert(OpenObject::new(id, kind, fd, Ok(())), || true)
             .expect("an unconditional insert succeeds")
     }
 
     /// Invalidates the cached permission bits of `id`. Call it before they change.
     pub fn invalidate_mode(&self, id: ObjectId) {
-        if let Some(live) = self.live.get(id) {
-            live.invalidate_mode();
+        if let Some(object) = self.descriptors.get(id) {
+            object.invalidate_mode();
         }
     }
 
     /// Drops the cached descriptor of `id`, so that the next use reopens the object.
     pub fn close(&self, id: ObjectId) {
         self.table.record_close(id);
-        self.live.remove(id);
+        self.descriptors.remove(id);
     }
 
-    /// Returns the known objects that `dirty` covers. An object may occur more than once.
-    pub fn named_by(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
+    /// Returns the objects in the table that the dirty set covers. An object may occur more than
+    /// once.
+    pub fn list_dirty_objects(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
         let above_floor = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
-        let mut ranges: Vec<_> = dirty.keys().map(|key| key.objects()).collect();
+        let mut ranges: Vec<_> = dirty.keys().map(|key| key.object_id_range()).collect();
         ranges.push(above_floor);
         ranges.sort_unstable();
         ranges.dedup();
@@ -216,11 +217,11 @@ impl Objects {
 
     /// Returns a descriptor of the object that is suitable for metadata operations only.
     pub fn open_for_metadata(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
-        if let Some(live) = self.live.get(id) {
-            return Ok(live);
+        if let Some(object) = self.descriptors.get(id) {
+            return Ok(object);
         }
         let entry = self.table.get(id).ok_or(Errno::STALE)?;
-        credentials::as_root();
+        credentials::switch_to_root();
         let fd = sys::open_by_handle(
             self.root.as_fd(),
             &entry.handle,
@@ -239,8 +240,12 @@ impl Objects {
     /// Opens the object for reading without adding it to the descriptor cache. Intended for walks
     /// over many objects.
     pub fn open_for_reading(&self, id: ObjectId) -> Sys<Arc<OpenObject>> {
-        if let Some(live) = self.live.get(id).filter(|live| live.is_flushable()) {
-            return Ok(live);
+        if let Some(object) = self
+            .descriptors
+            .get(id)
+            .filter(|object| object.is_flushable())
+        {
+            return Ok(object);
         }
         let entry = self.table.get(id).ok_or(Errno::STALE)?;
         let flags = match entry.kind {
@@ -248,7 +253,7 @@ impl Objects {
             Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
             _ => libc::O_PATH,
         };
-        credentials::as_root();
+        credentials::switch_to_root();
         let fd = sys::open_by_handle(self.root.as_fd(), &entry.handle, flags | libc::O_NOFOLLOW)?;
         Ok(Arc::new(OpenObject::new(
             id,
@@ -260,21 +265,21 @@ impl Objects {
 
     /// Returns the attributes that applications must see, including a pending modification time.
     pub fn stat(&self, id: ObjectId) -> Sys<Stat> {
-        let live = self.open_for_metadata(id)?;
-        let mut stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
-        self.overlay(id, &mut stat);
+        let object = self.open_for_metadata(id)?;
+        let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
+        self.adjust_stat_for_application(id, &mut stat);
         Ok(stat)
     }
 
     /// Converts on-disk attributes into those that applications see. It applies a pending
     /// modification time and excludes the metadata directory from the root's link count.
-    pub fn overlay(&self, id: ObjectId, stat: &mut Stat) {
-        self.times.overlay(id, stat);
+    pub fn adjust_stat_for_application(&self, id: ObjectId, stat: &mut Stat) {
+        self.times.apply_pending_mtime(id, stat);
         if self.unnamed.contains(id) {
             stat.st_nlink = 0;
         }
         if id == ObjectId::ROOT && stat.st_nlink > 2 {
-            credentials::as_root();
+            credentials::switch_to_root();
             let meta_dir = rustix::fs::statat(&*self.root, META_DIR, AtFlags::SYMLINK_NOFOLLOW);
             stat.st_nlink -= u64::from(
                 meta_dir.is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory),
@@ -284,19 +289,19 @@ impl Objects {
 
     /// Returns the ID of the entry `name` in `dir`, whose attributes are `stat`. Assigns an ID if
     /// the object has none yet.
-    pub fn identify(
+    pub fn find_or_assign_id(
         &self,
         dir: BorrowedFd<'_>,
         parent: ObjectId,
         name: &CStr,
         stat: &Stat,
     ) -> Sys<ObjectId> {
-        self.identify_with_hook(dir, parent, name, stat, || Ok(false))
+        self.find_or_assign_id_with_hook(dir, parent, name, stat, || Ok(false))
     }
 
-    /// Like [`Self::identify`], but calls `before` before a newly assigned ID becomes visible to
-    /// other threads. `before` returns true if the object is excluded.
-    pub fn identify_with_hook(
+    /// Like [`Self::find_or_assign_id`], but calls `before` before a newly assigned ID becomes
+    /// visible to other threads. `before` returns true if the object is excluded.
+    pub fn find_or_assign_id_with_hook(
         &self,
         dir: BorrowedFd<'_>,
         parent: ObjectId,
@@ -305,7 +310,7 @@ impl Objects {
         before: impl Fn() -> Sys<bool>,
     ) -> Sys<ObjectId> {
         loop {
-            let trims = self.table.evictions();
+            let evictions = self.table.eviction_count();
             if let Some(id) = self.find_id(dir, parent, name, stat)? {
                 return Ok(id);
             }
@@ -316,7 +321,7 @@ impl Objects {
                     local,
                     ..Entry::new(handle, stat, parent)
                 },
-                trims,
+                evictions,
             )? {
                 return Ok(id);
             }
@@ -338,7 +343,7 @@ impl Objects {
         if stat.st_dev != self.table.device() {
             return Err(Errno::XDEV);
         }
-        let Some(id) = self.table.by_inode(stat.st_ino) else {
+        let Some(id) = self.table.find_by_inode(stat.st_ino) else {
             return Ok(None);
         };
         if self.table.with_entry(id, |entry| entry.verified) == Some(true) {
@@ -403,7 +408,7 @@ impl Objects {
     ///
     /// The remaining entries are excluded, local files and are removed with it. Fails with
     /// `ENOTEMPTY` if nothing is excluded, because the trees have then diverged.
-    pub fn remove_leftovers(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
+    pub fn remove_dir_with_excluded_entries(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
         if self.has_leftovers.load(SeqCst) {
             self.unnamed.remove_in_background(dir, name)
         } else {
@@ -414,7 +419,7 @@ impl Objects {
     /// Gives a file a hidden link if descriptors are scarce. Call it before the file's last name is
     /// removed.
     pub fn prepare_last_unlink(&self, id: ObjectId, pin: impl AsFd) {
-        if self.live.has_many_orphans()
+        if self.descriptors.has_many_orphans()
             && let Err(err) = self.unnamed.add_link(id, pin)
         {
             // A full disk must not prevent an unlink. An open descriptor pins the file instead.
@@ -428,28 +433,28 @@ impl Objects {
     }
 
     /// Records that the last name of `id` was removed. `pin` keeps the inode reachable until
-    /// [`Objects::forget`].
+    /// [`Objects::release_if_orphan`].
     pub fn mark_orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
         self.table.unlink_inode(inode, id);
         if !self.unnamed.contains(id) {
-            self.live.pin_orphan(
+            self.descriptors.pin_orphan(
                 id,
                 pin,
                 self.table.get(id).map_or(Kind::File, |entry| entry.kind),
             );
         }
-        self.times.take(id);
+        self.times.take_pending_mtime(id);
     }
 
     /// Registers a file created with `O_TMPFILE` in `parent` as an orphan. Returns its new ID and
     /// its attributes.
     pub fn add_orphan(&self, parent: ObjectId, file: OwnedFd) -> Sys<(ObjectId, Stat)> {
         let stat = rustix::fs::fstat(&file)?;
-        let id = self.table.add(Entry {
+        let id = self.table.insert_with_new_id(Entry {
             unlinked: true,
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
-        credentials::as_root();
+        credentials::switch_to_root();
         self.prepare_last_unlink(id, &file);
         self.mark_orphan(id, stat.st_ino, file);
         Ok((id, stat))
@@ -468,16 +473,17 @@ impl Objects {
             .table
             .with_entry(id, |entry| entry.inode)
             .ok_or(Errno::STALE)?;
-        // Otherwise a thread that finds the new name first would assign a second ID.
+        // Register the inode number before linking. Otherwise a thread that finds the new name
+        // first would assign a second ID.
         self.table.link_inode(inode, id);
         self.retry_on_no_space(link)
             .inspect_err(|_| self.table.unlink_inode(inode, id))?;
         if is_excluded {
-            self.table.set_local(id);
+            self.table.mark_excluded(id);
         }
         self.table
             .update(id, |entry| (entry.unlinked, entry.parent) = (false, parent));
-        self.live.forget_orphan(id);
+        self.descriptors.forget_orphan(id);
         self.unnamed.remove_link(id);
         Ok(())
     }
@@ -486,8 +492,9 @@ impl Objects {
     /// free space.
     pub fn retry_on_no_space<T>(&self, mut operation: impl FnMut() -> Sys<T>) -> Sys<T> {
         loop {
-            // Checked first, because space freed during the attempt justifies another one.
-            let may_free_space = self.live.may_free_space_soon();
+            // Check before the attempt, because space that is freed during the attempt justifies
+            // another one.
+            let may_free_space = self.descriptors.may_free_space_soon();
             match operation() {
                 Err(Errno::NOSPC | Errno::DQUOT) if may_free_space => {
                     std::thread::sleep(std::time::Duration::from_millis(1))
@@ -499,11 +506,11 @@ impl Objects {
 
     /// Returns true if the object no longer has a name.
     pub fn is_orphan(&self, id: ObjectId) -> bool {
-        self.live.is_orphan(id) || self.unnamed.contains(id)
+        self.descriptors.is_orphan(id) || self.unnamed.contains(id)
     }
 
     /// Increments the kernel's lookup count for the object.
-    pub fn count_lookup(&self, id: ObjectId) {
+    pub fn increment_lookup_count(&self, id: ObjectId) {
         self.table.update(id, |entry| entry.lookups += 1);
     }
 
@@ -519,26 +526,26 @@ impl Objects {
             remaining = entry.lookups;
         });
         if remaining == 0 {
-            self.forget(id);
+            self.release_if_orphan(id);
         }
     }
 
     /// Releases `id` if it is an orphan. Call it once the object is no longer referenced.
-    pub fn forget(&self, id: ObjectId) {
-        if self.live.forget_orphan(id) || self.forget_unnamed(id) {
+    pub fn release_if_orphan(&self, id: ObjectId) {
+        if self.descriptors.forget_orphan(id) || self.remove_hidden_link(id) {
             self.table.remove(id);
-            // Another thread may have opened it by handle while it was being unlinked. That is no
-            // longer possible now.
-            self.live.remove(id);
+            // Another thread may have opened the object by handle and cached the descriptor while
+            // it was being unlinked. With the table entry removed, that cannot happen again.
+            self.descriptors.remove(id);
         }
     }
 
-    fn forget_unnamed(&self, id: ObjectId) -> bool {
+    fn remove_hidden_link(&self, id: ObjectId) -> bool {
         if !self.unnamed.contains(id) {
             return false;
         }
-        self.live.remove(id);
-        credentials::as_root();
+        self.descriptors.remove(id);
+        credentials::switch_to_root();
         self.unnamed.remove_link(id)
     }
 
@@ -547,8 +554,8 @@ impl Objects {
     pub fn record_removal(&self, id: ObjectId, inode: u64) {
         self.table.unlink_inode(inode, id);
         self.table.remove(id);
-        self.live.remove(id);
-        self.times.take(id);
+        self.descriptors.remove(id);
+        self.times.take_pending_mtime(id);
     }
 
     /// Takes the object's lock and writes its pending modification time, if any.
@@ -559,22 +566,22 @@ impl Objects {
 
     /// Like [`Self::write_mtime`], for a caller that holds the object's lock.
     pub fn write_mtime_locked(&self, id: ObjectId) -> Sys<()> {
-        let Some(stamp) = self.times.take(id) else {
+        let Some(stamp) = self.times.take_pending_mtime(id) else {
             return Ok(());
         };
-        let live = self.open_for_metadata(id)?;
+        let object = self.open_for_metadata(id)?;
         // The kernel has usually stamped the file with the same tick. Writing it again would only
         // change ctime.
-        let stat = rustix::fs::statat(&*live, c"", AtFlags::EMPTY_PATH)?;
+        let stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         if mtime(&stat) == stamp {
             return Ok(());
         }
-        match set_mtime(live.as_fd(), stamp) {
+        match set_mtime(object.as_fd(), stamp) {
             // Append-only objects can be modified but reject `utimensat`.
             Err(Errno::PERM) => {
-                let live = self.get_or_open(id)?;
-                self.before_attributes(&*live)?;
-                flags::with_unlocked(&live, || set_mtime(live.as_fd(), stamp))
+                let object = self.get_or_open(id)?;
+                self.snapshot_before_attribute_change(&*object)?;
+                flags::with_locking_flags_cleared(&object, || set_mtime(object.as_fd(), stamp))
             }
             other => other,
         }
@@ -584,7 +591,7 @@ impl Objects {
     /// A time that cannot be written is dropped.
     pub fn write_pending_mtimes(&self, age_ms: u64) -> usize {
         let _guard = self.times.pause_writeback();
-        let old = self.times.older_than(age_ms);
+        let old = self.times.objects_pending_longer_than(age_ms);
         let written = old.len();
         for id in old {
             if let Err(err) = self.write_mtime(id)
@@ -611,7 +618,7 @@ pub fn set_mtime(fd: BorrowedFd<'_>, stamp: Timestamp) -> Sys<()> {
             tv_nsec: stamp.nsec as _,
         },
     };
-    credentials::as_root();
+    credentials::switch_to_root();
     rustix::fs::utimensat(fd, c"", &times, AtFlags::EMPTY_PATH)
 }
 
@@ -642,9 +649,12 @@ mod tests {
                 threads.spawn(move || {
                     for id in (first..first + 20_000).map(ObjectId) {
                         objects
-                            .live
+                            .descriptors
                             .pin_orphan(id, pin.try_clone().unwrap(), Kind::File);
-                        assert!(objects.live.forget_orphan(id), "{id} was not forgotten");
+                        assert!(
+                            objects.descriptors.forget_orphan(id),
+                            "{id} was not forgotten"
+                        );
                     }
                 });
             }
@@ -672,7 +682,7 @@ mod tests {
             Entry::from_stored(handle, stat.st_ino, Kind::Directory, ObjectId::ROOT),
         );
         let id = objects
-            .identify(dir.as_fd(), ObjectId::ROOT, c"", &stat)
+            .find_or_assign_id(dir.as_fd(), ObjectId::ROOT, c"", &stat)
             .unwrap();
         assert!(id != lost && objects.table.get(lost).is_none());
     }
@@ -688,7 +698,7 @@ mod tests {
                 .unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
         let id = objects
-            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .find_or_assign_id(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
         // Repeat the steps of `get_or_open`, with a close by another thread between opening and
         // caching.
@@ -697,7 +707,7 @@ mod tests {
         objects.close(id);
         assert!(
             objects
-                .live
+                .descriptors
                 .insert(opened, || objects
                     .table
                     .with_entry(id, |now| now.close_count)

@@ -6,7 +6,7 @@
 use super::{Entry, Kind, credentials};
 use crate::id::ObjectId;
 use crate::limits::{OBJECTS_CACHE, OBJECTS_PREALLOCATION};
-use crate::panics::contain;
+use crate::panics::catch_panic;
 use crate::sys::Handle;
 use parking_lot::RwLock;
 use redb::backends::FileBackend;
@@ -127,7 +127,7 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
 impl Drop for Store {
     fn drop(&mut self) {
         // Closing commits the allocator state, which can panic if the file is damaged.
-        contain(|| *self.open.get_mut() = None);
+        catch_panic(|| *self.open.get_mut() = None);
     }
 }
 
@@ -161,7 +161,7 @@ impl Store {
         Ok(meta)
     }
 
-    fn read<T>(
+    fn with_read_transaction<T>(
         &self,
         read: impl FnOnce(&redb::ReadTransaction) -> Result<T, redb::Error>,
     ) -> io::Result<T> {
@@ -176,17 +176,17 @@ impl Store {
 
     /// Returns the object's entry, or `None` if it is missing or corrupt.
     pub fn get(&self, id: ObjectId) -> io::Result<Option<Entry>> {
-        self.read(|read| {
+        self.with_read_transaction(|read| {
             Ok(read
                 .open_table(OBJECTS)?
                 .get(id.0)?
-                .and_then(|value| decode(id, value.value())))
+                .and_then(|value| decode_entry(id, value.value())))
         })
     }
 
     /// Returns the object that most recently had this inode number.
-    pub fn by_inode(&self, inode: u64) -> io::Result<Option<ObjectId>> {
-        self.read(|read| {
+    pub fn find_by_inode(&self, inode: u64) -> io::Result<Option<ObjectId>> {
+        self.with_read_transaction(|read| {
             Ok(read
                 .open_table(INODES)?
                 .get(inode)?
@@ -196,12 +196,12 @@ impl Store {
 
     /// Returns the number of objects.
     pub fn len(&self) -> io::Result<u64> {
-        self.read(|read| Ok(read.open_table(OBJECTS)?.len()?))
+        self.with_read_transaction(|read| Ok(read.open_table(OBJECTS)?.len()?))
     }
 
     /// Returns the lowest stored ID that is at least `id`.
     pub fn first_id_from(&self, id: ObjectId) -> io::Result<Option<ObjectId>> {
-        self.read(|read| {
+        self.with_read_transaction(|read| {
             Ok(read
                 .open_table(OBJECTS)?
                 .range(id.0..)?
@@ -212,25 +212,28 @@ impl Store {
     }
 
     /// Returns the ID and kind of every object in the range.
-    pub fn kinds_in(&self, range: RangeInclusive<u64>) -> io::Result<Vec<(ObjectId, Kind)>> {
-        self.read(|read| {
+    pub fn list_objects_in_range(
+        &self,
+        range: RangeInclusive<u64>,
+    ) -> io::Result<Vec<(ObjectId, Kind)>> {
+        self.with_read_transaction(|read| {
             let mut found = Vec::new();
             for pair in read.open_table(OBJECTS)?.range(range)? {
                 let (id, value) = pair?;
                 let id = ObjectId(id.value());
-                found.extend(decode(id, value.value()).map(|entry| (id, entry.kind)));
+                found.extend(decode_entry(id, value.value()).map(|entry| (id, entry.kind)));
             }
             Ok(found)
         })
     }
 
-    fn write_transaction<T>(
+    fn with_write_transaction<T>(
         &self,
         durable: bool,
         apply: impl FnOnce(&WriteTransaction) -> Result<T, redb::Error>,
     ) -> io::Result<T> {
         // The file may grow or be reopened, and this thread may have a user's credentials.
-        credentials::as_root();
+        credentials::switch_to_root();
         let open = self.open.read();
         let open = open
             .as_ref()
@@ -258,8 +261,8 @@ impl Store {
 
     /// Writes a batch. Returns the objects whose inode numbers were taken over by objects in the
     /// batch. They were deleted, but the removal was never recorded.
-    pub fn write(&self, batch: &Batch<'_>) -> io::Result<Vec<ObjectId>> {
-        self.write_transaction(batch.durable, |write| {
+    pub fn write_batch(&self, batch: &Batch<'_>) -> io::Result<Vec<ObjectId>> {
+        self.with_write_transaction(batch.durable, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             for id in batch.removed {
                 remove_object(&mut objects, &mut inodes, *id)?;
@@ -267,8 +270,8 @@ impl Store {
             let mut replaced = Vec::new();
             for (id, entry) in batch.put {
                 let before = objects
-                    .insert(id.0, &*encode(*id, entry))?
-                    .and_then(|value| decode(*id, value.value()));
+                    .insert(id.0, &*encode_entry(*id, entry))?
+                    .and_then(|value| decode_entry(*id, value.value()));
                 if let Some(before) = before.filter(|before| before.inode != entry.inode) {
                     unmap_inode(&mut inodes, before.inode, *id)?;
                 }
@@ -279,7 +282,7 @@ impl Store {
                     let inode_of = |entry: Entry| entry.inode;
                     let inode = objects
                         .get(other.0)?
-                        .and_then(|value| decode(other, value.value()))
+                        .and_then(|value| decode_entry(other, value.value()))
                         .map(inode_of);
                     if inode == Some(entry.inode) {
                         objects.remove(other.0)?;
@@ -293,16 +296,17 @@ impl Store {
     }
 
     /// Removes all objects above `floor`. This becomes durable with the next durable batch.
-    pub fn remove_above(&self, floor: ObjectId) -> io::Result<()> {
+    pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let Some(first) = floor.0.checked_add(1) else {
             return Ok(());
         };
-        self.write_transaction(false, |write| {
+        self.with_write_transaction(false, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
             let mut removed = Vec::new();
             objects.retain_in(first.., |id, value| {
-                removed
-                    .extend(decode(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)));
+                removed.extend(
+                    decode_entry(ObjectId(id), value).map(|entry| (ObjectId(id), entry.inode)),
+                );
                 false
             })?;
             removed
@@ -313,7 +317,7 @@ impl Store {
 
     /// Removes all objects. This becomes durable with the next durable batch.
     pub fn clear(&self, meta: &Meta) -> io::Result<()> {
-        self.write_transaction(false, |write| {
+        self.with_write_transaction(false, |write| {
             write.delete_table(OBJECTS)?;
             write.delete_table(INODES)?;
             create_tables(write, meta)
@@ -331,7 +335,7 @@ fn remove_object(
 ) -> Result<(), redb::Error> {
     let inode = objects
         .remove(id.0)?
-        .and_then(|value| decode(id, value.value()))
+        .and_then(|value| decode_entry(id, value.value()))
         .map(|entry| entry.inode);
     inode.map_or(Ok(()), |inode| unmap_inode(inodes, inode, id))
 }
@@ -350,7 +354,7 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
 /// Runs `work` and converts a panic into an `InvalidData` error. redb panics on some kinds of
 /// corruption, and such a panic affects no state outside the database.
 fn catch_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    contain(work).unwrap_or_else(|| {
+    catch_panic(work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "the database is corrupt",
@@ -372,7 +376,7 @@ fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, M
 }
 
 fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let is_new = match rustix::fs::statat(dir, FILE, rustix::fs::AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => stat.st_size == 0,
         Err(Errno::NOENT) => true,
@@ -390,7 +394,7 @@ fn open_database(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta
         let mut write = database.begin_write().map_err(to_io_error)?;
         write.set_quick_repair(true);
         create_tables(&write, &Meta::default()).map_err(to_io_error)?;
-        write_root(&write, root).map_err(to_io_error)?;
+        write_root_handle(&write, root).map_err(to_io_error)?;
         write.commit().map_err(to_io_error)?;
         rustix::fs::fsync(dir)?;
     }
@@ -423,14 +427,14 @@ fn write_meta(write: &WriteTransaction, meta: &Meta) -> Result<(), redb::Error> 
     Ok(())
 }
 
-fn write_root(write: &WriteTransaction, root: &Handle) -> Result<(), redb::Error> {
+fn write_root_handle(write: &WriteTransaction, root: &Handle) -> Result<(), redb::Error> {
     write
         .open_table(META)?
-        .insert("root", &*handle_bytes(root))?;
+        .insert("root", &*encode_handle(root))?;
     Ok(())
 }
 
-fn handle_bytes(handle: &Handle) -> Vec<u8> {
+fn encode_handle(handle: &Handle) -> Vec<u8> {
     let (handle_type, bytes) = handle.parts();
     [&handle_type.to_le_bytes(), bytes].concat()
 }
@@ -465,7 +469,7 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     if number("schema")? != SCHEMA {
         return Err(damaged("the schema version is not supported"));
     }
-    if get("root")? != handle_bytes(root) {
+    if get("root")? != encode_handle(root) {
         return Err(damaged("the database belongs to another directory"));
     }
     let id = |key: &str| {
@@ -487,7 +491,7 @@ const HEADER_LEN: usize = 4 + 1 + 8 + 8 + 4;
 
 /// Returns the checksum of a record. redb does not detect corrupted data on reads, and a wrong
 /// handle would refer to a different file.
-fn digest(id: ObjectId, rest: &[u8]) -> [u8; 4] {
+fn compute_record_checksum(id: ObjectId, rest: &[u8]) -> [u8; 4] {
     let mut hash = blake3::Hasher::new();
     hash.update(&id.0.to_le_bytes()).update(rest);
     let mut digest = [0; 4];
@@ -495,7 +499,7 @@ fn digest(id: ObjectId, rest: &[u8]) -> [u8; 4] {
     digest
 }
 
-fn encode(id: ObjectId, entry: &Entry) -> Vec<u8> {
+fn encode_entry(id: ObjectId, entry: &Entry) -> Vec<u8> {
     let (kind, handle) = entry.handle.parts();
     let mut value = Vec::with_capacity(HEADER_LEN + handle.len());
     value.extend([0; 4]);
@@ -509,15 +513,15 @@ fn encode(id: ObjectId, entry: &Entry) -> Vec<u8> {
     value.extend(entry.inode.to_le_bytes());
     value.extend(kind.to_le_bytes());
     value.extend(handle);
-    let digest = digest(id, &value[4..]);
+    let digest = compute_record_checksum(id, &value[4..]);
     value[..4].copy_from_slice(&digest);
     value
 }
 
 /// Decodes a record. Returns `None` if it is corrupt, so that it is treated as missing.
-fn decode(id: ObjectId, value: &[u8]) -> Option<Entry> {
+fn decode_entry(id: ObjectId, value: &[u8]) -> Option<Entry> {
     let (stored_digest, rest) = value.split_first_chunk::<4>()?;
-    if *stored_digest != digest(id, rest) {
+    if *stored_digest != compute_record_checksum(id, rest) {
         tracing::warn!(%id, "a record in the object table is corrupt");
         return None;
     }

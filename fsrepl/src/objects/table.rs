@@ -98,15 +98,15 @@ impl Table {
         }
     }
 
-    fn entries(&self, id: ObjectId) -> &Shard {
+    fn entry_shard(&self, id: ObjectId) -> &Shard {
         &self.entries[id.0 as usize % SHARDS]
     }
 
-    fn inodes(&self, inode: u64) -> &Mutex<FxHashMap<u64, u64>> {
+    fn inode_shard(&self, inode: u64) -> &Mutex<FxHashMap<u64, u64>> {
         &self.inodes[inode as usize % SHARDS]
     }
 
-    fn version(&self, id: ObjectId) -> &AtomicU64 {
+    fn shard_version(&self, id: ObjectId) -> &AtomicU64 {
         &self.versions[id.0 as usize % SHARDS]
     }
 
@@ -130,7 +130,7 @@ impl Table {
 
     /// Returns the ID high-water mark as of the last [`Table::commit`]. Objects up to this ID are
     /// in the tables and on the disks of both nodes.
-    pub fn floor(&self) -> ObjectId {
+    pub fn id_high_water(&self) -> ObjectId {
         ObjectId(self.floor.load(SeqCst))
     }
 
@@ -154,10 +154,10 @@ impl Table {
         mut access: impl FnMut(&Shard) -> Option<T>,
     ) -> Option<T> {
         loop {
-            if let Some(outcome) = access(self.entries(id)) {
+            if let Some(outcome) = access(self.entry_shard(id)) {
                 return Some(outcome);
             }
-            if !self.load(id) {
+            if !self.load_from_disk(id) {
                 return None;
             }
             self.enforce_memory_limit();
@@ -210,16 +210,16 @@ impl Table {
         id: ObjectId,
         change: EntryChange,
     ) {
-        self.version(id).fetch_add(1, SeqCst);
+        self.shard_version(id).fetch_add(1, SeqCst);
         if self.store.is_some() && id != ObjectId::ROOT {
-            changes.record(id, change);
+            changes.record_change(id, change);
             self.pending_count.store(changes.pending_count(), Relaxed);
         }
     }
 
     /// Returns the number of failed reads from disk. After a failure, an existing object may have
     /// been treated as missing.
-    pub fn read_failures(&self) -> u64 {
+    pub fn read_failure_count(&self) -> u64 {
         self.read_failures.load(SeqCst)
     }
 
@@ -243,26 +243,27 @@ impl Table {
     }
 
     /// Loads an entry from disk into memory. Returns false if the object is unknown.
-    fn load(&self, id: ObjectId) -> bool {
+    fn load_from_disk(&self, id: ObjectId) -> bool {
         if self.store.is_none() {
             return false;
         }
         loop {
-            let version = self.version(id).load(SeqCst);
+            let version = self.shard_version(id).load(SeqCst);
             if self.changes.lock().is_removed(id) {
-                return self.entries(id).read().contains_key(&id.0);
+                return self.entry_shard(id).read().contains_key(&id.0);
             }
             let found = self.read_store(|store| store.get(id));
             let _changes_guard = self.changes.lock();
-            if self.version(id).load(SeqCst) != version {
+            if self.shard_version(id).load(SeqCst) != version {
                 continue;
             }
-            let mut shard = self.entries(id).write();
+            let mut shard = self.entry_shard(id).write();
             if let Some(mut entry) = found
                 && !shard.contains_key(&id.0)
             {
                 entry.close_count = self.close_count.load(Relaxed);
-                (entry.names_epoch, entry.content_epoch) = self.evicted_epochs.lock().take(id);
+                (entry.names_epoch, entry.content_epoch) =
+                    self.evicted_epochs.lock().take_epochs(id);
                 shard.insert(id.0, entry);
                 self.count.fetch_add(1, Relaxed);
             }
@@ -271,16 +272,16 @@ impl Table {
     }
 
     /// Returns the ID of the named object with this inode number. An entry loaded from disk may be
-    /// stale, because the number may have been reused. See [`super::Objects::identify`].
-    pub fn by_inode(&self, inode: u64) -> Option<ObjectId> {
-        let mut inodes = self.inodes(inode).lock();
+    /// stale, because the number may have been reused. See [`super::Objects::find_or_assign_id`].
+    pub fn find_by_inode(&self, inode: u64) -> Option<ObjectId> {
+        let mut inodes = self.inode_shard(inode).lock();
         if let Some(id) = inodes.get(&inode) {
             return Some(ObjectId(*id));
         }
-        let id = self.read_store(|store| store.by_inode(inode))?;
-        if !self.load(id)
+        let id = self.read_store(|store| store.find_by_inode(inode))?;
+        if !self.load_from_disk(id)
             || self
-                .entries(id)
+                .entry_shard(id)
                 .read()
                 .get(&id.0)
                 .is_none_or(|entry| entry.inode != inode || entry.unlinked)
@@ -329,7 +330,7 @@ impl Table {
         }
         entry.close_count = self.close_count.load(Relaxed);
         let before = self
-            .entries(id)
+            .entry_shard(id)
             .write()
             .insert(id.0, entry)
             .map(|before| before.inode);
@@ -343,7 +344,7 @@ impl Table {
     pub fn insert(&self, id: ObjectId, entry: Entry) {
         let inode = entry.inode;
         let before = {
-            let mut inodes = self.inodes(inode).lock();
+            let mut inodes = self.inode_shard(inode).lock();
             inodes.insert(inode, id.0);
             self.insert_entry(Some(id), entry)
                 .ok()
@@ -356,8 +357,8 @@ impl Table {
     }
 
     /// Inserts a newly created object under a fresh ID.
-    pub fn add(&self, entry: Entry) -> Sys<ObjectId> {
-        let mut inodes = self.inodes(entry.inode).lock();
+    pub fn insert_with_new_id(&self, entry: Entry) -> Sys<ObjectId> {
+        let mut inodes = self.inode_shard(entry.inode).lock();
         let inode = entry.inode;
         let (id, _) = self.insert_entry(None, entry)?;
         inodes.insert(inode, id.0);
@@ -367,7 +368,7 @@ impl Table {
     }
 
     /// Returns the number of eviction passes, for [`Table::add_discovered`].
-    pub(super) fn evictions(&self) -> u64 {
+    pub(super) fn eviction_count(&self) -> u64 {
         self.evictions.load(SeqCst)
     }
 
@@ -375,8 +376,8 @@ impl Table {
     /// thread may have inserted it in the meantime. `evictions` is the eviction count from before
     /// the caller's lookup.
     pub(super) fn add_discovered(&self, entry: Entry, evictions: u64) -> Sys<Option<ObjectId>> {
-        let mut inodes = self.inodes(entry.inode).lock();
-        if inodes.contains_key(&entry.inode) || self.evictions() != evictions {
+        let mut inodes = self.inode_shard(entry.inode).lock();
+        if inodes.contains_key(&entry.inode) || self.eviction_count() != evictions {
             return Ok(None);
         }
         let inode = entry.inode;
@@ -402,7 +403,7 @@ impl Table {
     }
 
     fn forget_inode(&self, inode: u64, id: ObjectId) {
-        let mut inodes = self.inodes(inode).lock();
+        let mut inodes = self.inode_shard(inode).lock();
         if inodes.get(&inode) == Some(&id.0) {
             inodes.remove(&inode);
         }
@@ -417,14 +418,14 @@ impl Table {
 
     /// Makes the inode number of a pinned orphan resolve to it again, before it gets a name.
     pub(super) fn link_inode(&self, inode: u64, id: ObjectId) {
-        self.inodes(inode).lock().insert(inode, id.0);
+        self.inode_shard(inode).lock().insert(inode, id.0);
     }
 
     /// Removes the object permanently.
     pub fn remove(&self, id: ObjectId) {
         let removed = {
             let mut changes = self.changes.lock();
-            let removed = self.entries(id).write().remove(&id.0);
+            let removed = self.entry_shard(id).write().remove(&id.0);
             if removed.as_ref().is_none_or(Entry::is_persistent) {
                 self.record_change_locked(&mut changes, id, EntryChange::Removed);
             }
@@ -442,7 +443,8 @@ impl Table {
         if self.store.is_none() {
             return self.count.load(Relaxed);
         }
-        (1 + self.stored_count.load(Relaxed) + self.changes.lock().net_growth()).max(1) as usize
+        (1 + self.stored_count.load(Relaxed) + self.changes.lock().net_object_count_change()).max(1)
+            as usize
     }
 
     /// Always returns false, because the root is always present.
@@ -451,43 +453,44 @@ impl Table {
     }
 
     /// Marks an object as excluded from replication.
-    pub fn set_local(&self, id: ObjectId) {
+    pub fn mark_excluded(&self, id: ObjectId) {
         self.has_local.store(1, Relaxed);
         self.update(id, |entry| entry.local = true);
     }
 
     /// Marks an object as excluded if `condition`, which runs under the entry's lock, returns true.
-    pub fn set_local_if(&self, id: ObjectId, condition: impl FnOnce() -> bool) {
+    pub fn mark_excluded_if(&self, id: ObjectId, condition: impl FnOnce() -> bool) {
         self.has_local.store(1, Relaxed);
         self.update(id, |entry| entry.local |= condition());
     }
 
     /// Returns the object with this inode number if it is in memory. Does not read from disk.
-    pub fn cached_by_inode(&self, inode: u64) -> Option<ObjectId> {
-        self.inodes(inode)
+    pub fn find_cached_by_inode(&self, inode: u64) -> Option<ObjectId> {
+        self.inode_shard(inode)
             .lock()
             .get(&inode)
             .map(|id| ObjectId(*id))
     }
 
     /// Returns true if the object is excluded. Needs no lookup if no object has been excluded.
-    pub fn is_local(&self, id: ObjectId) -> bool {
+    pub fn is_excluded(&self, id: ObjectId) -> bool {
         self.has_local.load(Relaxed) != 0
             && self.with_entry(id, |entry| entry.local).unwrap_or(false)
     }
 
     /// Records that the kernel may cache pages of this file. Call it before the reply to a read or
     /// a write.
-    pub fn mark_cached(&self, id: ObjectId) {
+    pub fn mark_pages_cached(&self, id: ObjectId) {
         if self.with_entry(id, |entry| entry.has_cached_pages) == Some(false) {
             self.update(id, |entry| entry.has_cached_pages = true);
         }
     }
 
     /// Returns the files of which the kernel may cache pages. No other file can have dirty pages.
-    pub fn cached_files(&self) -> Vec<ObjectId> {
+    pub fn list_files_with_cached_pages(&self) -> Vec<ObjectId> {
         let mut files = Vec::new();
-        // Entries that the kernel knows always stay in memory.
+        // Scanning memory is enough, because entries that the kernel still references are never
+        // evicted.
         for shard in &self.entries {
             let shard = shard.read();
             let cached = shard.iter().filter(|(_, entry)| entry.has_cached_pages);
@@ -498,7 +501,7 @@ impl Table {
 
     /// Records that the object's descriptor is being closed and must be reopened.
     pub(super) fn record_close(&self, id: ObjectId) {
-        let mut shard = self.entries(id).write();
+        let mut shard = self.entry_shard(id).write();
         let close_count = self.close_count.fetch_add(1, Relaxed).wrapping_add(1);
         if let Some(entry) = shard.get_mut(&id.0) {
             entry.close_count = close_count;
@@ -536,7 +539,7 @@ impl Table {
         // Check memory first, because an entry that is evicted in the meantime is on disk.
         if last.0.saturating_sub(first.0) < OBJECTS_RANGE {
             for id in first.0..=last.0 {
-                if let Some(entry) = self.entries(ObjectId(id)).read().get(&id) {
+                if let Some(entry) = self.entry_shard(ObjectId(id)).read().get(&id) {
                     visit(id, entry);
                 }
             }
@@ -552,7 +555,7 @@ impl Table {
         // Collect the removals before reading. A removed object may still be in the data that is
         // read, while its pending removal is committed before the check below.
         let removed = self.changes.lock().removed_ids();
-        for (id, kind) in self.read_store(|store| store.kinds_in(first.0..=last.0)) {
+        for (id, kind) in self.read_store(|store| store.list_objects_in_range(first.0..=last.0)) {
             if !removed.contains(&id.0) {
                 known.entry(id.0).or_insert(kind);
             }

@@ -59,7 +59,7 @@ impl Times {
     }
 
     /// Sets the pending modification time of `id`. The caller holds the object's lock.
-    pub fn set(&self, id: ObjectId, stamp: Timestamp) {
+    pub fn set_pending_mtime(&self, id: ObjectId, stamp: Timestamp) {
         let mut shard = self.shard(id).lock();
         if let Some(pending) = shard.get_mut(&id.0) {
             pending.stamp = stamp;
@@ -80,7 +80,7 @@ impl Times {
     ///
     /// If no time is pending, the kernel's timestamp from `kernel_mtime` is used, because Linux
     /// 6.13 and later can assign timestamps that are finer than a tick.
-    pub fn advance(
+    pub fn advance_mtime(
         &self,
         id: ObjectId,
         kernel_mtime: impl FnOnce() -> Option<Timestamp>,
@@ -110,7 +110,7 @@ impl Times {
     }
 
     /// Removes and returns the pending time, either to write it or because a newer one is on disk.
-    pub fn take(&self, id: ObjectId) -> Option<Timestamp> {
+    pub fn take_pending_mtime(&self, id: ObjectId) -> Option<Timestamp> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
         }
@@ -120,7 +120,7 @@ impl Times {
     }
 
     /// Applies the pending time, if any, to attributes that were read from disk.
-    pub fn overlay(&self, id: ObjectId, stat: &mut Stat) {
+    pub fn apply_pending_mtime(&self, id: ObjectId, stat: &mut Stat) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
         }
@@ -135,7 +135,7 @@ impl Times {
     }
 
     /// Returns the objects whose time has been pending for at least `age_ms` milliseconds.
-    pub fn older_than(&self, age_ms: u64) -> Vec<ObjectId> {
+    pub fn objects_pending_longer_than(&self, age_ms: u64) -> Vec<ObjectId> {
         let now = self.elapsed_ms();
         let mut old = Vec::new();
         for shard in &self.shards {

@@ -1,7 +1,7 @@
 //! Helpers for locating, listing and recursively removing directories.
 
 use super::Kind;
-use super::flags::{self, retry_unlocked};
+use super::flags::{self, retry_with_locking_flags_cleared};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -23,7 +23,7 @@ pub fn open_directory(dir: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
 
 /// Returns the parent directory of `dir` and the name of `dir` in it. The path in `/proc/self/fd`
 /// is only a hint, and is confirmed by comparing inode numbers.
-pub fn parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
+pub fn find_parent_and_name(dir: impl AsFd) -> Sys<(OwnedFd, CString)> {
     let dir = dir.as_fd();
     let inode = rustix::fs::fstat(dir)?.st_ino;
     let parent = open_directory(dir, c"..")?;
@@ -82,9 +82,9 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
                 Err(Errno::NOTEMPTY | Errno::EXIST) => {
                     let inner = Rc::new(open_directory(dir, name)?);
                     // The directory is removed with its content, so its flags are not restored.
-                    flags::set_fd(
+                    flags::set_flags_by_fd(
                         inner.as_fd(),
-                        flags::get_fd(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                        flags::get_flags_by_fd(inner.as_fd()).unwrap_or(0) & !flags::LOCKING,
                     );
                     for child in list_names(&inner)? {
                         stack.push((inner.clone(), child));
@@ -106,7 +106,7 @@ fn force_unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
         Err(Errno::PERM) => {
             let object = open_file_or_dir(dir.as_fd(), name)?;
             let fds: Vec<BorrowedFd<'_>> = object.iter().map(AsFd::as_fd).collect();
-            retry_unlocked(&fds, || rustix::fs::unlinkat(dir, name, flags))
+            retry_with_locking_flags_cleared(&fds, || rustix::fs::unlinkat(dir, name, flags))
         }
         other => other,
     }

@@ -17,7 +17,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 const DIRECTORY: &str = "unnamed";
 
-/// The directory and the links in it. Dropping the value removes the links.
+/// The directory that holds links to files without a name in the replicated tree. Dropping the
+/// value removes the links.
 #[derive(Default)]
 pub struct Unnamed {
     dir: OnceLock<OwnedFd>,
@@ -35,14 +36,14 @@ impl Unnamed {
         }
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let dir = openat(&meta_dir, DIRECTORY, flags, Mode::empty())?;
-        clear(&dir)?;
+        remove_all_entries(&dir)?;
         // A staged file must get only the ACL and flags that the primary sends, but this directory
         // may have inherited some from the root of the tree.
         match sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default") {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
         }
-        super::flags::set_fd(dir.as_fd(), 0);
+        super::flags::set_flags_by_fd(dir.as_fd(), 0);
         // A second call opens the same directory, so the first descriptor is kept.
         let _ = self.dir.set(dir);
         Ok(())
@@ -67,7 +68,7 @@ impl Unnamed {
                 }
             }
         }
-        clear(dir)?;
+        remove_all_entries(dir)?;
         Ok(Some(dir.as_fd()))
     }
 
@@ -100,7 +101,7 @@ impl Unnamed {
         Ok(true)
     }
 
-    /// Returns true if the object is linked here.
+    /// Returns true if the object has a link in the directory of unnamed files.
     pub fn contains(&self, id: ObjectId) -> bool {
         self.has_links.load(Ordering::Acquire) && self.linked.read().contains(&id.0)
     }
@@ -133,7 +134,7 @@ impl Drop for Unnamed {
     fn drop(&mut self) {
         if let Some(dir) = self.dir.get() {
             // Anything that cannot be removed now is removed at the next start.
-            let _ = clear(dir);
+            let _ = remove_all_entries(dir);
         }
     }
 }
@@ -142,7 +143,7 @@ fn link_name(id: ObjectId) -> String {
     format!("{:016x}", id.0)
 }
 
-fn clear(dir: &OwnedFd) -> Sys<()> {
+fn remove_all_entries(dir: &OwnedFd) -> Sys<()> {
     for entry in Dir::read_from(dir)? {
         let entry = entry?;
         if !matches!(entry.file_name().to_bytes(), b"." | b"..") {

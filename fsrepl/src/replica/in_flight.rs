@@ -24,9 +24,10 @@ pub enum CompletionPoint {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Backlog {
     pub operations: usize,
-    /// Their total size in bytes.
+    /// The total size in bytes of the unacknowledged operations.
     pub bytes: u64,
-    /// The time at which the oldest one was queued, or `None` if there are none.
+    /// The time at which the oldest unacknowledged operation was queued, or `None` if there are
+    /// none.
     pub since: Option<Duration>,
 }
 
@@ -102,7 +103,7 @@ impl<T> InFlight<T> {
                 self.stable.insert(seq, done);
                 return None;
             }
-            CompletionPoint::Ordered if !self.check_full(now) => return Some(done),
+            CompletionPoint::Ordered if !self.check_and_record_full(now) => return Some(done),
             // Wait for half of the backlog only, so that the connection stays busy while the writer
             // wakes up.
             CompletionPoint::Ordered => self
@@ -125,20 +126,20 @@ impl<T> InFlight<T> {
     }
 
     /// Like [`InFlight::is_full`], and records the result for congestion detection.
-    fn check_full(&mut self, now: Duration) -> bool {
+    fn check_and_record_full(&mut self, now: Duration) -> bool {
         self.full_period
             .take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
-        let full_period = self.is_full(now);
-        if full_period {
+        let is_full = self.is_full(now);
+        if is_full {
             self.full_period.get_or_insert((now, now)).1 = now;
         }
-        full_period
+        is_full
     }
 
     /// Returns true if writes have exceeded the capacity of the network and the peer for longer
     /// than a burst.
     pub fn is_congested(&mut self, now: Duration) -> bool {
-        self.check_full(now);
+        self.check_and_record_full(now);
         self.full_period
             .is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
     }
@@ -172,7 +173,7 @@ impl<T> InFlight<T> {
     }
 
     /// Returns the oldest operation that is waiting to become stable on the peer.
-    pub fn oldest_stable(&self) -> Option<Seq> {
+    pub fn oldest_awaiting_flush(&self) -> Option<Seq> {
         self.stable.keys().min().copied()
     }
 
@@ -197,7 +198,7 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(7);
 
-    fn send(
+    fn record_and_register(
         in_flight: &mut InFlight<&'static str>,
         seq: Seq,
         point: CompletionPoint,
@@ -226,12 +227,12 @@ mod tests {
             (3, CompletionPoint::Applied, "write 3"),
             (4, CompletionPoint::Stable, "fsync 4"),
         ] {
-            assert_eq!(send(&mut in_flight, seq, point, done), None);
+            assert_eq!(record_and_register(&mut in_flight, seq, point, done), None);
         }
         assert_eq!(
             (
                 acknowledge(&mut in_flight, 3, &[]),
-                in_flight.oldest_stable()
+                in_flight.oldest_awaiting_flush()
             ),
             (vec!["write 1", "write 3"], Some(2))
         );
@@ -246,12 +247,12 @@ mod tests {
         let limit = WRITE_BEHIND_OPERATIONS as Seq;
         for seq in 1..=limit {
             assert_eq!(
-                send(&mut in_flight, seq, CompletionPoint::Ordered, "ahead"),
+                record_and_register(&mut in_flight, seq, CompletionPoint::Ordered, "ahead"),
                 Some("ahead")
             );
         }
         assert_eq!(
-            send(
+            record_and_register(
                 &mut in_flight,
                 limit + 1,
                 CompletionPoint::Ordered,
@@ -260,7 +261,7 @@ mod tests {
             None
         );
         assert_eq!(
-            send(&mut in_flight, limit + 2, CompletionPoint::Stable, "fsync"),
+            record_and_register(&mut in_flight, limit + 2, CompletionPoint::Stable, "fsync"),
             None
         );
         assert_eq!(acknowledge(&mut in_flight, limit / 4, &[]), [""; 0]);
@@ -270,7 +271,7 @@ mod tests {
             "completes when half of the backlog is acknowledged, without waiting for its own ack"
         );
         assert_eq!(
-            send(&mut in_flight, limit + 3, CompletionPoint::Ordered, "ahead"),
+            record_and_register(&mut in_flight, limit + 3, CompletionPoint::Ordered, "ahead"),
             Some("ahead")
         );
     }

@@ -70,7 +70,7 @@ impl Keepalive {
     }
 
     /// Returns how late a check may run.
-    pub fn slack(&self) -> Duration {
+    pub fn timer_slack(&self) -> Duration {
         (self.timeout / 50).min(MAX_SLACK)
     }
 

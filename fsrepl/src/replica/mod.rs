@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 impl ResyncStream for Arc<Primary> {
     fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
-        Primary::push(self, op, flush)
+        Primary::send_resync_op(self, op, flush)
     }
 
     fn flush_pending(&self) -> bool {

@@ -8,17 +8,19 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ack {
-    /// When the secondary has applied it in memory. `fsync` waits for both disks.
+    /// A write is acknowledged when the secondary has applied it in memory. `fsync` waits for both
+    /// disks.
     #[default]
     Memory,
-    /// When both nodes have it on stable storage.
+    /// A write is acknowledged when both nodes have it on stable storage.
     Disk,
-    /// When this node has applied it and queued it for sending. `fsync` waits until the file is on
-    /// both disks and the secondary has applied all earlier changes, which it does not flush.
+    /// A write is acknowledged when this node has applied it and queued it for sending. `fsync`
+    /// waits until the file is on both disks and the secondary has applied all earlier changes,
+    /// which it does not flush.
     Fsync,
-    /// When this node has applied it. `fsync` waits only for the local disk. The replication lag
-    /// has the same bounds as with `Fsync`, and a failure of the primary's host may lose flushed
-    /// data.
+    /// A write is acknowledged when this node has applied it. `fsync` waits only for the local
+    /// disk. The replication lag has the same bounds as with `Fsync`, and a failure of the
+    /// primary's host may lose flushed data.
     Async,
 }
 
@@ -63,7 +65,7 @@ pub enum Event {
     Synced,
     /// The connection has closed.
     Lost,
-    /// The loss is recorded durably, and the arbiter has granted degraded mode.
+    /// The loss of the secondary is recorded durably, and the arbiter has granted degraded mode.
     Granted,
 }
 
@@ -114,7 +116,8 @@ pub struct Lost {
     pub reason: String,
     /// The stable reason code.
     pub code: &'static str,
-    /// True if the pair was in sync, so that operations are suspended until the loss is recorded.
+    /// True if the pair was in sync, so that operations are suspended until the loss of the
+    /// secondary is recorded.
     pub suspended: bool,
 }
 
@@ -129,14 +132,15 @@ pub const PATH_STALLED: &str = "path_stalled";
 /// Reason code: only large packets do not arrive (an MTU black hole).
 pub const PATH_MTU: &str = "path_mtu";
 
-/// Returns true if this node detected the loss by its own measurement, at the time it happened.
+/// Returns true if reason `code` means that this node detected the loss of the secondary by its own
+/// measurement, at the time it happened.
 pub fn is_locally_detected(code: &str) -> bool {
     [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
 }
 
 /// Returns the reason for an MTU black hole on the path to `peer`. It contains no measurements,
 /// because it is reported again on every attempt.
-pub fn mtu_black_hole(peer: &str) -> Reason {
+pub fn describe_mtu_black_hole(peer: &str) -> Reason {
     let reason = format!(
         "large packets to {peer} are dropped while small ones arrive: a device on the path has a \
          smaller MTU than this node; compare the MTU of interfaces, switches and tunnels between \
@@ -152,7 +156,7 @@ pub fn diagnose_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> Option<Re
         return None;
     }
     if mtu_stall_at == Some(flow.bytes_acked) {
-        return Some(mtu_black_hole("the secondary"));
+        return Some(describe_mtu_black_hole("the secondary"));
     }
     // A single retransmission can be a coincidence when the connection fails for another reason.
     (flow.retransmits > 1).then(|| {

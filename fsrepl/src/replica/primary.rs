@@ -42,8 +42,8 @@ struct Stream {
     unflushed: usize,
     /// The completions of operations that are suspended until the arbiter decides.
     suspended: Vec<Completion>,
-    /// Set if the loss could not be recorded or the arbiter refused. Suspended operations then fail
-    /// with this error.
+    /// Set if the loss of the secondary could not be recorded or the arbiter refused degraded mode.
+    /// Suspended operations then fail with this error.
     refused: Option<rustix::io::Errno>,
     /// For each other engine of the module, the last sequence number sent in an AFTER frame in this
     /// session.
@@ -53,7 +53,7 @@ struct Stream {
 impl Stream {
     /// Applies `event` to the state machine. An invalid transition is a bug and leaves the mode
     /// unchanged.
-    fn step(&mut self, event: Event) -> Action {
+    fn apply_event(&mut self, event: Event) -> Action {
         let Some((next, action)) = self.mode.transition(event) else {
             tracing::error!(mode = ?self.mode, ?event, "invalid replication mode transition");
             debug_assert!(false, "{:?} in {:?}", event, self.mode);
@@ -68,16 +68,16 @@ impl Stream {
 #[derive(Default)]
 struct Connection {
     queue: Option<Arc<SendQueue>>,
-    /// The first reason given for closing it.
+    /// The first reason given for closing the connection.
     close_reason: Option<Reason>,
 }
 
 /// When a queued operation must be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Urgency {
-    /// A request waits for it, or a full batch has accumulated.
+    /// Send immediately: a request waits for the operation, or a full batch has accumulated.
     Now,
-    /// It has been acknowledged early, so it may wait briefly for further operations.
+    /// The operation has been acknowledged early, so it may wait briefly for further operations.
     Soon,
     /// The caller will flush explicitly.
     Later,
@@ -125,7 +125,7 @@ pub struct Primary {
     /// The thread that reads the acknowledgements of the latest connection.
     ack_thread: Mutex<Option<JoinHandle<()>>>,
     in_flight: Mutex<InFlight<Completion>>,
-    /// Notified after acknowledgements and after a loss. Used with `in_flight`.
+    /// Notified after acknowledgements and after the loss of the secondary. Used with `in_flight`.
     progress_made: Condvar,
     acked: AtomicU64,
     last_received: AtomicU64,
@@ -205,7 +205,7 @@ impl Primary {
     }
 
     /// Returns the highest assigned and the highest acknowledged sequence number. Does not block.
-    pub fn progress(&self) -> (Seq, Seq) {
+    pub fn assigned_and_acked_seq(&self) -> (Seq, Seq) {
         (self.counters.last_seq.load(SeqCst), self.acked.load(SeqCst))
     }
 
@@ -220,12 +220,12 @@ impl Primary {
     }
 
     /// Returns the oldest flush that the secondary has not completed.
-    pub fn oldest_flush(&self) -> Option<Seq> {
-        self.in_flight.lock().oldest_stable()
+    pub fn oldest_pending_flush(&self) -> Option<Seq> {
+        self.in_flight.lock().oldest_awaiting_flush()
     }
 
     /// Returns the highest acknowledged sequence number. Does not block.
-    pub fn acknowledged(&self) -> Seq {
+    pub fn last_acked_seq(&self) -> Seq {
         self.acked.load(SeqCst)
     }
 
@@ -304,7 +304,7 @@ impl Primary {
     ///
     /// # Errors
     /// Fails, without starting a session, if the send queue's thread cannot be started.
-    pub fn attach(
+    pub fn attach_connection(
         self: &Arc<Self>,
         epoch: u32,
         version: u16,
@@ -324,10 +324,10 @@ impl Primary {
             queue: Some(queue.clone()),
             close_reason: None,
         };
-        stream.step(Event::Attached(epoch));
+        stream.apply_event(Event::Attached(epoch));
         (stream.epoch, stream.session_start_seq) = (epoch, stream.seq);
         (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
-        stream.sent_dependencies = self.write_order.others().map(|_| 0).collect();
+        stream.sent_dependencies = self.write_order.other_engine_seqs().map(|_| 0).collect();
         self.peer_lacks_write_order.store(
             self.write_order.is_shared() && version < WRITE_ORDER_VERSION,
             SeqCst,
@@ -353,7 +353,7 @@ impl Primary {
     }
 
     /// Closes the current connection, if there is one, and reports the loss with this reason.
-    pub fn drop_peer(&self, reason: impl Into<String>, code: &'static str) {
+    pub fn disconnect_peer(&self, reason: impl Into<String>, code: &'static str) {
         let queue = self.connection.lock().queue.clone();
         if let Some(queue) = queue {
             self.close_connection(&queue, (reason.into(), code));
@@ -381,7 +381,7 @@ impl Primary {
     }
 
     /// Returns a network path problem if TCP shows that sent data did not arrive, else `reason`.
-    pub fn refine_reason(&self, link: &Link, reason: Reason) -> Reason {
+    pub fn refine_disconnect_reason(&self, link: &Link, reason: Reason) -> Reason {
         let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
         link.send_stats()
             .and_then(|flow| mode::diagnose_path(flow, mtu_stall_at))
@@ -397,7 +397,7 @@ impl Primary {
         queue.close();
         let earlier = std::mem::take(&mut *self.connection.lock()).close_reason;
         let (reason, code) = earlier.unwrap_or(reason);
-        let is_suspended = stream.step(Event::Lost) == Action::Suspend;
+        let is_suspended = stream.apply_event(Event::Lost) == Action::Suspend;
         self.write_order.set_suspended(is_suspended);
         if is_suspended {
             // Early acknowledgements stay counted, so the same bound applies until the arbiter
@@ -415,12 +415,12 @@ impl Primary {
         });
     }
 
-    /// Completes the suspended operations successfully. Call this when the loss is durably recorded
-    /// and the arbiter has `granted` degraded mode, or when the engine exits.
-    pub fn resume(&self, granted: bool) {
+    /// Completes the suspended operations successfully. Call this when the loss of the secondary is
+    /// durably recorded and the arbiter has `granted` degraded mode, or when the engine exits.
+    pub fn resume_suspended(&self, granted: bool) {
         let suspended = {
             let mut stream = self.stream.lock();
-            stream.step(Event::Granted);
+            stream.apply_event(Event::Granted);
             self.write_order.set_suspended(!granted);
             self.in_flight.lock().clear_backlog();
             std::mem::take(&mut stream.suspended)
@@ -472,7 +472,10 @@ impl Primary {
                 // needed for the module to continue degraded.
                 Mode::Mirror
                     if self.acked.load(SeqCst) >= last
-                        && self.write_order.others().all(|(_, early)| early == 0) =>
+                        && self
+                            .write_order
+                            .other_engine_seqs()
+                            .all(|(_, early)| early == 0) =>
                 {
                     return true;
                 }
@@ -509,7 +512,7 @@ impl Primary {
         if !matches!(stream.mode, Mode::Syncing(_)) || !is_done() {
             return false;
         }
-        stream.step(Event::Synced);
+        stream.apply_event(Event::Synced);
         let queued = self.enqueue(&mut stream, op, Some(done), Urgency::Now);
         drop(stream);
         debug_assert!(
@@ -522,7 +525,7 @@ impl Primary {
 
     /// Sends an operation of the resync itself, which has no completion callback. Returns its
     /// sequence number, or `None` if the connection is closed.
-    pub fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
+    pub fn send_resync_op(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
         let mut stream = self.stream.lock();
         stream.queue.as_ref()?;
         let urgency = if flush { Urgency::Now } else { Urgency::Later };
@@ -584,7 +587,7 @@ impl Primary {
             return;
         };
         let mut ping = Header::new(kind::PING);
-        if self.append(&mut stream, &mut ping, &[], &[]).is_ok() {
+        if self.append_frame(&mut stream, &mut ping, &[], &[]).is_ok() {
             drop(stream);
             self.last_sent.store(self.now_micros(), SeqCst);
             queue.flush();
@@ -628,7 +631,7 @@ impl Primary {
             if let Some(done) = done {
                 let point = self.completion_point(op);
                 if point == CompletionPoint::Ordered {
-                    self.write_order.publish(seq);
+                    self.write_order.publish_seq(seq);
                 }
                 flags |= if point == CompletionPoint::Stable {
                     op::STABLE
@@ -654,7 +657,7 @@ impl Primary {
         if let Some(done) = early_completion.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }
-        match dependencies_sealed.and_then(|()| self.seal(stream, seq, flags, op)) {
+        match dependencies_sealed.and_then(|()| self.seal_operation(stream, seq, flags, op)) {
             Ok(()) => drop(self.counters.operations.fetch_add(1, SeqCst)),
             Err(err) => {
                 tracing::error!(%err, kind = op.kind, "cannot seal an operation");
@@ -696,7 +699,7 @@ impl Primary {
         let (mut in_flight, now) = (self.in_flight.lock(), self.now());
         let has_capacity = !in_flight.is_full(now);
         if has_capacity {
-            self.write_order.publish(LOST);
+            self.write_order.publish_seq(LOST);
             in_flight.record(seq, op.size(), now);
         }
         has_capacity
@@ -709,17 +712,23 @@ impl Primary {
         if stream.mode != Mode::Mirror || matches!(op.kind, kind::SYNC_ALL | kind::LEAVE) {
             return Ok(());
         }
-        for (index, (engine, seq)) in self.write_order.others().enumerate() {
+        for (index, (engine, seq)) in self.write_order.other_engine_seqs().enumerate() {
             if std::mem::replace(&mut stream.sent_dependencies[index], seq) != seq && seq > 0 {
                 let mut header = Header::new(kind::AFTER).with_object(0, seq);
-                self.append(stream, &mut header, engine.as_bytes(), &[])?;
+                self.append_frame(stream, &mut header, engine.as_bytes(), &[])?;
             }
         }
         Ok(())
     }
 
     /// Seals `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
-    fn seal(&self, stream: &mut Stream, seq: Seq, flags: u8, op: &Op<'_>) -> Result<(), WireError> {
+    fn seal_operation(
+        &self,
+        stream: &mut Stream,
+        seq: Seq,
+        flags: u8,
+        op: &Op<'_>,
+    ) -> Result<(), WireError> {
         let after = self.acked.load(SeqCst);
         let mut rest = op.payload;
         let mut offset = op.offset;
@@ -730,10 +739,10 @@ impl Primary {
             let mut header = Header::new(op.kind)
                 .with_sequence(seq, after)
                 .with_object(op.object.0, offset)
-                .mtime(op.mtime.sec, op.mtime.nsec)
-                .flags(flags | more)
-                .aux(op.aux, 0);
-            self.append(stream, &mut header, body, chunk)?;
+                .with_mtime(op.mtime.sec, op.mtime.nsec)
+                .with_flags(flags | more)
+                .with_aux(op.aux, 0);
+            self.append_frame(stream, &mut header, body, chunk)?;
             if remaining.is_empty() {
                 return Ok(());
             }
@@ -746,7 +755,7 @@ impl Primary {
     }
 
     /// Seals one frame into the send queue, if there is a connection.
-    fn append(
+    fn append_frame(
         &self,
         stream: &mut Stream,
         header: &mut Header,
@@ -829,6 +838,6 @@ impl ReplicationSink for Primary {
     }
 
     fn disconnect(&self, reason: &str, code: &'static str) {
-        self.drop_peer(reason, code);
+        self.disconnect_peer(reason, code);
     }
 }

@@ -49,7 +49,7 @@ pub trait SessionObserver: Send + Sync {
     /// `high_water`.
     fn record_clean_shutdown(&self, high_water: ObjectId) -> Result<(), String>;
     /// A flush has failed, so acknowledged writes may be missing from this disk.
-    fn flush_failed(&self);
+    fn record_flush_failure(&self);
 }
 
 /// The reason why a session ended.
@@ -114,7 +114,8 @@ pub struct Session {
     activity_log: Option<Arc<ActivityLog>>,
     /// The objects that the primary still has to send in this resync.
     pending_objects: Mutex<Arc<Mutex<PendingObjects>>>,
-    /// The running removal of surplus objects. The pair is in sync only when it has finished.
+    /// The background removal of objects that the primary does not have. The pair is in sync only
+    /// when it has finished.
     purging: Mutex<Option<Purger>>,
     start: Instant,
     /// The duration of the last flush, in microseconds.
@@ -164,7 +165,7 @@ impl Session {
     }
 
     /// Returns the time since the session began.
-    pub fn now(&self) -> Duration {
+    pub fn elapsed(&self) -> Duration {
         self.start.elapsed()
     }
 
@@ -188,24 +189,25 @@ impl Session {
 
     /// Closes the connection because of a problem with the primary, and records the reason.
     pub fn close_with_reason(&self, reason: String, code: &'static str) {
-        self.set_cause(reason, code);
+        self.set_end_cause(reason, code);
         self.close();
     }
 
     /// Records why the session ends, unless a cause has been recorded already.
-    pub fn set_cause(&self, reason: String, code: &'static str) {
+    pub fn set_end_cause(&self, reason: String, code: &'static str) {
         self.cause.lock().get_or_insert((reason, code));
     }
 
     /// Returns the reason why this node ended the session, if it did.
-    pub fn cause(&self) -> Option<(String, &'static str)> {
+    pub fn end_cause(&self) -> Option<(String, &'static str)> {
         self.cause.lock().clone()
     }
 
     /// Returns true if this node has reported a failure to the primary, which then continues
     /// degraded.
     pub fn has_failed(&self) -> bool {
-        self.cause().is_some_and(|(_, code)| code == CANNOT_FOLLOW)
+        self.end_cause()
+            .is_some_and(|(_, code)| code == CANNOT_FOLLOW)
     }
 
     /// Closes the connection.
@@ -230,7 +232,7 @@ impl Session {
     }
 
     /// Returns the highest sequence number applied.
-    pub fn applied(&self) -> Seq {
+    pub fn last_applied_seq(&self) -> Seq {
         self.applied.load(SeqCst)
     }
 
@@ -287,7 +289,7 @@ impl Session {
     ) -> Result<(), WireError> {
         let mut header = Header::new(kind)
             .with_sequence(self.applied.load(SeqCst), 0)
-            .aux(aux, 0);
+            .with_aux(aux, 0);
         let FrameWriter { sealer, out } = &mut *writer;
         out.clear();
         sealer.seal(&mut header, body, &[], out)?;
@@ -297,7 +299,7 @@ impl Session {
     }
 
     /// Reports to the primary that this node cannot continue, with the reason.
-    pub fn fail(&self, reason: &str) {
+    pub fn report_failure_to_primary(&self, reason: &str) {
         self.cause
             .lock()
             .get_or_insert((reason.to_owned(), CANNOT_FOLLOW));
@@ -333,7 +335,7 @@ impl Session {
         let (ended, target) = match ready {
             Ok(target) => {
                 *self.pending_objects.lock() = target.pending.clone();
-                self.receive(reader, target, &flushes)
+                self.apply_until_session_ends(reader, target, &flushes)
             }
             Err(err) => (
                 ApplyError::System {
@@ -350,7 +352,7 @@ impl Session {
             self.mark_all_dirty();
         }
         if !matches!(ended, SessionEnd::Wire(_) | SessionEnd::MissingDependency) {
-            self.fail(&format!("the secondary cannot continue: {ended}"));
+            self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}"));
         }
         drop(flushes);
         self.has_ended.store(true, SeqCst);
@@ -360,7 +362,8 @@ impl Session {
             let _ = worker.join();
         }
         if has_diverged {
-            // Mark again, because a flush thread may just have cleared the activity log.
+            // Mark everything dirty again, because a flush thread may just have cleared the
+            // activity log.
             self.mark_all_dirty();
         }
         self.objects.write_pending_mtimes(0);
@@ -369,12 +372,12 @@ impl Session {
 
     /// Rejects the session without applying anything. Reports `reason` to the primary and discards
     /// incoming frames until the connection closes.
-    pub fn decline(
+    pub fn decline_session(
         &self,
         mut reader: FrameReader<transport::Receiver>,
         reason: &str,
     ) -> SessionEnd {
-        self.fail(reason);
+        self.report_failure_to_primary(reason);
         let ended = loop {
             let dropped = reader.fill().and_then(|_| {
                 while reader.next()?.is_some() {}
@@ -397,8 +400,8 @@ impl Session {
             return;
         };
         if let Err(err) = activity_log
-            .begin()
-            .mark_keys(Aspect::ALL.into_iter().map(RegionKey::all))
+            .begin_op()
+            .mark_keys(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
         {
             tracing::error!(%err, "failed to write the activity log");
         }
@@ -414,7 +417,7 @@ impl Session {
 
     /// Applies operations until the session ends. Returns the reason, and the resync state if the
     /// resync had not finished.
-    fn receive(
+    fn apply_until_session_ends(
         &self,
         mut reader: FrameReader<transport::Receiver>,
         target: ResyncTarget,
@@ -482,9 +485,11 @@ impl Session {
     fn flush_and_acknowledge(&self, job: &Flush) -> bool {
         let began = Instant::now();
         crate::faults::delay_flush();
-        if let Err(reason) = self.flush_one(job) {
+        if let Err(reason) = self.perform_flush(job) {
             tracing::error!(%reason, "failed to flush the local disk");
-            self.fail(&format!("the secondary failed to flush its disk: {reason}"));
+            self.report_failure_to_primary(&format!(
+                "the secondary failed to flush its disk: {reason}"
+            ));
             self.close();
             return false;
         }
@@ -493,9 +498,9 @@ impl Session {
         self.send_frame(kind::ACK, &job.seq.to_le_bytes()).is_ok()
     }
 
-    fn flush_one(&self, job: &Flush) -> Result<(), String> {
+    fn perform_flush(&self, job: &Flush) -> Result<(), String> {
         let report_failure = |err: Errno| {
-            self.observer.flush_failed();
+            self.observer.record_flush_failure();
             err.to_string()
         };
         match &job.scope {
@@ -570,7 +575,7 @@ struct InlineFlushPolicy {
 }
 
 impl InlineFlushPolicy {
-    fn allows(&mut self, session: &Session) -> bool {
+    fn should_flush_inline(&mut self, session: &Session) -> bool {
         if self.backoff > 0 {
             self.backoff -= 1;
             return false;
@@ -620,7 +625,7 @@ impl Applier<'_> {
     fn dispatch_flushes(&mut self) -> Result<(), SessionEnd> {
         let is_single_flush = self.pending_flushes.len() == 1
             && matches!(self.pending_flushes[0].scope, FlushScope::Objects(_));
-        if is_single_flush && self.inline_flush.allows(self.session) {
+        if is_single_flush && self.inline_flush.should_flush_inline(self.session) {
             let is_alive = self
                 .pending_flushes
                 .pop()
@@ -648,14 +653,14 @@ impl Applier<'_> {
     /// first, so they are not delayed.
     fn wait_for_dependency(&mut self, engine: &[u8], seq: Seq) -> Result<(), SessionEnd> {
         let (session, began) = (self.session, Instant::now());
-        if !session.write_order.wait(engine, seq, || true) {
+        if !session.write_order.wait_until_applied(engine, seq, || true) {
             self.dispatch_flushes()?;
         }
         let should_abort =
             || session.is_closed.load(SeqCst) || began.elapsed() > FLUSH_STALL_TIMEOUT;
         session
             .write_order
-            .wait(engine, seq, should_abort)
+            .wait_until_applied(engine, seq, should_abort)
             .then_some(())
             .ok_or(SessionEnd::MissingDependency)
     }
@@ -674,7 +679,7 @@ impl Applier<'_> {
         check_sequence((seq, header.after.get()), applied, self.open, self.first)
             .map_err(SessionEnd::ProtocolError)?;
         self.first = false;
-        let (object, offset) = validate_target(
+        let (object, offset) = validate_object_and_offset(
             header.kind,
             header.object.get(),
             header.offset.get(),
@@ -694,7 +699,7 @@ impl Applier<'_> {
             body: frame.body,
             payload: frame.payload,
         };
-        let scope = self.apply(&op).inspect_err(|ended| {
+        let scope = self.apply_frame(&op).inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.
             if self.session.was_in_sync() {
@@ -724,7 +729,7 @@ impl Applier<'_> {
             point("resync-applied");
         }
         self.session.applied.store(seq, SeqCst);
-        self.session.write_order.publish(seq);
+        self.session.write_order.publish_seq(seq);
         self.no_waiter_ops += Seq::from(header.flags & op::NO_WAITER != 0);
         if let Some(scope) = scope {
             let flush = Flush {
@@ -738,7 +743,7 @@ impl Applier<'_> {
     }
 
     /// Applies one frame. Returns the flush that is needed to complete the operation, if any.
-    fn apply(&mut self, op: &Incoming<'_>) -> Result<Option<FlushScope>, SessionEnd> {
+    fn apply_frame(&mut self, op: &Incoming<'_>) -> Result<Option<FlushScope>, SessionEnd> {
         let objects = &self.session.objects;
         let stable = op.flags & op::STABLE != 0;
         let resync_finished =
@@ -764,14 +769,14 @@ impl Applier<'_> {
                     .target
                     .take()
                     .ok_or_else(resync_finished)?
-                    .complete(objects)?;
+                    .complete_resync(objects)?;
                 *self.session.purging.lock() = Some(purging);
                 return Ok(Some(FlushScope::InSync(ObjectId(op.offset))));
             }
             kind::SYNC_ALL => return Ok(Some(FlushScope::All(ObjectId(op.offset), op.aux))),
             kind::LEAVE => return Ok(Some(FlushScope::CleanShutdown(ObjectId(op.offset)))),
             _ => match &mut self.target {
-                Some(target) => target.apply_live(objects, op)?,
+                Some(target) => target.apply_live_op(objects, op)?,
                 None => apply(objects, op)?,
             },
         };
@@ -795,7 +800,7 @@ impl Applier<'_> {
 }
 
 /// Validates the object ID and offset of a frame, so that later arithmetic on them cannot overflow.
-fn validate_target(
+fn validate_object_and_offset(
     kind: u8,
     object: u64,
     offset: u64,
@@ -842,7 +847,7 @@ fn check_sequence(
 
 #[cfg(test)]
 mod tests {
-    use super::{check_sequence, validate_target};
+    use super::{check_sequence, validate_object_and_offset};
     use crate::id::ObjectId;
     use crate::op::kind;
 
@@ -850,18 +855,18 @@ mod tests {
     #[test]
     fn out_of_range_ids_and_offsets_are_rejected() {
         assert_eq!(
-            validate_target(kind::WRITE, 17, 4096, 10),
+            validate_object_and_offset(kind::WRITE, 17, 4096, 10),
             Ok((ObjectId(17), 4096))
         );
         assert!(
-            validate_target(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
-                && validate_target(kind::WRITE, 17, u64::MAX, 1).is_err()
+            validate_object_and_offset(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
+                && validate_object_and_offset(kind::WRITE, 17, u64::MAX, 1).is_err()
         );
-        assert!(validate_target(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
+        assert!(validate_object_and_offset(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
         for kind in [kind::SYNC_DONE, kind::SYNC_ALL, kind::LEAVE] {
             assert!(
-                validate_target(kind, 1, 1000, 0).is_ok()
-                    && validate_target(kind, 1, u64::MAX - 1, 0).is_err()
+                validate_object_and_offset(kind, 1, 1000, 0).is_ok()
+                    && validate_object_and_offset(kind, 1, u64::MAX - 1, 0).is_err()
             );
         }
         assert!(check_sequence((1, 0), u64::MAX, None, false).is_err());

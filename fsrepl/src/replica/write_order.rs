@@ -41,7 +41,7 @@ pub struct WriteOrder {
 impl WriteOrder {
     /// Creates the shared memory for one start of a module with this many engines.
     pub fn create_memory(engines: usize) -> Sys<OwnedFd> {
-        sys::create_counters(engines)
+        sys::create_shared_counters(engines)
     }
 
     /// Maps the shared memory for the engine at `index` in `engines`.
@@ -49,8 +49,12 @@ impl WriteOrder {
     /// # Errors
     /// Fails if `memory` was not created by [`WriteOrder::create_memory`] for the same number of
     /// engines.
-    pub fn join(memory: BorrowedFd<'_>, engines: &[String], index: usize) -> Sys<WriteOrder> {
-        let all = sys::map_counters(memory, engines.len())?;
+    pub fn map_shared_memory(
+        memory: BorrowedFd<'_>,
+        engines: &[String],
+        index: usize,
+    ) -> Sys<WriteOrder> {
+        let all = sys::map_shared_counters(memory, engines.len())?;
         let others = engines
             .iter()
             .cloned()
@@ -81,7 +85,7 @@ impl WriteOrder {
     pub(super) fn set_suspended(&self, is_suspended: bool) {
         let Some(local) = self.local else { return };
         local.flag.store(is_suspended.into(), SeqCst);
-        self.publish(if is_suspended && local.number.load(SeqCst) > 0 {
+        self.publish_seq(if is_suspended && local.number.load(SeqCst) > 0 {
             LOST
         } else {
             0
@@ -95,13 +99,13 @@ impl WriteOrder {
     }
 
     /// Returns the names and sequence numbers of the other engines.
-    pub(super) fn others(&self) -> impl Iterator<Item = (&str, Seq)> {
+    pub(super) fn other_engine_seqs(&self) -> impl Iterator<Item = (&str, Seq)> {
         self.others
             .iter()
             .map(|(name, other)| (name.as_str(), other.number.load(SeqCst)))
     }
 
-    pub(super) fn publish(&self, seq: Seq) {
+    pub(super) fn publish_seq(&self, seq: Seq) {
         let Some(local) = self.local else { return };
         local.number.store(seq, SeqCst);
         if local.futex.load(SeqCst) & 1 == 1 {
@@ -114,7 +118,7 @@ impl WriteOrder {
     /// Resets the counters on a secondary, because a restarted primary numbers from 0 again. Call
     /// this before the primary learns that the session exists.
     pub fn begin_session(&self) {
-        self.publish(0);
+        self.publish_seq(0);
         self.local.inspect(|local| local.flag.store(1, SeqCst));
     }
 
@@ -126,7 +130,12 @@ impl WriteOrder {
 
     /// Waits until `engine` has applied `seq`. Returns false if it never will, or if `should_abort`
     /// returns true.
-    pub(super) fn wait(&self, engine: &[u8], seq: Seq, should_abort: impl Fn() -> bool) -> bool {
+    pub(super) fn wait_until_applied(
+        &self,
+        engine: &[u8],
+        seq: Seq,
+        should_abort: impl Fn() -> bool,
+    ) -> bool {
         let Some((_, other)) = self
             .others
             .iter()
@@ -163,23 +172,24 @@ mod tests {
     use super::*;
     use rustix::fd::AsFd;
 
-    fn data_and_wal() -> [WriteOrder; 2] {
+    fn create_data_and_wal_engines() -> [WriteOrder; 2] {
         let memory = WriteOrder::create_memory(2).unwrap();
         [0, 1].map(|index| {
-            WriteOrder::join(memory.as_fd(), &["data".into(), "wal".into()], index).unwrap()
+            WriteOrder::map_shared_memory(memory.as_fd(), &["data".into(), "wal".into()], index)
+                .unwrap()
         })
     }
 
     #[test]
-    fn two_engines_take_turns() {
-        let [data, wal] = data_and_wal();
+    fn two_engines_apply_alternating_dependencies_in_order() {
+        let [data, wal] = create_data_and_wal_engines();
         data.begin_session();
         wal.begin_session();
         let turns = |local: &WriteOrder, other: &[u8], behind: Seq| {
             for seq in 1..=2000 {
-                assert!(local.wait(other, seq - behind, || false));
-                assert_eq!(local.others().next().unwrap().1, seq - behind);
-                local.publish(seq);
+                assert!(local.wait_until_applied(other, seq - behind, || false));
+                assert_eq!(local.other_engine_seqs().next().unwrap().1, seq - behind);
+                local.publish_seq(seq);
             }
         };
         std::thread::scope(|scope| {
@@ -190,19 +200,22 @@ mod tests {
 
     #[test]
     fn wait_fails_if_dependency_cannot_arrive() {
-        let [data, wal] = data_and_wal();
+        let [data, wal] = create_data_and_wal_engines();
         wal.begin_session();
-        wal.publish(7);
+        wal.publish_seq(7);
         assert!(
-            !data.wait(b"wal", LOST, || false)
-                && !data.wait(b"wal", 8, || true)
-                && !data.wait(b"logs", 1, || false)
+            !data.wait_until_applied(b"wal", LOST, || false)
+                && !data.wait_until_applied(b"wal", 8, || true)
+                && !data.wait_until_applied(b"logs", 1, || false)
         );
         wal.end_session();
-        assert!(data.wait(b"wal", 7, || false) && !data.wait(b"wal", 8, || false));
+        assert!(
+            data.wait_until_applied(b"wal", 7, || false)
+                && !data.wait_until_applied(b"wal", 8, || false)
+        );
         wal.begin_session();
         assert!(
-            !data.wait(b"wal", 7, || true),
+            !data.wait_until_applied(b"wal", 7, || true),
             "sequence number 7 belongs to the previous session"
         );
     }
@@ -211,9 +224,14 @@ mod tests {
     fn undersized_or_unsealed_memory_is_rejected() {
         let (file, engines) = (tempfile::tempfile().unwrap(), ["data".into(), "wal".into()]);
         file.set_len(4096).unwrap();
-        assert!(WriteOrder::join(file.as_fd(), &engines, 0).is_err());
+        assert!(WriteOrder::map_shared_memory(file.as_fd(), &engines, 0).is_err());
         assert!(
-            WriteOrder::join(WriteOrder::create_memory(1).unwrap().as_fd(), &engines, 0).is_err()
+            WriteOrder::map_shared_memory(
+                WriteOrder::create_memory(1).unwrap().as_fd(),
+                &engines,
+                0
+            )
+            .is_err()
         );
     }
 }

@@ -14,7 +14,7 @@ use crate::limits::{
 };
 use crate::objects::{Kind, OpenObject, credentials, flags, mtime};
 use crate::op::{self, Fallocate, Op, QueryRequest, QueryResult, SyncMeta, Xattr, kind};
-use crate::sys::{self, next_data, next_hole, read_fully};
+use crate::sys::{self, find_next_data, find_next_hole, read_fully};
 use rustix::fd::AsFd;
 use rustix::fs::{AtFlags, Stat};
 use std::collections::VecDeque;
@@ -34,15 +34,15 @@ enum RepairOp {
 impl ResyncSource<'_> {
     /// Brings all queued objects in sync. Returns true if directories were queued in the meantime.
     pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
-        credentials::as_root();
-        while let Some(round) = self.next_round(bulk)? {
+        credentials::switch_to_root();
+        while let Some(round) = self.await_next_round(bulk)? {
             for StatCheck {
                 id,
                 size,
                 remote_stat,
             } in round.stat_checks
             {
-                self.check_stat(id, size, remote_stat)?;
+                self.compare_size_and_mtime(id, size, remote_stat)?;
                 self.throttle()?;
             }
             let mut to_refine = Vec::new();
@@ -52,7 +52,7 @@ impl ResyncSource<'_> {
                 file.begin_part(part);
                 match self.advance_file(id, &mut file)? {
                     NextAction::Refine => to_refine.push((id, file)),
-                    _ => self.store_or_complete(id, file),
+                    _ => self.store_or_complete_file(id, file),
                 }
                 self.throttle()?;
             }
@@ -60,7 +60,7 @@ impl ResyncSource<'_> {
                 self.request_fine_digests(bulk, &mut to_refine)?;
                 for (id, mut file) in to_refine {
                     self.advance_file(id, &mut file)?;
-                    self.store_or_complete(id, file);
+                    self.store_or_complete_file(id, file);
                     self.throttle()?;
                 }
             }
@@ -72,7 +72,7 @@ impl ResyncSource<'_> {
         Ok(!self.directories.is_empty())
     }
 
-    fn store_or_complete(&mut self, id: ObjectId, file: FileSync) {
+    fn store_or_complete_file(&mut self, id: ObjectId, file: FileSync) {
         if file.part.is_last {
             self.progress.files.1.fetch_add(1, Relaxed);
         } else {
@@ -82,7 +82,7 @@ impl ResyncSource<'_> {
 
     /// Compares the size and modification time of a file. If they match, only the attributes are
     /// sent; otherwise the file is queued for a digest comparison.
-    fn check_stat(
+    fn compare_size_and_mtime(
         &mut self,
         id: ObjectId,
         size: u64,
@@ -90,7 +90,7 @@ impl ResyncSource<'_> {
     ) -> Result<(), ResyncError> {
         let volume = self.volume;
         let _guard = volume.objects.locks.lock_one(id);
-        match self.open_dirty(id)? {
+        match self.open_if_dirty(id)? {
             Some((object, stat)) if remote_stat == Some((stat.st_size as u64, mtime(&stat))) => {
                 self.progress.bytes.1.fetch_add(size, Relaxed);
                 self.finish_object(id, &object, &stat)?;
@@ -115,7 +115,7 @@ impl ResyncSource<'_> {
         while file.state != FileState::Done {
             let guard = locks.lock_one(id);
             let mut next = NextAction::Restart;
-            if let Some((object, stat)) = self.open_dirty(id)? {
+            if let Some((object, stat)) = self.open_if_dirty(id)? {
                 let is_file = object.kind == Kind::File;
                 let size = if is_file { stat.st_size as u64 } else { 0 };
                 // If the dirty state has changed, the file became fully dirty during the transfer
@@ -130,7 +130,7 @@ impl ResyncSource<'_> {
                         }
                         _ => {}
                     }
-                    cursors.set(id, file.cursor());
+                    cursors.set(id, file.resync_cursor());
                     next = file.next_action(size, cursors.get(id));
                 }
                 if next == NextAction::Finish {
@@ -142,7 +142,7 @@ impl ResyncSource<'_> {
                 NextAction::Refine | NextAction::Wait => return Ok(next),
                 NextAction::Finish | NextAction::Restart => {
                     cursors.set(id, None);
-                    file.end();
+                    file.end_transfer();
                     return Ok(next);
                 }
             }
@@ -154,15 +154,18 @@ impl ResyncSource<'_> {
 
     /// Opens an object that is not in sync yet. Returns `None` if it is in sync or no longer
     /// exists; in the latter case the secondary is notified.
-    fn open_dirty(&mut self, id: ObjectId) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
+    fn open_if_dirty(
+        &mut self,
+        id: ObjectId,
+    ) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
         let (volume, objects) = (self.volume, &self.volume.objects);
-        if volume.content_in_sync(id, self.epoch) {
+        if volume.is_content_in_sync(id, self.epoch) {
             return Ok(None);
         }
         let open = || {
             let object = objects.open_for_reading(id)?;
             let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
-            objects.times.overlay(id, &mut stat);
+            objects.times.apply_pending_mtime(id, &mut stat);
             Ok((object, stat))
         };
         let found = if volume.is_unreplicated(id) {
@@ -171,7 +174,7 @@ impl ResyncSource<'_> {
             Self::none_if_gone(id, open())?
         };
         if found.is_none() {
-            self.send_gone(id)?;
+            self.send_object_removed(id)?;
         }
         Ok(found)
     }
@@ -203,7 +206,7 @@ impl ResyncSource<'_> {
         let local_error = |err| ResyncError::Local(id, err);
         // A leading hole is covered in one step, however long it is. Data is processed one chunk at
         // a time.
-        let data = next_data(object, from)
+        let data = find_next_data(object, from)
             .map_err(local_error)?
             .unwrap_or(to)
             .min(to);
@@ -239,7 +242,7 @@ impl ResyncSource<'_> {
                 }
             }
         }
-        self.contents.density.record(
+        self.contents.density.record_comparison(
             until - from,
             self.progress.bytes.2.load(Relaxed) - sent_before,
         );
@@ -253,11 +256,11 @@ impl ResyncSource<'_> {
             aux: PUNCH,
             ..Op::new(kind::FALLOCATE, id).body(&Fallocate { length })
         };
-        self.push(&op, false).map(drop)
+        self.send_resync_op(&op, false).map(drop)
     }
 
-    /// Sends a block that differs, or only its differing parts if fine digests are available. Holes
-    /// are preserved.
+    /// Sends a block that differs, or only its differing parts if fine digests (of smaller blocks)
+    /// are available. Holes are preserved.
     fn send_block(
         &mut self,
         id: ObjectId,
@@ -266,7 +269,7 @@ impl ResyncSource<'_> {
         offset: u64,
         data: &[u8],
     ) -> Result<(), ResyncError> {
-        if !file.is_refined(offset) {
+        if !file.has_fine_digests(offset) {
             return self.send_data(id, object, offset, data, file.remote_may_have_data(offset));
         }
         let mut local_digests: Vec<Digest> = vec![digest::HOLE; data.len().div_ceil(COMPARE_FINE)];
@@ -276,11 +279,12 @@ impl ResyncSource<'_> {
             data.len() as u64,
             COMPARE_FINE,
             |at, part| {
-                local_digests[(at - offset) as usize / COMPARE_FINE] = digest::block_digest(part);
+                local_digests[(at - offset) as usize / COMPARE_FINE] =
+                    digest::compute_block_digest(part);
             },
         )
         .map_err(|err| ResyncError::Local(id, err))?;
-        for (from, to) in file.differing_ranges(offset, &local_digests) {
+        for (from, to) in file.find_differing_ranges(offset, &local_digests) {
             let part = &data[(from - offset) as usize..data.len().min((to - offset) as usize)];
             self.send_data(id, object, from, part, true)?;
         }
@@ -299,7 +303,7 @@ impl ResyncSource<'_> {
         let end = offset + data.len() as u64;
         let mut at = offset;
         while at < end {
-            let begin = next_data(object, at)
+            let begin = find_next_data(object, at)
                 .map_err(local_error)?
                 .unwrap_or(end)
                 .min(end);
@@ -309,7 +313,7 @@ impl ResyncSource<'_> {
             if begin == end {
                 break;
             }
-            let hole = next_hole(object, begin).map_err(local_error)?.min(end);
+            let hole = find_next_hole(object, begin).map_err(local_error)?.min(end);
             self.send_write(
                 id,
                 begin,
@@ -322,7 +326,7 @@ impl ResyncSource<'_> {
 
     fn send_write(&mut self, id: ObjectId, offset: u64, data: &[u8]) -> Result<(), ResyncError> {
         self.progress.bytes.2.fetch_add(data.len() as u64, Relaxed);
-        self.push(
+        self.send_resync_op(
             &Op {
                 offset,
                 payload: data,
@@ -342,14 +346,14 @@ impl ResyncSource<'_> {
         (from, to): Range,
     ) -> Result<(), ResyncError> {
         let local_error = |err| ResyncError::Local(id, err);
-        let data = next_data(object, from)
+        let data = find_next_data(object, from)
             .map_err(local_error)?
             .unwrap_or(to)
             .min(to);
         if data > from && file.remote_may_have_data(from) {
             self.send_hole(id, from, data - from)?;
         }
-        let until = next_hole(object, data)
+        let until = find_next_hole(object, data)
             .map_err(local_error)?
             .min(to)
             .min(data + RESYNC_CHUNK as u64);
@@ -382,7 +386,7 @@ impl ResyncSource<'_> {
         };
         let is_file = object.kind == Kind::File;
         let flags = if is_file || object.kind == Kind::Directory {
-            flags::get(object)
+            flags::get_flags(object)
         } else {
             None
         };
@@ -395,7 +399,7 @@ impl ResyncSource<'_> {
             xattrs,
             flags,
         };
-        self.push(
+        self.send_resync_op(
             &Op::new(kind::SYNC_META, id).mtime(mtime(stat)).body(&body),
             false,
         )?;
@@ -404,7 +408,7 @@ impl ResyncSource<'_> {
                 name,
                 mode: stat.st_mode & 0o7777,
             };
-            self.push(
+            self.send_resync_op(
                 &Op {
                     payload: &value,
                     ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body)
@@ -430,12 +434,13 @@ fn split_large_xattrs(xattrs: Xattrs) -> (Xattrs, Xattrs) {
     })
 }
 
-// Rounds batch the queries for many objects and are pipelined ahead of the data that is being sent.
+// A round is a batch of objects covered by one digest or stat query. Rounds are pipelined ahead of
+// the data that is being sent.
 
 impl ResyncSource<'_> {
     /// Returns the next round once the response to its query has arrived. The queries for the
     /// following rounds are sent first.
-    pub(super) fn next_round(
+    pub(super) fn await_next_round(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<Option<Round>, ResyncError> {
@@ -463,7 +468,7 @@ impl ResyncSource<'_> {
                         .for_each(|(response, (part, from))| {
                             round.parts[part]
                                 .remote
-                                .record(from, response, COMPARE_BLOCK)
+                                .record_response(from, response, COMPARE_BLOCK)
                         });
                 }
                 QueryResult::Stats(response) if response.len() == round.stat_checks.len() => {
@@ -495,17 +500,17 @@ impl ResyncSource<'_> {
             let max_bytes = RESYNC_ROUND_BYTES - bytes;
             let found = if let Some(id) = self.contents.continued.take() {
                 Some(match self.volume.objects.open_for_reading(id) {
-                    Ok(object) => self.next_part(id, &object, max_bytes),
+                    Ok(object) => self.take_next_part(id, &object, max_bytes),
                     // The file was removed, or the error recurs and is handled when it is sent.
                     Err(_) => self
                         .contents
                         .files
                         .entry(id.0)
                         .or_default()
-                        .take_remaining(id),
+                        .take_remaining_ranges(id),
                 })
             } else if let Some((id, size)) = self.contents.differing.pop_front() {
-                self.begin_object(id, size, max_bytes)?
+                self.begin_object_transfer(id, size, max_bytes)?
             } else if stat_check && !chunks.is_empty() {
                 // A round has only one kind of query.
                 break;
@@ -524,7 +529,7 @@ impl ResyncSource<'_> {
                     });
                     continue;
                 }
-                self.begin_object(id, size, max_bytes)?
+                self.begin_object_transfer(id, size, max_bytes)?
             } else {
                 break;
             };
@@ -534,7 +539,7 @@ impl ResyncSource<'_> {
             };
             bytes += part.bytes;
             if self.should_request_digests(&part) {
-                for (from, to) in query_chunks(&part.ranges) {
+                for (from, to) in split_into_query_chunks(&part.ranges) {
                     chunks.push((part.id, from, (to - from) as u32));
                     locations.push((round.parts.len(), from));
                 }
@@ -582,7 +587,7 @@ impl ResyncSource<'_> {
 
     /// Starts the transfer of an object and returns its first part, or `None` if nothing remains to
     /// be done.
-    fn begin_object(
+    fn begin_object_transfer(
         &mut self,
         id: ObjectId,
         size: u64,
@@ -594,7 +599,7 @@ impl ResyncSource<'_> {
         // object is in the resync queue again.
         let mut is_removed = self.is_gone(id);
         if !is_removed
-            && !volume.content_in_sync(id, self.epoch)
+            && !volume.is_content_in_sync(id, self.epoch)
             && !self.contents.files.contains_key(&id.0)
         {
             if volume.objects.table.with_entry(id, |entry| entry.kind) != Some(Kind::File) {
@@ -603,12 +608,12 @@ impl ResyncSource<'_> {
                         .files
                         .entry(id.0)
                         .or_default()
-                        .take_remaining(id),
+                        .take_remaining_ranges(id),
                 ));
             }
             let fully_dirty = self.scope.is_fully_dirty(id);
-            // The entry is consumed here: if the transfer has to restart, the secondary's file is
-            // no longer empty.
+            // The entry in `empty_on_secondary` is consumed here: if the transfer has to restart,
+            // the secondary's file is no longer empty.
             if fully_dirty && self.empty_on_secondary.remove(id) {
                 let file = self.contents.files.entry(id.0).or_insert(FileSync::new(
                     fully_dirty,
@@ -616,7 +621,7 @@ impl ResyncSource<'_> {
                     u64::MAX,
                     vec![(0, u64::MAX)],
                 ));
-                return Ok(Some(file.take_remaining(id)));
+                return Ok(Some(file.take_remaining_ranges(id)));
             }
             if let Some(object) = Self::none_if_gone(id, volume.objects.open_for_reading(id))? {
                 let current_size = rustix::fs::fstat(&*object)
@@ -642,34 +647,34 @@ impl ResyncSource<'_> {
                     },
                 );
                 self.contents.files.insert(id.0, file);
-                return Ok(Some(self.next_part(id, &object, max_bytes)));
+                return Ok(Some(self.take_next_part(id, &object, max_bytes)));
             }
             is_removed = true;
         }
         self.progress.files.1.fetch_add(1, Relaxed);
         self.progress.bytes.1.fetch_add(size, Relaxed);
         if is_removed {
-            self.send_gone(id).map(|()| None)
+            self.send_object_removed(id).map(|()| None)
         } else {
             Ok(None)
         }
     }
 
-    fn next_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
+    fn take_next_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
         let data = |at| {
-            sys::next_data(object, at)
+            sys::find_next_data(object, at)
                 .ok()
                 .flatten()
                 .unwrap_or(u64::MAX)
         };
-        let hole = |at| sys::next_hole(object, at).unwrap_or(u64::MAX);
+        let hole = |at| sys::find_next_hole(object, at).unwrap_or(u64::MAX);
         let file = self.contents.files.entry(id.0).or_default();
         let part = file.take_part(id, max_bytes, data, hole);
         self.contents.continued = (!part.is_last).then_some(id);
         part
     }
 
-    /// Requests fine digests for the blocks that differ.
+    /// Requests fine digests (of [`COMPARE_FINE`] bytes each) for the blocks that differ.
     pub(super) fn request_fine_digests(
         &mut self,
         bulk: &mut dyn BulkChannel,
@@ -703,7 +708,7 @@ impl ResyncSource<'_> {
 }
 
 /// Splits `ranges` into chunks that each fit in one digest response.
-fn query_chunks(ranges: &VecDeque<(u64, u64)>) -> Vec<(u64, u64)> {
+fn split_into_query_chunks(ranges: &VecDeque<(u64, u64)>) -> Vec<(u64, u64)> {
     // Long holes need no digests; they are sent as holes.
     let short_ranges = ranges
         .iter()

@@ -7,7 +7,7 @@ use crate::limits::{
 };
 use crate::objects::{Kind, Objects, mtime};
 use crate::op::{Bytes, Digests};
-use crate::sys::{self, Sys, next_data, next_hole, read_fully};
+use crate::sys::{self, Sys, find_next_data, find_next_hole, read_fully};
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -23,7 +23,7 @@ pub const UNKNOWN_SIZE: u64 = u64::MAX;
 pub const HOLE: Digest = [0; 16];
 
 /// Returns the digest of one block.
-pub fn block_digest(block: &[u8]) -> Digest {
+pub fn compute_block_digest(block: &[u8]) -> Digest {
     let mut digest = HOLE;
     digest.copy_from_slice(&blake3::hash(block).as_bytes()[..HOLE.len()]);
     digest
@@ -83,10 +83,15 @@ impl<'a> Reader<'a> {
 
 impl Reader<'_> {
     /// Returns the digests of the blocks in a range.
-    pub fn digests(&self, offset: u64, length: u64, block: usize) -> Sys<Vec<Digest>> {
+    pub fn compute_range_digests(
+        &self,
+        offset: u64,
+        length: u64,
+        block: usize,
+    ) -> Sys<Vec<Digest>> {
         let mut digests = vec![HOLE; length.div_ceil(block as u64) as usize];
         self.read_blocks(offset, length, block, |at, data| {
-            digests[(at - offset) as usize / block] = block_digest(data)
+            digests[(at - offset) as usize / block] = compute_block_digest(data)
         })?;
         Ok(digests)
     }
@@ -152,11 +157,11 @@ fn read_in_chunks(
     let end = offset + length;
     let mut at = offset;
     while at < end {
-        let Some(data) = next_data(file, at)?.filter(|data| *data < end) else {
+        let Some(data) = find_next_data(file, at)?.filter(|data| *data < end) else {
             return Ok(());
         };
         let first = (data - data % block as u64).max(at);
-        let data_end = next_hole(file, data)?.min(end);
+        let data_end = find_next_hole(file, data)?.min(end);
         // Read whole blocks, at most one chunk at a time.
         let until = (data_end.next_multiple_of(block as u64))
             .min(end)
@@ -189,7 +194,7 @@ pub fn compute_digests(
     block: u32,
     chunks: &[(ObjectId, u64, u32)],
 ) -> Digests {
-    crate::objects::credentials::as_root();
+    crate::objects::credentials::switch_to_root();
     let block = if block as usize == COMPARE_FINE {
         COMPARE_FINE
     } else {
@@ -205,7 +210,10 @@ pub fn compute_digests(
             .min(remaining - remaining % block as u64)
             .min(size.saturating_sub(offset));
         remaining -= length;
-        Ok((size, pack(&source.digests(offset, length, block)?)))
+        Ok((
+            size,
+            pack_digests(&source.compute_range_digests(offset, length, block)?),
+        ))
     };
     chunks
         .iter()
@@ -218,14 +226,14 @@ pub fn compute_digests(
 /// Returns the size and modification time of each file, or `None` if the secondary does not have
 /// it.
 pub fn stat_files(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate::id::Timestamp)>> {
-    crate::objects::credentials::as_root();
+    crate::objects::credentials::switch_to_root();
     let stat = |id: &ObjectId| {
         let file = objects
             .open_for_metadata(*id)
             .ok()
             .filter(|file| file.kind == Kind::File)?;
         let mut stat = rustix::fs::statat(&*file, c"", AtFlags::EMPTY_PATH).ok()?;
-        objects.times.overlay(*id, &mut stat);
+        objects.times.apply_pending_mtime(*id, &mut stat);
         Some((stat.st_size as u64, mtime(&stat)))
     };
     ids.iter().take(RESYNC_ROUND).map(stat).collect()
@@ -234,7 +242,7 @@ pub fn stat_files(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<(u64, crate
 /// Encodes the digests of the consecutive blocks of one chunk for the wire: the count (`u16`), a
 /// bitmap of the blocks that have data, and the digests of those blocks. Sparse files consist
 /// mostly of holes, and a hole costs only one bit.
-pub fn pack(digests: &[Digest]) -> Bytes {
+pub fn pack_digests(digests: &[Digest]) -> Bytes {
     let Ok(count @ 1..) = u16::try_from(digests.len()) else {
         return Bytes::new();
     };
@@ -251,9 +259,9 @@ pub fn pack(digests: &[Digest]) -> Bytes {
     Bytes::from([&count.to_le_bytes()[..], &bits, &data].concat())
 }
 
-/// Decodes the output of [`pack`]. For truncated or invalid input, returns only the digests that
-/// are certain. The caller must treat the missing blocks as unknown.
-pub fn unpack(packed: &[u8]) -> Vec<Digest> {
+/// Decodes the output of [`pack_digests`]. For truncated or invalid input, returns only the digests
+/// that are certain. The caller must treat the missing blocks as unknown.
+pub fn unpack_digests(packed: &[u8]) -> Vec<Digest> {
     let Some((count, rest)) = packed.split_first_chunk() else {
         return Vec::new();
     };
@@ -295,18 +303,19 @@ pub struct DiffDensity {
     /// The current allowance of bytes to send without comparing. It doubles while nearly everything
     /// differs.
     allowance: u64,
-    /// The unused part of the allowance.
+    /// The number of bytes that may still be sent without comparing.
     remaining_allowance: u64,
 }
 
 impl DiffDensity {
     /// Records that `compared` bytes were compared and that `sent` of them had to be sent.
-    pub fn record(&mut self, compared: u64, sent: u64) {
+    pub fn record_comparison(&mut self, compared: u64, sent: u64) {
         self.compared += compared;
         self.sent += sent;
     }
 
-    /// Updates the allowance at the end of a round.
+    /// Updates the number of bytes that may be sent without comparing, at the end of a resync
+    /// round.
     pub fn end_round(&mut self) {
         let (compared, sent) = (
             std::mem::take(&mut self.compared),
@@ -319,8 +328,8 @@ impl DiffDensity {
             (self.allowance, self.remaining_allowance) = (0, 0);
             return;
         }
-        // While allowance remains, this round was requested before it was granted and adds no
-        // information.
+        // While bytes may still be sent uncompared, this round's digests were requested before that
+        // allowance was granted, so the round adds no information.
         if self.remaining_allowance < RESYNC_CHUNK as u64 {
             self.allowance =
                 (self.allowance * 2).clamp(RESYNC_ROUND_BYTES.min(sent), RESYNC_MAX_UNCOMPARED);
@@ -365,7 +374,7 @@ mod tests {
         let objects = Objects::new(root).unwrap();
         let stat = rustix::fs::statat(objects.root(), c"file", AtFlags::empty()).unwrap();
         let id = objects
-            .identify(objects.root(), ObjectId::ROOT, c"file", &stat)
+            .find_or_assign_id(objects.root(), ObjectId::ROOT, c"file", &stat)
             .unwrap();
         let responses = compute_digests(
             &objects,
@@ -382,14 +391,14 @@ mod tests {
             HOLE,
             HOLE,
             HOLE,
-            block_digest(&[7; COMPARE_BLOCK]),
+            compute_block_digest(&[7; COMPARE_BLOCK]),
             HOLE,
-            block_digest(&[0; COMPARE_BLOCK]),
+            compute_block_digest(&[0; COMPARE_BLOCK]),
             HOLE,
-            block_digest(b"end"),
+            compute_block_digest(b"end"),
         ];
         assert_eq!(*size, 7 * block + 3);
-        assert_eq!(unpack(digests), expected);
+        assert_eq!(unpack_digests(digests), expected);
         assert_eq!(responses[1], (7 * block + 3, Bytes::new()));
         assert_eq!(responses[2].0, UNKNOWN_SIZE);
     }
@@ -397,31 +406,36 @@ mod tests {
     #[test]
     fn packed_hole_takes_one_bit() {
         let mut digests = [HOLE; 64];
-        assert_eq!(pack(&digests).len(), 2 + 8);
-        digests[40] = block_digest(b"data");
-        assert_eq!(pack(&digests).len(), 2 + 8 + 16);
-        assert!(pack(&[]).is_empty() && unpack(&[]).is_empty());
+        assert_eq!(pack_digests(&digests).len(), 2 + 8);
+        digests[40] = compute_block_digest(b"data");
+        assert_eq!(pack_digests(&digests).len(), 2 + 8 + 16);
+        assert!(pack_digests(&[]).is_empty() && unpack_digests(&[]).is_empty());
     }
 
     #[test]
     fn truncated_digests_are_not_read_as_holes() {
-        let digests = [block_digest(b"one"), HOLE, block_digest(b"two"), HOLE];
-        let packed = pack(&digests);
-        assert_eq!(unpack(&packed[..packed.len() - 1]), digests[..2]);
-        assert!(unpack(&packed[..2]).is_empty());
-        assert!(unpack(&packed[..1]).is_empty());
+        let digests = [
+            compute_block_digest(b"one"),
+            HOLE,
+            compute_block_digest(b"two"),
+            HOLE,
+        ];
+        let packed = pack_digests(&digests);
+        assert_eq!(unpack_digests(&packed[..packed.len() - 1]), digests[..2]);
+        assert!(unpack_digests(&packed[..2]).is_empty());
+        assert!(unpack_digests(&packed[..1]).is_empty());
     }
 
     proptest! {
         #[test]
         fn pack_and_unpack_round_trip(data in proptest::collection::vec(proptest::option::of(1_u8..), 0..300)) {
             let digests: Vec<Digest> = data.into_iter().map(|data| data.map_or(HOLE, |byte| [byte; 16])).collect();
-            prop_assert_eq!(unpack(&pack(&digests)), digests);
+            prop_assert_eq!(unpack_digests(&pack_digests(&digests)), digests);
         }
 
         #[test]
         fn unpack_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            unpack(&bytes);
+            unpack_digests(&bytes);
         }
     }
 
@@ -429,14 +443,14 @@ mod tests {
 
     /// Simulates `rounds` rounds of one file, where `differs` decides whether a round differs.
     /// Returns the bytes compared and the bytes sent unnecessarily.
-    fn simulate(rounds: usize, differs: impl Fn(usize) -> bool) -> (u64, u64) {
+    fn simulate_rounds(rounds: usize, differs: impl Fn(usize) -> bool) -> (u64, u64) {
         let (mut density, mut compared, mut wasted) = (DiffDensity::default(), 0, 0);
         for round in 0..rounds {
             if density.try_skip_comparison(ROUND) {
                 wasted += if differs(round) { 0 } else { ROUND };
             } else {
                 compared += ROUND;
-                density.record(ROUND, if differs(round) { ROUND } else { 0 });
+                density.record_comparison(ROUND, if differs(round) { ROUND } else { 0 });
                 density.end_round();
             }
         }
@@ -445,7 +459,7 @@ mod tests {
 
     #[test]
     fn fully_different_file_is_rarely_compared() {
-        let (compared, wasted) = simulate(1024, |_| true);
+        let (compared, wasted) = simulate_rounds(1024, |_| true);
         assert!(compared < 1024 * ROUND / 16, "{compared}");
         assert_eq!(wasted, 0);
     }
@@ -454,19 +468,19 @@ mod tests {
     fn partly_different_file_is_always_compared() {
         let mut density = DiffDensity::default();
         for _ in 0..100 {
-            density.record(ROUND, ROUND * 9 / 10);
+            density.record_comparison(ROUND, ROUND * 9 / 10);
             density.end_round();
             assert!(!density.try_skip_comparison(ROUND));
         }
     }
 
     #[test]
-    fn small_files_do_not_affect_allowance() {
+    fn small_files_do_not_cause_comparison_skipping() {
         let mut density = DiffDensity::default();
-        density.record(4096, 4096);
+        density.record_comparison(4096, 4096);
         density.end_round();
         assert!(!density.try_skip_comparison(ROUND));
-        density.record(ROUND, ROUND);
+        density.record_comparison(ROUND, ROUND);
         density.end_round();
         assert!(
             !density.try_skip_comparison(RESYNC_CHUNK as u64 - 1)
@@ -478,7 +492,7 @@ mod tests {
     proptest! {
         #[test]
         fn wasted_bytes_never_exceed_differing_bytes(differing in 0..600_usize, more in 0..600_usize) {
-            let (_, wasted) = simulate(differing + more, |round| round < differing);
+            let (_, wasted) = simulate_rounds(differing + more, |round| round < differing);
             prop_assert!(wasted <= (differing as u64 * ROUND).min(RESYNC_MAX_UNCOMPARED), "{wasted}");
         }
     }

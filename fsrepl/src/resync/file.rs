@@ -29,7 +29,7 @@ use std::collections::VecDeque;
 /// A byte range: start and exclusive end.
 pub type Range = (u64, u64);
 
-/// The secondary's digests for one part.
+/// The secondary's digests for one part of a file, that is, for the ranges of one query.
 #[derive(Debug, Default)]
 pub struct RemoteDigests {
     /// The size of the secondary's file, or `None` if it is unknown.
@@ -42,7 +42,7 @@ pub struct RemoteDigests {
 
 impl RemoteDigests {
     /// Records the response for the chunk at offset `from`.
-    pub fn record(&mut self, from: u64, (size, digests): &(u64, Bytes), block: usize) {
+    pub fn record_response(&mut self, from: u64, (size, digests): &(u64, Bytes), block: usize) {
         if *size == digest::UNKNOWN_SIZE {
             return;
         }
@@ -52,7 +52,7 @@ impl RemoteDigests {
         } else {
             &mut self.coarse
         };
-        let digests = digest::unpack(digests)
+        let digests = digest::unpack_digests(digests)
             .into_iter()
             .take(RESYNC_QUERY_BYTES / block);
         by_offset.extend((from..).step_by(block).zip(digests));
@@ -73,7 +73,7 @@ pub struct Part {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum FileState {
-    /// No part has been processed yet.
+    /// No digest response for this file has been processed yet.
     #[default]
     Querying,
     Comparing,
@@ -92,7 +92,7 @@ pub enum NextAction {
     Send(Range),
     /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
     Refine,
-    /// Wait for the next part ([`FileSync::begin_part`]).
+    /// Wait for the digests of the file's next part ([`FileSync::begin_part`]).
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
@@ -154,7 +154,7 @@ impl FileSync {
     }
 
     /// Takes all remaining ranges as one final part, for which no digests are requested.
-    pub fn take_remaining(&mut self, id: ObjectId) -> Part {
+    pub fn take_remaining_ranges(&mut self, id: ObjectId) -> Part {
         Part {
             id,
             ranges: std::mem::take(&mut self.unqueried),
@@ -223,7 +223,7 @@ impl FileSync {
     pub fn next_action(&mut self, size: u64, cursor: Option<FileCursor>) -> NextAction {
         match self.state {
             FileState::Querying => self.state = FileState::Comparing,
-            _ if self.fully_dirty && cursor.is_none() => self.end(),
+            _ if self.fully_dirty && cursor.is_none() => self.end_transfer(),
             _ => {}
         }
         if self.state == FileState::Done {
@@ -281,14 +281,14 @@ impl FileSync {
 
     /// Returns the offset up to which changes must be replicated, or `None` if either all changes
     /// or none are replicated.
-    pub fn cursor(&self) -> Option<u64> {
+    pub fn resync_cursor(&self) -> Option<u64> {
         (self.fully_dirty && self.state != FileState::Done).then_some(self.sent_until)
     }
 
     /// Compares the local block at `offset`, which holds `data`, with the secondary's digest.
     pub fn compare_block(&self, offset: u64, data: &[u8]) -> BlockComparison {
         let remote_digest = self.part.remote.coarse.get(&offset);
-        if remote_digest == Some(&digest::block_digest(data)) {
+        if remote_digest == Some(&digest::compute_block_digest(data)) {
             BlockComparison::Same
         } else if self.state == FileState::Comparing
             && data.len() > COMPARE_FINE
@@ -336,14 +336,16 @@ impl FileSync {
             .into_iter()
             .zip(response)
         {
-            self.part.remote.record(offset, response, COMPARE_FINE);
+            self.part
+                .remote
+                .record_response(offset, response, COMPARE_FINE);
         }
         self.part.ranges = std::mem::take(&mut self.deferred);
         self.state = FileState::Sending;
     }
 
     /// Ends the transfer, even if queries for later parts are in flight.
-    pub fn end(&mut self) {
+    pub fn end_transfer(&mut self) {
         self.state = FileState::Done;
         self.unqueried.clear();
     }
@@ -369,7 +371,7 @@ impl FileSync {
     }
 
     /// Returns the ranges in which the block at `offset` differs, given its local fine digests.
-    pub fn differing_ranges(&self, offset: u64, local: &[Digest]) -> Vec<Range> {
+    pub fn find_differing_ranges(&self, offset: u64, local: &[Digest]) -> Vec<Range> {
         let mut ranges: Vec<Range> = Vec::new();
         for (position, local) in (offset..).step_by(COMPARE_FINE).zip(local) {
             match ranges.last_mut() {
@@ -382,7 +384,7 @@ impl FileSync {
     }
 
     /// Returns true if fine digests are available for the block at `offset`.
-    pub fn is_refined(&self, offset: u64) -> bool {
+    pub fn has_fine_digests(&self, offset: u64) -> bool {
         self.part.remote.fine.contains_key(&offset)
     }
 }

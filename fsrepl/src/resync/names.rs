@@ -3,12 +3,12 @@
 
 use super::progress::ResyncActivity;
 use super::source::{BulkChannel, ResyncError, ResyncSource};
-use crate::apply::{META_DIR, build_create, read_directory};
+use crate::apply::{META_DIR, build_create_body, read_directory};
 use crate::id::ObjectId;
 use crate::limits::{RESYNC_MAX_OBJECT_FAILURES, RESYNC_NAMES, RESYNC_NAMES_BYTES};
 use crate::objects::{Kind, OpenObject, credentials, mtime};
 use crate::op::{self, Create, Op, QueryRequest, QueryResult, SyncNames, kind};
-use crate::sys::{Sys, cstr};
+use crate::sys::{Sys, to_cstring};
 use rustix::fd::AsFd;
 use rustix::fs::AtFlags;
 use rustix::io::Errno;
@@ -22,8 +22,8 @@ impl ResyncSource<'_> {
     /// can be one of its ancestors there.
     pub(super) fn sync_directory(&mut self, id: ObjectId) -> Result<(), ResyncError> {
         let volume = self.volume;
-        credentials::as_root();
-        while !volume.is_unreplicated(id) && !volume.entries_in_sync(id, self.epoch) {
+        credentials::switch_to_root();
+        while !volume.is_unreplicated(id) && !volume.are_entries_in_sync(id, self.epoch) {
             {
                 let _move_guard = volume.resync_state.lock_moves();
                 // A full comparison finds directories from the root down, so their ancestors are in
@@ -34,17 +34,17 @@ impl ResyncSource<'_> {
                 } else {
                     // If the ancestors cannot be determined, the directory is sent on its own. It
                     // may have been removed, but skipping it could leave a difference.
-                    let chain = volume.ancestors(id).unwrap_or_default();
+                    let chain = volume.list_ancestors(id).unwrap_or_default();
                     chain
                         .into_iter()
                         .rev()
-                        .find(|ancestor| !volume.entries_in_sync(*ancestor, self.epoch))
+                        .find(|ancestor| !volume.are_entries_in_sync(*ancestor, self.epoch))
                         .unwrap_or(id)
                 };
                 if !self.send_directory(highest)? {
                     // The descendant is gone with its ancestor.
-                    self.send_gone(highest)?;
-                    return self.send_gone(id);
+                    self.send_object_removed(highest)?;
+                    return self.send_object_removed(id);
                 }
             }
             self.progress.files.0.fetch_add(1, Relaxed);
@@ -53,7 +53,7 @@ impl ResyncSource<'_> {
             self.throttle()?;
         }
         if volume.is_unreplicated(id) {
-            self.send_gone(id)
+            self.send_object_removed(id)
         } else {
             Ok(())
         }
@@ -71,11 +71,11 @@ impl ResyncSource<'_> {
         let Some(directory) = Self::none_if_gone(id, volume.objects.get_or_open(id))? else {
             return Ok(false);
         };
-        self.send_names(id, &directory)?;
+        self.send_dir_entries(id, &directory)?;
         // Send the attributes immediately: from now on, new entries inherit from them on both
         // nodes.
         let mut stat = rustix::fs::fstat(&*directory).map_err(|err| ResyncError::Local(id, err))?;
-        volume.objects.overlay(id, &mut stat);
+        volume.objects.adjust_stat_for_application(id, &mut stat);
         self.send_attributes(id, &directory, &stat)?;
         volume.objects.table.update(id, |entry| {
             (entry.names_epoch, entry.content_epoch) = (self.epoch, self.epoch)
@@ -83,7 +83,11 @@ impl ResyncSource<'_> {
         Ok(true)
     }
 
-    fn send_names(&mut self, id: ObjectId, directory: &OpenObject) -> Result<(), ResyncError> {
+    fn send_dir_entries(
+        &mut self,
+        id: ObjectId,
+        directory: &OpenObject,
+    ) -> Result<(), ResyncError> {
         let (volume, local_error) = (self.volume, |err| ResyncError::Local(id, err));
         let entries = read_directory(directory).map_err(local_error)?;
         let dir_mtime = mtime(&rustix::fs::fstat(directory).map_err(local_error)?);
@@ -123,7 +127,7 @@ impl ResyncSource<'_> {
                 flags: first | more,
                 ..Op::new(kind::SYNC_NAMES, id).mtime(dir_mtime).body(&names)
             };
-            self.push(&op, false)?;
+            self.send_resync_op(&op, false)?;
             first = 0;
             if more == 0 {
                 return Ok(());
@@ -141,16 +145,20 @@ impl ResyncSource<'_> {
         newly_replicated: &mut Vec<(ObjectId, Kind)>,
     ) -> Sys<Option<(ObjectId, Create)>> {
         let volume = self.volume;
-        let path = cstr(name)?;
+        let path = to_cstring(name)?;
         let stat = rustix::fs::statat(dir, &*path, AtFlags::SYMLINK_NOFOLLOW)?;
-        let id = volume.objects.identify(dir.as_fd(), parent, &path, &stat)?;
-        if volume.objects.table.is_local(parent) || volume.exclude.matches(dir.as_fd(), name) {
+        let id = volume
+            .objects
+            .find_or_assign_id(dir.as_fd(), parent, &path, &stat)?;
+        if volume.objects.table.is_excluded(parent)
+            || volume.exclude.is_entry_excluded(dir.as_fd(), name)
+        {
             volume.record_excluded_name(&(id, stat), (parent, name));
             return Ok(None);
         }
         // The object was excluded until an ancestor was renamed, so the secondary has never
         // received it.
-        let was_excluded = volume.objects.table.is_local(id);
+        let was_excluded = volume.objects.table.is_excluded(id);
         if was_excluded {
             self.scope.mark_fully_dirty(id);
             newly_replicated.push((id, Kind::from_mode(stat.st_mode)));
@@ -158,7 +166,7 @@ impl ResyncSource<'_> {
         let target = match Kind::from_mode(stat.st_mode) {
             Kind::Symlink => Some(rustix::fs::readlinkat(dir, &*path, Vec::new())?.into_bytes()),
             Kind::Directory => {
-                if !volume.entries_in_sync(id, self.epoch) {
+                if !volume.are_entries_in_sync(id, self.epoch) {
                     self.directories.push_back(id);
                 }
                 None
@@ -170,7 +178,7 @@ impl ResyncSource<'_> {
         let needs_queueing = self.scope.everything || id >= self.first_new_id || was_excluded;
         if Kind::from_mode(stat.st_mode) != Kind::Directory
             && needs_queueing
-            && !volume.content_in_sync(id, self.epoch)
+            && !volume.is_content_in_sync(id, self.epoch)
         {
             let size = if Kind::from_mode(stat.st_mode) == Kind::File {
                 stat.st_size as u64
@@ -179,7 +187,7 @@ impl ResyncSource<'_> {
             };
             self.queue_content_with_size(id, size);
         }
-        let create = build_create(
+        let create = build_create_body(
             parent,
             name,
             &stat,
@@ -195,9 +203,9 @@ impl ResyncSource<'_> {
 // regardless of the plan.
 
 impl ResyncSource<'_> {
-    /// Queries the secondary for such objects until it has reported all of them. Returns true if
-    /// this added work.
-    pub(super) fn query_created(
+    /// Queries the secondary for the objects that it had to create or whose content it cannot
+    /// confirm, until it has reported all of them. Returns true if this added work.
+    pub(super) fn query_created_objects(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<bool, ResyncError> {
@@ -216,25 +224,25 @@ impl ResyncSource<'_> {
                 // unbounded loop.
                 let end = run.last.0.min(self.volume.objects.table.next_id().0);
                 for id in (run.first.0..=end).map(ObjectId) {
-                    has_new_work |= self.handle_created(id, run.empty)?;
+                    has_new_work |= self.handle_created_object(id, run.empty)?;
                     self.throttle()?;
                 }
             }
         }
     }
 
-    fn handle_created(&mut self, id: ObjectId, is_empty: bool) -> Result<bool, ResyncError> {
+    fn handle_created_object(&mut self, id: ObjectId, is_empty: bool) -> Result<bool, ResyncError> {
         let volume = self.volume;
         let is_directory =
             volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory);
         let in_sync = if is_directory {
-            volume.entries_in_sync(id, self.epoch)
+            volume.are_entries_in_sync(id, self.epoch)
         } else {
             volume.can_replicate_data(id, self.epoch)
         };
-        // This is checked last: an object that exists now also existed during the lookups above.
+        // Removal is checked last: an object that exists now also existed during the lookups above.
         if self.is_gone(id) {
-            self.send_gone(id)?;
+            self.send_object_removed(id)?;
             return Ok(false);
         }
         if !in_sync {

@@ -62,13 +62,13 @@ impl Progress {
     }
 
     /// Returns the average rate at which content was compared or sent, in bytes per second.
-    pub fn rate(&self) -> u64 {
+    pub fn bytes_per_second(&self) -> u64 {
         (self.bytes.1.load(Relaxed) as f64 / self.elapsed_seconds()) as u64
     }
 
     /// Returns the remaining seconds at the average rate, or `None` while the totals are growing or
     /// nothing is complete.
-    pub fn eta(&self) -> Option<f64> {
+    pub fn estimate_remaining_seconds(&self) -> Option<f64> {
         let fraction = |(total, done): (&AtomicU64, &AtomicU64)| {
             done.load(Relaxed) as f64 / total.load(Relaxed).max(1) as f64
         };
@@ -80,7 +80,7 @@ impl Progress {
     }
 
     /// Describes why the resync is stalled, as far as the primary can determine.
-    pub fn stall_cause(&self, acknowledged: Seq) -> String {
+    pub fn describe_stall_cause(&self, acknowledged: Seq) -> String {
         let last_seq = self.last_seq.load(Relaxed);
         if acknowledged < last_seq {
             let next = acknowledged + 1;
@@ -95,7 +95,7 @@ impl Progress {
     }
 
     /// Returns a value that changes whenever the resync makes any progress.
-    fn activity_count(&self) -> u64 {
+    fn sum_progress_counters(&self) -> u64 {
         let counters = [
             &self.files.0,
             &self.files.1,
@@ -144,13 +144,13 @@ impl ResyncWatchdog {
 
     /// Checks for progress, given the highest acknowledged sequence number. Returns the duration of
     /// the stall once it reaches the timeout.
-    pub fn tick(
+    pub fn check_for_stall(
         &mut self,
         now: Duration,
         acknowledged: u64,
         progress: &Progress,
     ) -> Option<Duration> {
-        let counters = (acknowledged, progress.activity_count());
+        let counters = (acknowledged, progress.sum_progress_counters());
         if counters != self.last_counters {
             (self.last_counters, self.last_progress_at) = (counters, now);
         }
@@ -166,9 +166,17 @@ mod tests {
     #[test]
     fn stall_report_names_activity_and_cause() {
         let progress = Progress::default();
-        assert!(progress.stall_cause(7).contains("does not respond"));
+        assert!(
+            progress
+                .describe_stall_cause(7)
+                .contains("does not respond")
+        );
         progress.last_seq.store(12, Relaxed);
-        assert!(progress.stall_cause(7).contains("operation 8 of 12"));
+        assert!(
+            progress
+                .describe_stall_cause(7)
+                .contains("operation 8 of 12")
+        );
         assert_eq!(
             ResyncActivity::Names(ObjectId(20)).describe(|id| format!("/d{}", id.0)),
             "comparing the entries of /d20"
@@ -179,12 +187,15 @@ mod tests {
     fn any_counter_change_resets_stall_timer() {
         let (progress, second) = (Progress::default(), Duration::from_secs);
         let mut watchdog = ResyncWatchdog::new(second(30), second(100));
-        assert_eq!(watchdog.tick(second(129), 0, &progress), None);
+        assert_eq!(watchdog.check_for_stall(second(129), 0, &progress), None);
         progress.bytes.2.fetch_add(1, Relaxed);
-        assert_eq!(watchdog.tick(second(131), 0, &progress), None);
-        assert_eq!(watchdog.tick(second(160), 7, &progress), None);
+        assert_eq!(watchdog.check_for_stall(second(131), 0, &progress), None);
+        assert_eq!(watchdog.check_for_stall(second(160), 7, &progress), None);
         progress.steps.fetch_add(1, Relaxed);
-        assert_eq!(watchdog.tick(second(189), 7, &progress), None);
-        assert_eq!(watchdog.tick(second(219), 7, &progress), Some(second(30)));
+        assert_eq!(watchdog.check_for_stall(second(189), 7, &progress), None);
+        assert_eq!(
+            watchdog.check_for_stall(second(219), 7, &progress),
+            Some(second(30))
+        );
     }
 }

@@ -63,8 +63,8 @@ pub trait ResyncStream {
 
 /// One resync on the primary. It runs in the supervisor's thread:
 ///
-/// 1. [`ResyncSource::begin`]: objects outside the plan are in sync from the start, and changes to
-///    them are replicated.
+/// 1. [`ResyncSource::start_live_replication`]: objects outside the plan are in sync from the
+///    start, and changes to them are replicated.
 /// 2. `names.rs` sends one directory after another. Once a directory is sent, changes in it are
 ///    replicated.
 /// 3. `names.rs` also marks objects as dirty that the secondary lacks or cannot confirm, regardless
@@ -154,7 +154,7 @@ struct SendWindow {
 }
 
 impl SendWindow {
-    fn record(&mut self, seq: Seq, bytes: usize) {
+    fn record_sent(&mut self, seq: Seq, bytes: usize) {
         self.window.push_back((seq, bytes));
         self.bytes_in_flight += bytes;
         self.sent += bytes as u64;
@@ -210,7 +210,7 @@ impl<'a> ResyncSource<'a> {
             #[cfg(test)]
             unlocked_hook: None,
             buffer: Vec::new(),
-            initial_table_failures: volume.objects.table.read_failures(),
+            initial_table_failures: volume.objects.table.read_failure_count(),
             query_count: 0,
             responses: FxHashMap::default(),
             send_window: SendWindow {
@@ -234,10 +234,11 @@ impl<'a> ResyncSource<'a> {
         // These entries are from an earlier session. In this one, nothing is queued before a
         // directory is in sync.
         self.volume.resync_queue.lock().clear();
-        // The secondary has emptied its staging directory. This must precede `begin`: a link that
-        // still finds its file staged has then marked its directory before the plan is made.
+        // The secondary has emptied its staging directory. This must precede
+        // `start_live_replication`: a link that still finds its file staged has then marked its
+        // directory dirty before the resync plan is made.
         self.volume.resync_state.staged.lock().clear();
-        self.begin();
+        self.start_live_replication();
         let mut purged = false;
         loop {
             self.drain_resync_queue();
@@ -246,14 +247,14 @@ impl<'a> ResyncSource<'a> {
                 self.drain_resync_queue();
             }
             self.query_after = self.stream.last_seq();
-            self.query_created(bulk)?;
+            self.query_created_objects(bulk)?;
             self.drain_resync_queue();
             if !self.directories.is_empty() {
                 continue;
             }
             if !purged {
                 point("purge-before-sending");
-                self.push(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
+                self.send_resync_op(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
                 point("purge-sent");
                 self.progress.is_comparing_names.store(false, Relaxed);
                 purged = true;
@@ -262,13 +263,13 @@ impl<'a> ResyncSource<'a> {
                 continue;
             }
             // The secondary may have been unable to apply the most recent operations.
-            if self.query_created(bulk)? || !self.volume.resync_queue.lock().is_empty() {
+            if self.query_created_objects(bulk)? || !self.volume.resync_queue.lock().is_empty() {
                 continue;
             }
             // After a failure of the object table, an existing object may have been treated as
             // removed. A full comparison does not depend on the table for that.
             if !self.scope.everything
-                && self.volume.objects.table.read_failures() != self.initial_table_failures
+                && self.volume.objects.table.read_failure_count() != self.initial_table_failures
             {
                 let _ = self.require_full_resync(ObjectId::ROOT);
                 return Err(ResyncError::Local(ObjectId::ROOT, Errno::IO));
@@ -293,14 +294,14 @@ impl<'a> ResyncSource<'a> {
     /// Until now, this session has replicated none, and each of them was recorded in the activity
     /// log before it was skipped. The content of the activity log is added to the plan after the
     /// scope has taken effect, so no operation is missed.
-    fn begin(&mut self) {
+    fn start_live_replication(&mut self) {
         self.volume
             .resync_state
-            .begin(Scope::new(self.epoch, &self.plan));
+            .install_scope(Scope::new(self.epoch, &self.plan));
         if !self.plan.dirty.is_everything()
             && let Some(activity_log) = &self.volume.activity_log
         {
-            self.plan.dirty = self.plan.dirty.union(&activity_log.dirty());
+            self.plan.dirty = self.plan.dirty.union(&activity_log.dirty_regions());
         }
         let new_objects = if self.plan.dirty.is_everything() {
             Vec::new()
@@ -310,7 +311,7 @@ impl<'a> ResyncSource<'a> {
         self.scope = self
             .volume
             .resync_state
-            .begin(Scope::new(self.epoch, &self.plan));
+            .install_scope(Scope::new(self.epoch, &self.plan));
         if self.scope.everything {
             self.directories.push_back(ObjectId::ROOT);
         } else {
@@ -336,7 +337,7 @@ impl<'a> ResyncSource<'a> {
             .collect();
         let keys = parents
             .into_iter()
-            .map(|dir| RegionKey::object(Aspect::Entries, dir));
+            .map(|dir| RegionKey::for_object(Aspect::Entries, dir));
         let uncovered: Vec<RegionKey> = keys.filter(|key| !self.plan.dirty.covers(*key)).collect();
         self.plan.dirty = self
             .plan
@@ -350,7 +351,7 @@ impl<'a> ResyncSource<'a> {
         let table = &self.volume.objects.table;
         let mut found: FxHashSet<(ObjectId, bool)> = FxHashSet::default();
         for key in self.plan.dirty.keys() {
-            let (first, last) = key.objects();
+            let (first, last) = key.object_id_range();
             let is_entries = key.aspect() == Aspect::Entries;
             let matches_aspect = |kind: Kind| match key.aspect() {
                 Aspect::Content => kind == Kind::File,
@@ -381,7 +382,7 @@ impl<'a> ResyncSource<'a> {
         );
         let mut found: Vec<_> = found
             .into_iter()
-            .filter(|(id, _)| !self.volume.objects.table.is_local(*id))
+            .filter(|(id, _)| !self.volume.objects.table.is_excluded(*id))
             .collect();
         found.sort_unstable();
         for (id, is_entries) in found {
@@ -431,10 +432,10 @@ impl<'a> ResyncSource<'a> {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
             if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)
-                && !self.volume.entries_in_sync(id, self.epoch)
+                && !self.volume.are_entries_in_sync(id, self.epoch)
             {
                 self.directories.push_back(id);
-            } else if !self.volume.content_in_sync(id, self.epoch) {
+            } else if !self.volume.is_content_in_sync(id, self.epoch) {
                 self.queue_content(id);
             }
         }
@@ -442,12 +443,12 @@ impl<'a> ResyncSource<'a> {
 
     /// Sends one resync operation and accounts for it in the send window. The window is bounded
     /// because the application's operations queue behind it.
-    pub(super) fn push(&mut self, op: &Op<'_>, flush: bool) -> Result<Seq, ResyncError> {
+    pub(super) fn send_resync_op(&mut self, op: &Op<'_>, flush: bool) -> Result<Seq, ResyncError> {
         let seq = self.stream.push(op, flush).ok_or(ResyncError::Connection)?;
         point("resync-sent");
         self.progress.last_seq.store(seq, Relaxed);
         self.send_window
-            .record(seq, op.payload.len() + op.body.len() + 80);
+            .record_sent(seq, op.payload.len() + op.body.len() + 80);
         Ok(seq)
     }
 
@@ -461,8 +462,9 @@ impl<'a> ResyncSource<'a> {
 
     /// Notifies the secondary that the object no longer exists. The secondary may be waiting for
     /// its content, or may have other names for it.
-    pub(super) fn send_gone(&mut self, id: ObjectId) -> Result<(), ResyncError> {
-        self.push(&Op::new(kind::SYNC_GONE, id), false).map(drop)
+    pub(super) fn send_object_removed(&mut self, id: ObjectId) -> Result<(), ResyncError> {
+        self.send_resync_op(&Op::new(kind::SYNC_GONE, id), false)
+            .map(drop)
     }
 
     /// Waits until the send window has capacity and the rate limit allows more data. Must not be
@@ -529,8 +531,8 @@ impl<'a> ResyncSource<'a> {
     pub(super) fn require_full_resync(&self, id: ObjectId) -> ResyncError {
         if let Some(activity_log) = &self.volume.activity_log
             && let Err(err) = activity_log
-                .begin()
-                .mark_keys(Aspect::ALL.into_iter().map(RegionKey::all))
+                .begin_op()
+                .mark_keys(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
         {
             tracing::error!(%err, "failed to write the activity log");
         }
@@ -557,7 +559,7 @@ impl ResyncError {
 impl Drop for ResyncSource<'_> {
     /// Clears the state of an interrupted resync, because it does not apply to the next session.
     fn drop(&mut self) {
-        self.volume.resync_state.end();
+        self.volume.resync_state.clear_scope();
         self.volume.cursors.clear();
     }
 }

@@ -118,7 +118,7 @@ pub fn open(
     reader: ReaderThread,
 ) -> io::Result<(Arc<Link>, Receiver)> {
     let rings = (preferred != Transport::Plain).then(|| create_rings(reader));
-    assemble(stream, rings)
+    build_link_and_receiver(stream, rings)
 }
 
 /// Creates a ring for each direction, so that sending continues while a receive waits.
@@ -135,7 +135,7 @@ fn create_rings(reader: ReaderThread) -> io::Result<(Ring, ReceiveMethod)> {
 }
 
 /// Builds both halves of a connection. `rings` is `None` if io_uring was not attempted.
-fn assemble(
+fn build_link_and_receiver(
     stream: TcpStream,
     rings: Option<io::Result<(Ring, ReceiveMethod)>>,
 ) -> io::Result<(Arc<Link>, Receiver)> {
@@ -236,7 +236,7 @@ impl Link {
 
     /// Returns TCP's send statistics, or `None` if the kernel does not provide them.
     pub fn send_stats(&self) -> Option<TcpSendStats> {
-        crate::sys::tcp_send_stats(&self.stream).ok()
+        crate::sys::read_tcp_send_stats(&self.stream).ok()
     }
 
     /// Closes both directions. Blocked and later sends fail. Receives return the bytes that have

@@ -40,7 +40,7 @@ struct State {
     handed_over: Option<Batch>,
     /// When the background thread next flushes delayed bytes; `None` while there are no writes.
     timer: Option<Instant>,
-    /// A flush has been delayed since the timer was set.
+    /// True if a flush has been delayed since the timer was set.
     has_delayed_flush: bool,
     is_closed: bool,
     /// The send error that closed the queue.
@@ -78,7 +78,7 @@ impl SendQueue {
         let background = queue.clone();
         std::thread::Builder::new()
             .name("send".into())
-            .spawn(move || background.run())?;
+            .spawn(move || background.run_background_sender())?;
         Ok(queue)
     }
 
@@ -151,9 +151,10 @@ impl SendQueue {
         let Some(mut batch) = state.idle.take() else {
             return;
         };
-        // Bounded, because the caller has a request of its own to finish.
+        // The number of sends is bounded, because the calling thread has a file system request of
+        // its own to finish.
         for _ in 0..INLINE_SENDS {
-            self.refill(state, &mut batch);
+            self.refill_batch(state, &mut batch);
             match MutexGuard::unlocked(state, || self.link.try_send(batch.unsent())) {
                 Ok(sent) => batch.sent += sent,
                 Err(err) => return self.close_locked(state, Some(err)),
@@ -171,7 +172,7 @@ impl SendQueue {
     }
 
     /// Moves the pending bytes into `batch`, which must have been sent completely.
-    fn refill(&self, state: &mut State, batch: &mut Batch) {
+    fn refill_batch(&self, state: &mut State, batch: &mut Batch) {
         debug_assert!(batch.unsent().is_empty());
         batch.bytes.clear();
         batch.sent = 0;
@@ -194,7 +195,7 @@ impl SendQueue {
     }
 
     /// The background thread: completes sends that would block, and flushes delayed bytes.
-    fn run(&self) {
+    fn run_background_sender(&self) {
         let mut state = self.state.lock();
         while !state.is_closed {
             if let Some(batch) = state.handed_over.take() {
@@ -226,7 +227,7 @@ impl SendQueue {
                 state.idle = Some(batch);
                 return;
             }
-            self.refill(state, &mut batch);
+            self.refill_batch(state, &mut batch);
         }
     }
 }

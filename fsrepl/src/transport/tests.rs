@@ -15,7 +15,8 @@ use std::thread;
 #[derive(Clone, Copy, Debug)]
 enum Variant {
     Plain,
-    /// The ordered connection's configuration: multishot, if the kernel supports it.
+    /// The transport as the ordered connection uses it: with multishot receives, if the kernel
+    /// supports them.
     FixedReader,
     AnyReader,
     /// The behaviour on kernels before Linux 6.15.
@@ -29,7 +30,7 @@ struct Endpoint {
 }
 
 impl Variant {
-    fn open(self, stream: TcpStream) -> Endpoint {
+    fn open_endpoint(self, stream: TcpStream) -> Endpoint {
         let rings = match self {
             Variant::Plain => None,
             Variant::FixedReader => Some(create_rings(ReaderThread::Fixed).unwrap()),
@@ -39,13 +40,13 @@ impl Variant {
                 Some((Ring::without_waiting().unwrap(), receive))
             }
         };
-        let (link, receiver) = assemble(stream, rings.map(Ok)).unwrap();
+        let (link, receiver) = build_link_and_receiver(stream, rings.map(Ok)).unwrap();
         Endpoint { link, receiver }
     }
 }
 
 /// Returns the variants that this machine supports. Records a skip if io_uring is unavailable.
-fn variants() -> Vec<Variant> {
+fn list_supported_variants() -> Vec<Variant> {
     if let Err(err) = Ring::new() {
         testbed::skip(&format!("io_uring is unavailable: {err}"));
         return vec![Variant::Plain];
@@ -59,7 +60,7 @@ fn variants() -> Vec<Variant> {
 }
 
 /// Returns a connected pair with small send buffers, so that sends are often short.
-fn socket_pair() -> (TcpStream, TcpStream) {
+fn connect_socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let near = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
     let far = listener.accept().unwrap().0;
@@ -70,10 +71,10 @@ fn socket_pair() -> (TcpStream, TcpStream) {
 }
 
 fn for_each_variant(test: impl Fn(Endpoint, Endpoint)) {
-    for variant in variants() {
+    for variant in list_supported_variants() {
         eprintln!("{variant:?}");
-        let (near, far) = socket_pair();
-        test(variant.open(near), variant.open(far));
+        let (near, far) = connect_socket_pair();
+        test(variant.open_endpoint(near), variant.open_endpoint(far));
     }
 }
 
@@ -88,12 +89,12 @@ impl Random {
         self.0 as usize
     }
 
-    fn bytes(&mut self, len: usize) -> Vec<u8> {
+    fn next_bytes(&mut self, len: usize) -> Vec<u8> {
         (0..len).map(|_| self.next() as u8).collect()
     }
 
     /// Returns a size of at least 1: usually a small one, sometimes more than the socket buffer.
-    fn size(&mut self) -> usize {
+    fn next_size(&mut self) -> usize {
         let limit = if self.next().is_multiple_of(8) {
             400_000
         } else {
@@ -106,7 +107,7 @@ impl Random {
 fn send_in_chunks(link: &Link, mut bytes: &[u8], seed: u64) {
     let mut random = Random(seed);
     while !bytes.is_empty() {
-        let (chunk, rest) = bytes.split_at(random.size().min(bytes.len()));
+        let (chunk, rest) = bytes.split_at(random.next_size().min(bytes.len()));
         link.send_all(chunk).unwrap();
         bytes = rest;
     }
@@ -117,7 +118,7 @@ fn receive_exactly(receiver: &mut Receiver, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let mut filled = 0;
     while filled < len {
-        let end = (filled + random.size()).min(len);
+        let end = (filled + random.next_size()).min(len);
         let received = receiver.recv(&mut bytes[filled..end]).unwrap();
         assert!(received > 0, "unexpected end of stream");
         filled += received;
@@ -137,7 +138,7 @@ fn wait_until_asleep(tid: i32) {
 }
 
 /// Runs `blocked` in a new thread, and calls `wake` with that thread's ID once it sleeps.
-fn while_asleep<T: Send>(blocked: impl FnOnce() -> T + Send, wake: impl FnOnce(i32)) -> T {
+fn run_blocked_and_wake<T: Send>(blocked: impl FnOnce() -> T + Send, wake: impl FnOnce(i32)) -> T {
     let (tid_sender, tid_receiver) = mpsc::channel();
     thread::scope(|scope| {
         let thread = scope.spawn(move || {
@@ -164,12 +165,15 @@ fn send_until_error(link: &Link) -> ErrorKind {
 
 #[test]
 fn every_pair_of_transports_carries_both_directions_intact() {
-    let (outbound, inbound) = (Random(1).bytes(3_000_000), Random(2).bytes(2_000_000));
-    for near in variants() {
-        for far in variants() {
+    let (outbound, inbound) = (
+        Random(1).next_bytes(3_000_000),
+        Random(2).next_bytes(2_000_000),
+    );
+    for near in list_supported_variants() {
+        for far in list_supported_variants() {
             eprintln!("{near:?} with {far:?}");
-            let (a, b) = socket_pair();
-            let (mut near, mut far) = (near.open(a), far.open(b));
+            let (a, b) = connect_socket_pair();
+            let (mut near, mut far) = (near.open_endpoint(a), far.open_endpoint(b));
             thread::scope(|scope| {
                 scope.spawn(|| send_in_chunks(&near.link, &outbound, 3));
                 scope.spawn(|| send_in_chunks(&far.link, &inbound, 4));
@@ -181,11 +185,11 @@ fn every_pair_of_transports_carries_both_directions_intact() {
     }
 }
 
-/// The provided-buffer ring counts in 16 bits.
+/// The tail index of io_uring's provided-buffer ring has 16 bits, so it wraps around in this test.
 #[test]
 fn receiver_survives_more_than_65536_calls() {
     for_each_variant(|near, mut far| {
-        let bytes = Random(1).bytes(70_000);
+        let bytes = Random(1).next_bytes(70_000);
         for chunk in bytes.chunks(1000) {
             near.link.send_all(chunk).unwrap();
             for byte in chunk {
@@ -214,7 +218,7 @@ fn bytes_stay_in_the_socket_between_receives() {
 #[test]
 fn shutdown_wakes_a_blocked_receive() {
     for_each_variant(|mut near, _far| {
-        let received = while_asleep(
+        let received = run_blocked_and_wake(
             || near.receiver.recv(&mut [0; 16]),
             |_| near.link.shutdown(),
         );
@@ -239,7 +243,7 @@ fn data_received_before_a_shutdown_is_still_delivered() {
 #[test]
 fn shutdown_wakes_a_blocked_send() {
     for_each_variant(|near, _far| {
-        let kind = while_asleep(|| send_until_error(&near.link), |_| near.link.shutdown());
+        let kind = run_blocked_and_wake(|| send_until_error(&near.link), |_| near.link.shutdown());
         assert_eq!(kind, ErrorKind::BrokenPipe);
         assert_eq!(
             near.link.send_all(b"late").unwrap_err().kind(),
@@ -252,10 +256,11 @@ fn shutdown_wakes_a_blocked_send() {
 #[test]
 fn shutdown_wakes_both_directions_at_once() {
     for_each_variant(|mut near, _far| {
-        let received = while_asleep(
+        let received = run_blocked_and_wake(
             || near.receiver.recv(&mut [0; 16]),
             |_| {
-                let kind = while_asleep(|| send_until_error(&near.link), |_| near.link.shutdown());
+                let kind =
+                    run_blocked_and_wake(|| send_until_error(&near.link), |_| near.link.shutdown());
                 assert_eq!(kind, ErrorKind::BrokenPipe);
             },
         );
@@ -283,14 +288,14 @@ fn peer_close_ends_receiving_and_fails_sending() {
 
 #[test]
 fn signals_do_not_end_a_receive() {
-    interrupting::install();
+    interrupting::install_handler();
     for_each_variant(|mut near, far| {
-        let received = while_asleep(
+        let received = run_blocked_and_wake(
             || near.receiver.recv(&mut [0; 16]),
             |tid| {
-                let before = interrupting::count();
-                interrupting::send(tid);
-                while interrupting::count() == before {
+                let before = interrupting::signal_count();
+                interrupting::interrupt_thread(tid);
+                while interrupting::signal_count() == before {
                     thread::yield_now();
                 }
                 wait_until_asleep(tid);
@@ -301,7 +306,8 @@ fn signals_do_not_end_a_receive() {
     });
 }
 
-/// The kernel would complete an armed request in the first thread, so a second must never wait.
+/// The kernel would complete an armed multishot receive in the first reader thread, so a second
+/// reader thread must never block.
 #[test]
 fn second_reader_thread_gets_data_or_an_error() {
     for_each_variant(|near, mut far| {
@@ -315,9 +321,9 @@ fn second_reader_thread_gets_data_or_an_error() {
 
 #[test]
 fn refused_ring_falls_back_to_plain_sockets_and_reports_the_reason() {
-    let (near, far) = socket_pair();
+    let (near, far) = connect_socket_pair();
     let refusal = io::Error::from_raw_os_error(libc::EPERM);
-    let (near, _) = assemble(near, Some(Err(refusal))).unwrap();
+    let (near, _) = build_link_and_receiver(near, Some(Err(refusal))).unwrap();
     let (far, mut receiver) = open(far, Transport::Plain, ReaderThread::Fixed).unwrap();
     near.send_all(b"data").unwrap();
     assert_eq!(receive_exactly(&mut receiver, 4), b"data");
@@ -342,7 +348,7 @@ fn unknown_transport_is_accepted_in_status_but_not_in_arguments() {
 /// sequence number. The small socket buffer causes short sends and hand-overs.
 #[test]
 fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
-    let expected = Random(1).bytes(12_000_000);
+    let expected = Random(1).next_bytes(12_000_000);
     for_each_variant(|near, mut far| {
         let queue = SendQueue::start(near.link).unwrap();
         let remaining = Mutex::new(expected.as_slice());
@@ -358,7 +364,7 @@ fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
                         }
                         let chunk;
                         (chunk, *remaining) =
-                            remaining.split_at(random.size().min(remaining.len()));
+                            remaining.split_at(random.next_size().min(remaining.len()));
                         queue.append(|pending| pending.extend_from_slice(chunk));
                         drop(remaining);
                         if random.next().is_multiple_of(3) {
@@ -390,7 +396,7 @@ fn queue_sends_delayed_bytes_without_another_flush() {
 
 #[test]
 fn queue_flush_returns_while_the_peer_does_not_read() {
-    let expected = Random(1).bytes(8_000_000);
+    let expected = Random(1).next_bytes(8_000_000);
     for_each_variant(|near, mut far| {
         let queue = SendQueue::start(near.link).unwrap();
         queue.append(|pending| pending.extend_from_slice(&expected));
@@ -411,7 +417,8 @@ fn full_queue_blocks_a_writer_until_it_is_closed() {
         queue.append(|pending| pending.resize(8_000_000, 0));
         queue.flush();
         queue.append(|pending| pending.resize(SEND_QUEUE_BYTES, 0));
-        let pending = while_asleep(|| queue.append(|pending| pending.len()), |_| queue.close());
+        let pending =
+            run_blocked_and_wake(|| queue.append(|pending| pending.len()), |_| queue.close());
         assert_eq!(pending, 0);
         assert!(queue.take_error().is_none());
     });
@@ -427,7 +434,7 @@ fn send_error_closes_the_queue_and_wakes_the_reader() {
             queue.flush();
         };
         assert_eq!(
-            while_asleep(|| near.receiver.recv(&mut [0]), fail_send).unwrap(),
+            run_blocked_and_wake(|| near.receiver.recv(&mut [0]), fail_send).unwrap(),
             0
         );
         assert_eq!(queue.take_error().unwrap().kind(), ErrorKind::BrokenPipe);
@@ -444,24 +451,24 @@ mod interrupting {
 
     static COUNT: AtomicUsize = AtomicUsize::new(0);
 
-    extern "C" fn handle(_signal: libc::c_int) {
+    extern "C" fn count_signal(_signal: libc::c_int) {
         COUNT.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub fn count() -> usize {
+    pub fn signal_count() -> usize {
         COUNT.load(Ordering::SeqCst)
     }
 
-    pub fn install() {
+    pub fn install_handler() {
         // SAFETY: an all-zero sigaction is a valid one: no flags (so no SA_RESTART), empty mask.
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
-        action.sa_sigaction = handle as extern "C" fn(libc::c_int) as libc::sighandler_t;
+        action.sa_sigaction = count_signal as extern "C" fn(libc::c_int) as libc::sighandler_t;
         // SAFETY: `action` is initialised and the handler only touches an atomic.
         let outcome = unsafe { libc::sigaction(libc::SIGUSR1, &action, std::ptr::null_mut()) };
         assert_eq!(outcome, 0);
     }
 
-    pub fn send(tid: i32) {
+    pub fn interrupt_thread(tid: i32) {
         // SAFETY: takes three numbers and no memory; the thread is one of ours.
         let outcome =
             unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), tid, libc::SIGUSR1) };

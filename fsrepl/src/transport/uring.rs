@@ -31,7 +31,8 @@ use std::thread::{self, ThreadId};
 pub(super) struct Ring {
     ring: IoUring,
     can_wait: bool,
-    /// The submission queue holds a request whose buffer is gone. It must never be submitted.
+    /// True if the submission queue holds a request whose buffer is gone. That request must never
+    /// be submitted.
     is_poisoned: bool,
 }
 
@@ -72,7 +73,8 @@ impl Ring {
         let needs_poll = !self.can_wait && !flags.contains(SendFlags::DONTWAIT);
         let flags = flags.bits().cast_signed() | if needs_poll { libc::MSG_DONTWAIT } else { 0 };
         loop {
-            let request = opcode::Send::new(socket(stream), bytes.as_ptr(), request_len(bytes));
+            let request =
+                opcode::Send::new(to_ring_fd(stream), bytes.as_ptr(), clamp_request_len(bytes));
             // SAFETY: the request points into `bytes`, which outlives the call.
             match unsafe { self.execute(stream, request.flags(flags).build()) } {
                 Err(err) if needs_poll && err.kind() == io::ErrorKind::WouldBlock => {
@@ -90,8 +92,8 @@ impl Ring {
             if !self.can_wait {
                 wait_until_ready(stream, PollFlags::IN)?;
             }
-            let len = request_len(buffer);
-            let request = opcode::Recv::new(socket(stream), buffer.as_mut_ptr(), len);
+            let len = clamp_request_len(buffer);
+            let request = opcode::Recv::new(to_ring_fd(stream), buffer.as_mut_ptr(), len);
             // SAFETY: the request points into `buffer`, which is borrowed mutably beyond the call.
             match unsafe { self.execute(stream, request.flags(flags).build()) } {
                 Err(err) if err.kind() == io::ErrorKind::WouldBlock => {}
@@ -114,7 +116,7 @@ impl Ring {
         loop {
             let entered = submit_and_wait(&mut self.ring);
             if let Some(completion) = self.ring.completion().next() {
-                return byte_count(completion.result());
+                return decode_completion_result(completion.result());
             }
             let Err(err) = entered else { continue };
             if !self.ring.submission().is_empty() {
@@ -147,7 +149,7 @@ pub(super) struct MultishotRing {
     /// The thread that made the first call.
     owner: Option<ThreadId>,
     is_armed: bool,
-    /// The stream has ended or failed.
+    /// True once the TCP stream has ended or failed.
     is_finished: bool,
 }
 
@@ -184,9 +186,9 @@ impl MultishotRing {
         }
         // SAFETY: the buffer is revoked below, while it is still borrowed. Only this thread can
         // run the request, so the kernel cannot be using the buffer at that point.
-        unsafe { self.slot.provide(buffer) };
+        unsafe { self.slot.provide_buffer(buffer) };
         let result = self.wait_for_data(stream);
-        self.slot.revoke();
+        self.slot.revoke_buffer();
         // Only a completion with data is certain to have consumed the slot.
         self.is_finished = !matches!(result, Ok(1..));
         result
@@ -209,7 +211,7 @@ impl MultishotRing {
         let mut may_rearm = true;
         loop {
             if !self.is_armed {
-                let request = opcode::RecvMulti::new(socket(stream), BUFFER_GROUP).build();
+                let request = opcode::RecvMulti::new(to_ring_fd(stream), BUFFER_GROUP).build();
                 // SAFETY: the request contains no pointer; it takes its buffers from the slot.
                 unsafe { self.ring.submission().push(&request) }
                     .expect("the queue is empty while no request is armed");
@@ -225,7 +227,7 @@ impl MultishotRing {
             match first {
                 // The kernel may post the end of the previous call's request late.
                 Some(result) if result == -libc::ENOBUFS && may_rearm => may_rearm = false,
-                Some(result) => return byte_count(result),
+                Some(result) => return decode_completion_result(result),
                 None => entered?,
             }
         }
@@ -263,9 +265,9 @@ impl BufferSlot {
     /// Offers `buffer` to the kernel. The previous buffer must have been consumed.
     ///
     /// # Safety
-    /// `buffer` must stay valid and unused until [`BufferSlot::revoke`] is called.
-    unsafe fn provide(&mut self, buffer: &mut [u8]) {
-        self.set(buffer.as_mut_ptr() as u64, request_len(buffer));
+    /// `buffer` must stay valid and unused until [`BufferSlot::revoke_buffer`] is called.
+    unsafe fn provide_buffer(&mut self, buffer: &mut [u8]) {
+        self.set_entry(buffer.as_mut_ptr() as u64, clamp_request_len(buffer));
         self.tail = self.tail.wrapping_add(1);
         // SAFETY: the tail is an aligned `u16` inside the mapping, which the kernel only reads.
         let tail =
@@ -274,11 +276,11 @@ impl BufferSlot {
     }
 
     /// Clears the entry, so that the kernel cannot reach a buffer that it has not consumed.
-    fn revoke(&mut self) {
-        self.set(0, 0);
+    fn revoke_buffer(&mut self) {
+        self.set_entry(0, 0);
     }
 
-    fn set(&mut self, address: u64, len: u32) {
+    fn set_entry(&mut self, address: u64, len: u32) {
         // SAFETY: the mapping is valid and zero-initialised. The kernel reads it only while this
         // thread is inside `io_uring_enter`.
         let entry = unsafe { self.entry.as_mut() };
@@ -318,16 +320,16 @@ fn wait_until_ready(stream: &TcpStream, events: PollFlags) -> io::Result<()> {
     Ok(())
 }
 
-fn socket(stream: &TcpStream) -> Fd {
+fn to_ring_fd(stream: &TcpStream) -> Fd {
     Fd(stream.as_raw_fd())
 }
 
 /// Completions report lengths as `i32`, which limits the size of one request.
-fn request_len(buffer: &[u8]) -> u32 {
+fn clamp_request_len(buffer: &[u8]) -> u32 {
     buffer.len().min(RING_REQUEST) as u32
 }
 
 /// Converts a completion's result, a byte count or a negated errno.
-fn byte_count(result: i32) -> io::Result<usize> {
+fn decode_completion_result(result: i32) -> io::Result<usize> {
     usize::try_from(result).map_err(|_| io::Error::from_raw_os_error(-result))
 }

@@ -1,7 +1,9 @@
 //! Content comparison by block digests. Each round covers many chunks. The next round is queried
 //! while the current one is read locally, so both nodes read at the same time.
 
-use super::{Difference, DifferenceKind, Verifier, VerifyError, differences, invalid_response};
+use super::{
+    Difference, DifferenceKind, Verifier, VerifyError, differences, invalid_response_error,
+};
 use crate::id::ObjectId;
 use crate::limits::{
     COMPARE_BLOCK, COMPARE_FINE, RESYNC_CHUNK, RESYNC_ROUND, RESYNC_ROUND_BYTES, VERIFY_HOLE,
@@ -26,7 +28,8 @@ struct ChunkSource {
     open: Option<(Arc<OpenObject>, u64, u64)>,
 }
 
-/// The content comparison of a batch, with its first round already queried.
+/// The content comparison of a batch of files. The secondary's digests for the first round have
+/// already been requested.
 pub(super) struct ContentComparison {
     chunks: ChunkSource,
     next: Option<(u64, Vec<Chunk>)>,
@@ -35,19 +38,20 @@ pub(super) struct ContentComparison {
 /// Returns true if two blocks of `length` bytes read the same to an application. A hole is equal to
 /// a block of zeros.
 fn blocks_match(local: &Digest, remote: &Digest, length: usize) -> bool {
-    let zeros =
-        |digest: &Digest| *digest == HOLE || *digest == digest::block_digest(&vec![0; length]);
+    let zeros = |digest: &Digest| {
+        *digest == HOLE || *digest == digest::compute_block_digest(&vec![0; length])
+    };
     local == remote || (*local == HOLE || *remote == HOLE) && zeros(local) && zeros(remote)
 }
 
 impl Verifier<'_> {
-    /// Queries the first round of the content of `files`.
-    pub(super) fn begin_content(
+    /// Requests the secondary's digests for the first round of chunks of `files`.
+    pub(super) fn begin_content_comparison(
         &mut self,
         files: VecDeque<ObjectId>,
     ) -> Result<ContentComparison, VerifyError> {
         let mut chunks = ChunkSource { files, open: None };
-        let next = self.query_round(&mut chunks)?;
+        let next = self.request_digest_round(&mut chunks)?;
         Ok(ContentComparison { chunks, next })
     }
 
@@ -61,7 +65,7 @@ impl Verifier<'_> {
             mut next,
         } = content;
         while let Some((number, round)) = next {
-            next = self.query_round(&mut chunks)?;
+            next = self.request_digest_round(&mut chunks)?;
             let mut suspects: Vec<(ObjectId, u64)> = Vec::new();
             let mut bytes = 0;
             let local_digests = round
@@ -69,10 +73,10 @@ impl Verifier<'_> {
                 .map(|chunk| self.read_local_digests(*chunk, COMPARE_BLOCK))
                 .collect::<Result<Vec<_>, _>>()?;
             let QueryResult::Blocks(remote) = self.wait_for_response(number)? else {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             };
             if remote.len() != round.len() {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             }
             for ((chunk, local_digests), (size, remote)) in
                 round.iter().zip(local_digests).zip(remote)
@@ -83,7 +87,7 @@ impl Verifier<'_> {
                 };
                 let suspect = |position: u64| (chunk.0, position);
                 suspects.extend(
-                    differing_blocks(
+                    find_differing_blocks(
                         chunk.1,
                         (local_size, &local_digests),
                         (size, &remote),
@@ -99,8 +103,9 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Queries as many chunks as fit into one round. Returns `None` if none remain.
-    fn query_round(
+    /// Requests the secondary's digests for as many chunks as fit into one round. Returns `None` if
+    /// no chunks remain.
+    fn request_digest_round(
         &mut self,
         chunks: &mut ChunkSource,
     ) -> Result<Option<(u64, Vec<Chunk>)>, VerifyError> {
@@ -147,7 +152,7 @@ impl Verifier<'_> {
                 continue;
             }
             let (id, from) = (file.id, *position);
-            let data = sys::next_data(&**file, from)
+            let data = sys::find_next_data(&**file, from)
                 .ok()
                 .flatten()
                 .unwrap_or(*size)
@@ -156,7 +161,7 @@ impl Verifier<'_> {
                 // Find out where the secondary's data begins, which may be inside the local hole.
                 let number = self.send_query(QueryRequest::Data(id, from))?;
                 let QueryResult::Data(remote) = self.wait_for_response(number)? else {
-                    return Err(invalid_response());
+                    return Err(invalid_response_error());
                 };
                 let next = remote.unwrap_or(u64::MAX).clamp(from, data);
                 let next = next - next % COMPARE_BLOCK as u64;
@@ -187,15 +192,24 @@ impl Verifier<'_> {
         let direct = self.options.direct;
         let reader = Reader::new(file.as_fd(), direct).map_err(|err| match direct {
             true => VerifyError::DirectIoUnsupported("this node's file system"),
-            false => VerifyError::Local(differences::object_path(self.replicated_dir, id), err),
+            false => VerifyError::Local(
+                differences::resolve_object_path(self.replicated_dir, id),
+                err,
+            ),
         })?;
-        let local_error =
-            |err| VerifyError::Local(differences::object_path(self.replicated_dir, id), err);
+        let local_error = |err| {
+            VerifyError::Local(
+                differences::resolve_object_path(self.replicated_dir, id),
+                err,
+            )
+        };
         let size = rustix::fs::fstat(&*file).map_err(local_error)?.st_size as u64;
         let length = u64::from(length).min(size.saturating_sub(offset));
         Ok(Some((
             size,
-            reader.digests(offset, length, block).map_err(local_error)?,
+            reader
+                .compute_range_digests(offset, length, block)
+                .map_err(local_error)?,
         )))
     }
 
@@ -223,17 +237,17 @@ impl Verifier<'_> {
         self.progress.rechecked.fetch_add(1, Relaxed);
         let replicated_dir = self.replicated_dir;
         let guard = replicated_dir.objects.locks.lock_one(id);
-        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_local(id) {
+        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_excluded(id) {
             return Ok(());
         }
         let chunks: Vec<Chunk> = blocks
             .iter()
             .map(|position| (id, *position, COMPARE_BLOCK as u32))
             .collect();
-        let remote = self.remote_digests(self.options.direct, &chunks)?;
+        let remote = self.fetch_remote_digests(self.options.direct, &chunks)?;
         if self.options.direct && remote.iter().any(|(size, _)| *size == digest::UNKNOWN_SIZE) {
             // Distinguish an unreadable file from missing support for direct I/O.
-            let cached = self.remote_digests(false, &chunks)?;
+            let cached = self.fetch_remote_digests(false, &chunks)?;
             if cached.iter().any(|(size, _)| *size != digest::UNKNOWN_SIZE) {
                 return Err(VerifyError::DirectIoUnsupported(
                     "the secondary's file system",
@@ -247,7 +261,7 @@ impl Verifier<'_> {
             else {
                 return Ok(());
             };
-            let fine = differing_blocks(
+            let fine = find_differing_blocks(
                 chunk.1,
                 (local_size, &local_digests),
                 (size, &remote),
@@ -261,7 +275,7 @@ impl Verifier<'_> {
         drop(guard);
         // A file that is missing entirely is reported by name.
         if !ranges.is_empty() && !self.absent.contains(id) && !self.is_excluded(id) {
-            let path = differences::object_path(replicated_dir, id);
+            let path = differences::resolve_object_path(replicated_dir, id);
             self.record_difference(
                 id,
                 Difference {
@@ -275,7 +289,11 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    fn remote_digests(&mut self, direct: bool, chunks: &[Chunk]) -> Result<Digests, VerifyError> {
+    fn fetch_remote_digests(
+        &mut self,
+        direct: bool,
+        chunks: &[Chunk],
+    ) -> Result<Digests, VerifyError> {
         let number = self.send_query(QueryRequest::Blocks {
             direct,
             block: COMPARE_FINE as u32,
@@ -283,20 +301,20 @@ impl Verifier<'_> {
         })?;
         match self.wait_for_response(number)? {
             QueryResult::Blocks(digests) if digests.len() == chunks.len() => Ok(digests),
-            _ => Err(invalid_response()),
+            _ => Err(invalid_response_error()),
         }
     }
 }
 
 /// Returns the offsets of the blocks of the local file that differ on the secondary, given each
 /// node's file size and digests for a chunk.
-fn differing_blocks(
+fn find_differing_blocks(
     offset: u64,
     (local_size, local_digests): (u64, &[Digest]),
     (size, remote): (u64, &[u8]),
     block: usize,
 ) -> Vec<u64> {
-    let mut theirs = digest::unpack(remote).into_iter();
+    let mut theirs = digest::unpack_digests(remote).into_iter();
     let mut differing = Vec::new();
     for (number, local_digests) in local_digests.iter().enumerate() {
         let position = offset + (number * block) as u64;

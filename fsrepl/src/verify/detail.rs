@@ -1,7 +1,7 @@
 //! Collects everything about an object except its content. The primary and the secondary run the
 //! same code.
 
-use crate::apply::{Exclude, META_DIR, read_directory, xattr_names};
+use crate::apply::{Exclude, META_DIR, list_xattr_names, read_directory};
 use crate::id::ObjectId;
 use crate::limits::{RESYNC_ROUND, VERIFY_NAMES, VERIFY_RESPONSE_BYTES};
 use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime};
@@ -16,38 +16,38 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 
 /// Returns the truncated digest of a value.
-fn short_digest(value: &[u8]) -> [u8; 16] {
-    digest::block_digest(value)
+fn compute_short_digest(value: &[u8]) -> [u8; 16] {
+    digest::compute_block_digest(value)
 }
 
 /// A summary of the entries of a directory.
 #[derive(Default)]
 pub struct Listing {
     count: usize,
-    /// An entry has no object ID, which means that it was created out of band.
+    /// True if an entry has no object ID, which means that it was created out of band.
     pub has_unknown: bool,
 }
 
 /// Returns the details of an object and a summary of its entries. Names that match `exclude` are
 /// omitted. The caller holds the object's lock if it needs a consistent view.
-pub fn object_details(
+pub fn read_object_details(
     objects: &Objects,
     id: ObjectId,
     exclude: &Exclude,
 ) -> Sys<(ObjectDetails, Listing)> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let object = objects.open_for_reading(id)?;
     let mut stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
     if stat.st_nlink == 0 {
         return Err(Errno::STALE);
     }
-    objects.times.overlay(id, &mut stat);
+    objects.times.apply_pending_mtime(id, &mut stat);
     let kind = Kind::from_mode(stat.st_mode);
     let mut xattrs = Vec::new();
-    for name in xattr_names(object.as_fd())? {
+    for name in list_xattr_names(object.as_fd())? {
         xattrs.push((
             Bytes::from(name.to_bytes().to_vec()),
-            xattr_digest(object.as_fd(), &name)?,
+            compute_xattr_digest(object.as_fd(), &name)?,
         ));
     }
     xattrs.sort_unstable();
@@ -59,12 +59,12 @@ pub fn object_details(
     };
     let (names, listing) = match kind {
         Kind::Directory => {
-            let entries = sorted_entries(objects, &object, exclude)?;
+            let entries = read_sorted_entries(objects, &object, exclude)?;
             let listing = Listing {
                 count: entries.len(),
                 has_unknown: entries.iter().any(|(_, id)| id.0 == 0),
             };
-            (Some(entries_digest(&entries)), listing)
+            (Some(compute_entries_digest(&entries)), listing)
         }
         _ => (None, Listing::default()),
     };
@@ -82,7 +82,7 @@ pub fn object_details(
         target,
         xattrs,
         flags: if matches!(kind, Kind::File | Kind::Directory) {
-            flags::get(&object)
+            flags::get_flags(&object)
         } else {
             None
         },
@@ -91,12 +91,12 @@ pub fn object_details(
     Ok((detail, listing))
 }
 
-fn xattr_digest(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
+fn compute_xattr_digest(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
     loop {
         let size = sys::get_xattr(fd, name, &mut [])?;
         let mut value = vec![0; size];
         match sys::get_xattr(fd, name, &mut value) {
-            Ok(got) => return Ok(short_digest(&value[..got])),
+            Ok(got) => return Ok(compute_short_digest(&value[..got])),
             // The value grew between the two calls.
             Err(Errno::RANGE) => {}
             Err(err) => return Err(err),
@@ -106,7 +106,7 @@ fn xattr_digest(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
 
 /// Returns the entries of a directory with their object IDs, sorted by name. An object that is not
 /// in the table has ID 0.
-pub fn sorted_entries(
+pub fn read_sorted_entries(
     objects: &Objects,
     dir: &Arc<OpenObject>,
     exclude: &Exclude,
@@ -114,12 +114,12 @@ pub fn sorted_entries(
     let mut names = Vec::new();
     for entry in read_directory(dir)? {
         if dir.id == ObjectId::ROOT && entry.name == META_DIR
-            || exclude.matches(dir.as_fd(), &entry.name)
+            || exclude.is_entry_excluded(dir.as_fd(), &entry.name)
         {
             continue;
         }
         let path = CString::new(entry.name.as_bytes()).map_err(|_| Errno::INVAL)?;
-        let id = entry_id(objects, dir.as_fd(), &path, entry.inode);
+        let id = find_entry_id(objects, dir.as_fd(), &path, entry.inode);
         names.push((Bytes::from(entry.name.as_bytes().to_vec()), id));
     }
     names.sort_unstable();
@@ -128,7 +128,7 @@ pub fn sorted_entries(
 
 /// Returns the object ID of an entry, or 0 if it has none. The file handle is compared too, because
 /// inode numbers are reused.
-fn entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
+fn find_entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> ObjectId {
     let has_same_handle = |id: &ObjectId| {
         let handle = sys::name_to_handle(dir, name);
         handle.is_ok_and(|handle| {
@@ -140,12 +140,12 @@ fn entry_id(objects: &Objects, dir: BorrowedFd<'_>, name: &CStr, inode: u64) -> 
     };
     objects
         .table
-        .by_inode(inode)
+        .find_by_inode(inode)
         .filter(has_same_handle)
         .unwrap_or(ObjectId(0))
 }
 
-fn entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
+fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     let mut hash = blake3::Hasher::new();
     for (name, id) in entries {
         hash.update(&(name.len() as u64).to_le_bytes())
@@ -159,15 +159,17 @@ fn entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
 
 /// Builds the secondary's response to `Details`. It covers as many objects as fit, and at least
 /// one.
-pub fn details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
+pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
     let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
     for id in ids.iter().take(RESYNC_ROUND) {
         // Take the lock, because a lazy modification time that is being written is briefly neither
         // in memory nor on disk.
         let guard = objects.locks.lock_one(*id);
-        let found = object_details(objects, *id, &Exclude::default()).ok();
+        let found = read_object_details(objects, *id, &Exclude::default()).ok();
         drop(guard);
-        bytes += found.as_ref().map_or(1, |(detail, _)| encoded_size(detail));
+        bytes += found
+            .as_ref()
+            .map_or(1, |(detail, _)| estimate_encoded_size(detail));
         names += found.as_ref().map_or(0, |(_, listing)| listing.count);
         results.push(found.map(|(detail, _)| detail));
         if bytes >= VERIFY_RESPONSE_BYTES || names >= VERIFY_NAMES {
@@ -177,19 +179,19 @@ pub fn details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<Objec
     results
 }
 
-fn encoded_size(detail: &ObjectDetails) -> usize {
+fn estimate_encoded_size(detail: &ObjectDetails) -> usize {
     let xattrs: usize = detail.xattrs.iter().map(|(name, _)| name.len() + 24).sum();
     128 + xattrs + detail.target.as_ref().map_or(0, |target| target.len())
 }
 
 /// Builds the secondary's response to `Entries`.
-pub fn entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
-    credentials::as_root();
+pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
+    credentials::switch_to_root();
     let object = objects
         .open_for_reading(dir)
         .ok()
         .filter(|object| object.kind == Kind::Directory)?;
-    let all = sorted_entries(objects, &object, &Exclude::default()).ok()?;
+    let all = read_sorted_entries(objects, &object, &Exclude::default()).ok()?;
     let rest = all
         .into_iter()
         .skip_while(|(name, _)| !after.is_empty() && name[..] <= *after);
@@ -207,18 +209,18 @@ pub fn entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Optio
 }
 
 /// Builds the secondary's response to `Data`.
-pub fn data_response(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
-    credentials::as_root();
+pub fn build_data_response(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
+    credentials::switch_to_root();
     let object = objects
         .open_for_reading(id)
         .ok()
         .filter(|object| object.kind == Kind::File)?;
-    sys::next_data(&*object, from).ok().flatten()
+    sys::find_next_data(&*object, from).ok().flatten()
 }
 
 /// Returns the names of the attributes in which two details of one object differ. Directory entries
 /// are not compared.
-pub fn differing_attributes(local: &ObjectDetails, remote: &ObjectDetails) -> Vec<String> {
+pub fn list_differing_attributes(local: &ObjectDetails, remote: &ObjectDetails) -> Vec<String> {
     let mut attributes = Vec::new();
     let mut note = |differs: bool, label: &str| {
         if differs {

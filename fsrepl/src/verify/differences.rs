@@ -90,19 +90,20 @@ impl BoundedSelection {
     const ENTRY_BYTES: usize = 13;
 
     fn add_object(&mut self, id: ObjectId) {
-        if !self.selection.objects.contains(&id) && self.reserve(Self::ENTRY_BYTES) {
+        if !self.selection.objects.contains(&id) && self.reserve_request_bytes(Self::ENTRY_BYTES) {
             self.selection.objects.insert(id);
         }
     }
 
     fn add_name(&mut self, dir: ObjectId, name: &[u8]) {
-        if self.reserve(Self::ENTRY_BYTES + name.len()) {
+        if self.reserve_request_bytes(Self::ENTRY_BYTES + name.len()) {
             self.selection.names.push((dir, Bytes::from(name)));
         }
     }
 
-    /// Returns false if the lists are full. The whole replica is selected from then on.
-    fn reserve(&mut self, bytes: usize) -> bool {
+    /// Reserves `bytes` in the request. Returns false if they do not fit; the whole replica is then
+    /// selected instead of individual objects.
+    fn reserve_request_bytes(&mut self, bytes: usize) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         if self.bytes > VERIFY_SELECTION_BYTES {
             self.selection = Selection {
@@ -148,14 +149,16 @@ impl Differences {
                 .ranges
                 .iter()
                 .for_each(|range| append_range(&mut last.ranges, *range));
-            return self.mark_content(id, &difference.ranges);
+            return self.mark_content_for_repair(id, &difference.ranges);
         }
         match difference.kind {
             DifferenceKind::Missing | DifferenceKind::Extra | DifferenceKind::Replaced => {
-                self.mark(RegionKey::object(Aspect::Entries, id))
+                self.mark_region_for_repair(RegionKey::for_object(Aspect::Entries, id))
             }
-            DifferenceKind::Attributes => self.mark(RegionKey::object(Aspect::Attrs, id)),
-            DifferenceKind::Content => self.mark_content(id, &difference.ranges.clone()),
+            DifferenceKind::Attributes => {
+                self.mark_region_for_repair(RegionKey::for_object(Aspect::Attrs, id))
+            }
+            DifferenceKind::Content => self.mark_content_for_repair(id, &difference.ranges.clone()),
         }
         self.count += 1;
         self.objects.insert(id);
@@ -181,13 +184,14 @@ impl Differences {
         }
     }
 
-    /// Selects both versions of an object for preservation.
+    /// Selects both nodes' versions of an object for the conflict copy that precedes a repair.
     pub fn select_object(&mut self, id: ObjectId) {
         self.on_primary.add_object(id);
         self.on_secondary.add_object(id);
     }
 
-    /// Selects a directory entry for preservation, on each side that has it.
+    /// Selects a directory entry for the conflict copy that precedes a repair, on each side that
+    /// has it.
     pub fn select_name(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
         if kind != DifferenceKind::Extra {
             self.on_primary.add_name(dir, name);
@@ -208,20 +212,20 @@ impl Differences {
     /// Marks every aspect of an object for repair. Used for the object behind a missing name, which
     /// must be sent again.
     pub fn mark_for_resend(&mut self, id: ObjectId) {
-        self.mark(RegionKey::object(Aspect::Content, id));
-        self.mark(RegionKey::object(Aspect::Attrs, id));
-        self.mark(RegionKey::object(Aspect::Entries, id));
+        self.mark_region_for_repair(RegionKey::for_object(Aspect::Content, id));
+        self.mark_region_for_repair(RegionKey::for_object(Aspect::Attrs, id));
+        self.mark_region_for_repair(RegionKey::for_object(Aspect::Entries, id));
     }
 
-    fn mark_content(&mut self, id: ObjectId, ranges: &[(u64, u64)]) {
+    fn mark_content_for_repair(&mut self, id: ObjectId, ranges: &[(u64, u64)]) {
         for (from, length) in ranges {
             let last = (from + length.saturating_sub(1)) / ACTIVITY_LOG_EXTENT;
             (from / ACTIVITY_LOG_EXTENT..=last)
-                .for_each(|extent| self.mark(RegionKey::extent(id, extent)));
+                .for_each(|extent| self.mark_region_for_repair(RegionKey::for_extent(id, extent)));
         }
     }
 
-    fn mark(&mut self, key: RegionKey) {
+    fn mark_region_for_repair(&mut self, key: RegionKey) {
         if self.keys.len() < VERIFY_MARKS {
             self.keys.insert(key);
         }
@@ -233,12 +237,15 @@ impl Differences {
         if self.keys.len() < VERIFY_MARKS {
             return self.keys.iter().copied().collect();
         }
-        Aspect::ALL.into_iter().map(RegionKey::all).collect()
+        Aspect::ALL
+            .into_iter()
+            .map(RegionKey::for_all_objects)
+            .collect()
     }
 
     /// Returns the objects to compare again after a repair. Only the first ones are returned if
     /// there are many.
-    pub fn objects(&self) -> Vec<ObjectId> {
+    pub fn objects_to_recheck(&self) -> Vec<ObjectId> {
         self.objects.iter().copied().collect()
     }
 }
@@ -258,14 +265,14 @@ fn append_range(ranges: &mut Vec<(u64, u64)>, (from, length): (u64, u64)) {
 
 /// Returns the object's path from the root of the replicated directory, or its ID if the path
 /// cannot be determined.
-pub fn object_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> String {
-    credentials::as_root();
+pub fn resolve_object_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> String {
+    credentials::switch_to_root();
     let objects = &replicated_dir.objects;
     let found = objects
         .table
         .with_entry(id, |entry| (entry.kind, entry.parent, entry.inode));
     let path = found.and_then(|(kind, parent, inode)| match kind {
-        Kind::Directory => directory_path(replicated_dir, id),
+        Kind::Directory => resolve_directory_path(replicated_dir, id),
         _ => {
             let dir = objects
                 .open_for_reading(parent)
@@ -277,7 +284,7 @@ pub fn object_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> String {
                 .find(|entry| entry.inode == inode)?
                 .name;
             Some(join_path(
-                &directory_path(replicated_dir, parent)?,
+                &resolve_directory_path(replicated_dir, parent)?,
                 &name.to_string_lossy(),
             ))
         }
@@ -286,9 +293,9 @@ pub fn object_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> String {
 }
 
 /// Returns the path of `name` in `dir`.
-pub fn entry_path(replicated_dir: &ReplicatedDir, dir: ObjectId, name: &[u8]) -> String {
+pub fn resolve_entry_path(replicated_dir: &ReplicatedDir, dir: ObjectId, name: &[u8]) -> String {
     let dir_path =
-        directory_path(replicated_dir, dir).unwrap_or_else(|| format!("directory {dir}"));
+        resolve_directory_path(replicated_dir, dir).unwrap_or_else(|| format!("directory {dir}"));
     join_path(&dir_path, &String::from_utf8_lossy(name))
 }
 
@@ -302,7 +309,7 @@ fn join_path(dir: &str, name: &str) -> String {
 
 /// Returns the path of a directory as the kernel reports it on the private mount, whose root is the
 /// replicated directory.
-fn directory_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> Option<String> {
+fn resolve_directory_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> Option<String> {
     if id == ObjectId::ROOT {
         return Some("/".into());
     }
@@ -323,7 +330,7 @@ fn directory_path(replicated_dir: &ReplicatedDir, id: ObjectId) -> Option<String
 mod tests {
     use super::*;
 
-    fn content(path: &str, ranges: &[(u64, u64)]) -> Difference {
+    fn build_content_difference(path: &str, ranges: &[(u64, u64)]) -> Difference {
         Difference {
             path: path.into(),
             kind: DifferenceKind::Content,
@@ -335,24 +342,27 @@ mod tests {
     #[test]
     fn ranges_merge_and_each_extent_is_marked_once() {
         let mut found = Differences::default();
-        found.record(ObjectId(20), content("/a", &[(0, 4096), (4096, 4096)]));
         found.record(
             ObjectId(20),
-            content("/a", &[(8192, 4096), (9 << 20, 4096)]),
+            build_content_difference("/a", &[(0, 4096), (4096, 4096)]),
+        );
+        found.record(
+            ObjectId(20),
+            build_content_difference("/a", &[(8192, 4096), (9 << 20, 4096)]),
         );
         found.record(
             ObjectId(21),
             Difference {
                 kind: DifferenceKind::Extra,
-                ..content("/x", &[])
+                ..build_content_difference("/x", &[])
             },
         );
         assert_eq!(found.count, 2);
         assert_eq!(found.listed[0].ranges, [(0, 12288), (9 << 20, 4096)]);
         let marks = [
-            RegionKey::extent(ObjectId(20), 0),
-            RegionKey::extent(ObjectId(20), 2),
-            RegionKey::object(Aspect::Entries, ObjectId(21)),
+            RegionKey::for_extent(ObjectId(20), 0),
+            RegionKey::for_extent(ObjectId(20), 2),
+            RegionKey::for_object(Aspect::Entries, ObjectId(21)),
         ];
         assert_eq!(
             found.repair_regions().into_iter().collect::<BTreeSet<_>>(),
@@ -383,12 +393,15 @@ mod tests {
                 ObjectId(100 + id),
                 Difference {
                     kind: DifferenceKind::Extra,
-                    ..content("/x", &[])
+                    ..build_content_difference("/x", &[])
                 },
             )
         });
         assert_eq!(found.count, VERIFY_MARKS as u64 + 5);
         assert_eq!(found.listed.len(), VERIFY_LISTED);
-        assert_eq!(found.repair_regions(), Aspect::ALL.map(RegionKey::all));
+        assert_eq!(
+            found.repair_regions(),
+            Aspect::ALL.map(RegionKey::for_all_objects)
+        );
     }
 }

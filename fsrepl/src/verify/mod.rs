@@ -16,8 +16,8 @@ mod differences;
 #[cfg(test)]
 mod tests;
 
-pub use detail::{data_response, details_response, entries_response};
-pub(crate) use differences::object_path as place_of;
+pub use detail::{build_data_response, build_details_response, build_entries_response};
+pub(crate) use differences::resolve_object_path as place_of;
 pub use differences::{Difference, DifferenceKind, Differences, Side};
 
 use crate::apply::ReplicatedDir;
@@ -29,7 +29,7 @@ use crate::op::{
 };
 use crate::resync::{BulkChannel, ResyncStream};
 use crate::sys::Sys;
-use detail::{object_details, sorted_entries};
+use detail::{read_object_details, read_sorted_entries};
 use rustix::fd::AsFd;
 use rustix::io::Errno;
 use std::cmp::Ordering;
@@ -78,20 +78,20 @@ impl Default for VerifyProgress {
 
 impl VerifyProgress {
     /// Returns the elapsed time in seconds.
-    pub fn seconds(&self) -> f64 {
+    pub fn elapsed_seconds(&self) -> f64 {
         self.began.elapsed().as_secs_f64().max(0.001)
     }
 
     /// Returns the average comparison rate in bytes per second.
-    pub fn rate(&self) -> u64 {
-        (self.bytes.load(Relaxed) as f64 / self.seconds()) as u64
+    pub fn bytes_per_second(&self) -> u64 {
+        (self.bytes.load(Relaxed) as f64 / self.elapsed_seconds()) as u64
     }
 
     /// Estimates the remaining time in seconds from the objects compared so far. Returns `None`
     /// until the first ones are done.
-    pub fn eta(&self) -> Option<f64> {
+    pub fn estimate_remaining_seconds(&self) -> Option<f64> {
         let (all, done) = (self.objects.0.load(Relaxed), self.objects.1.load(Relaxed));
-        (done > 0).then(|| self.seconds() * all.saturating_sub(done) as f64 / done as f64)
+        (done > 0).then(|| self.elapsed_seconds() * all.saturating_sub(done) as f64 / done as f64)
     }
 }
 
@@ -199,7 +199,7 @@ impl<'a> Verifier<'a> {
             }
         }
         self.finish_batch(pending)?;
-        self.report_absent();
+        self.report_absent_objects();
         Ok(self.found)
     }
 
@@ -221,7 +221,7 @@ impl<'a> Verifier<'a> {
             self.advance_pipeline(&mut pending, batch)?;
         }
         self.finish_batch(pending)?;
-        self.report_absent();
+        self.report_absent_objects();
         Ok(self.found)
     }
 
@@ -232,7 +232,7 @@ impl<'a> Verifier<'a> {
     ) -> Result<Option<Preserved>, VerifyError> {
         let number = self.send_query(QueryRequest::Preserve(selection.clone()))?;
         let QueryResult::Preserved(copy) = self.wait_for_response(number)? else {
-            return Err(invalid_response());
+            return Err(invalid_response_error());
         };
         copy.map_err(|err| VerifyError::Preserve(Side::Secondary, err))
     }
@@ -249,12 +249,12 @@ impl<'a> Verifier<'a> {
     }
 
     fn start_batch(&mut self, batch: &[(ObjectId, Kind)]) -> Result<PendingDetails, VerifyError> {
-        crate::objects::credentials::as_root();
+        crate::objects::credentials::switch_to_root();
         self.check_stopped()?;
         let objects = &self.replicated_dir.objects;
         let mirrored: Vec<_> = batch
             .iter()
-            .filter(|(id, _)| !objects.table.is_local(*id) && !objects.is_orphan(*id))
+            .filter(|(id, _)| !objects.table.is_excluded(*id) && !objects.is_orphan(*id))
             .copied()
             .collect();
         let remaining: Vec<ObjectId> = mirrored.iter().map(|(id, _)| *id).collect();
@@ -267,7 +267,7 @@ impl<'a> Verifier<'a> {
             .iter()
             .filter(|(_, kind)| *kind == Kind::File)
             .map(|(id, _)| *id);
-        let content = self.begin_content(files.collect())?;
+        let content = self.begin_content_comparison(files.collect())?;
         Ok(PendingDetails {
             count: batch.len() as u64,
             remaining,
@@ -292,18 +292,21 @@ impl<'a> Verifier<'a> {
                 Some(query_number) => query_number,
                 None => self.send_query(QueryRequest::Details(remaining.clone()))?,
             };
-            let local: Vec<_> = remaining.iter().map(|id| self.local_details(*id)).collect();
+            let local: Vec<_> = remaining
+                .iter()
+                .map(|id| self.read_local_details(*id))
+                .collect();
             let QueryResult::Details(remote) = self.wait_for_response(query_number)? else {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             };
             if remote.is_empty() || remote.len() > remaining.len() {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             }
             for ((id, local), remote) in remaining.iter().zip(local).zip(&remote) {
                 // An object that no longer exists locally is skipped. Its name is compared with its
                 // directory.
                 if local?.is_some_and(|local| remote.as_ref() != Some(&local)) {
-                    self.recheck(*id)?;
+                    self.recheck_object(*id)?;
                 }
             }
             remaining.drain(..remote.len());
@@ -314,9 +317,9 @@ impl<'a> Verifier<'a> {
     }
 
     /// Returns the local details of an object, or `None` if it no longer exists.
-    fn local_details(&self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
+    fn read_local_details(&self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
         let replicated_dir = self.replicated_dir;
-        match object_details(&replicated_dir.objects, id, &replicated_dir.exclude) {
+        match read_object_details(&replicated_dir.objects, id, &replicated_dir.exclude) {
             // Equal digests prove nothing about entries without an ID. Omitting the digest makes
             // the caller compare the entries one by one.
             Ok((detail, listing)) if listing.has_unknown => Ok(Some(ObjectDetails {
@@ -333,7 +336,7 @@ impl<'a> Verifier<'a> {
             Ok(value) => Ok(Some(value)),
             Err(Errno::STALE | Errno::NOENT) => Ok(None),
             Err(err) => Err(VerifyError::Local(
-                differences::object_path(self.replicated_dir, id),
+                differences::resolve_object_path(self.replicated_dir, id),
                 err,
             )),
         }
@@ -341,21 +344,24 @@ impl<'a> Verifier<'a> {
 
     /// Rechecks a suspect object under its lock, after everything sent so far has been applied. Any
     /// remaining difference is real.
-    fn recheck(&mut self, id: ObjectId) -> Result<(), VerifyError> {
+    fn recheck_object(&mut self, id: ObjectId) -> Result<(), VerifyError> {
         self.progress.rechecked.fetch_add(1, Relaxed);
         let replicated_dir = self.replicated_dir;
         let guard = replicated_dir.objects.locks.lock_one(id);
-        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_local(id) {
+        if replicated_dir.objects.is_orphan(id) || replicated_dir.objects.table.is_excluded(id) {
             return Ok(());
         }
-        let Some(local) = self.local_details(id)? else {
+        let Some(local) = self.read_local_details(id)? else {
             return Ok(());
         };
         let number = self.send_query(QueryRequest::Details(vec![id]))?;
         let QueryResult::Details(remote) = self.wait_for_response(number)? else {
-            return Err(invalid_response());
+            return Err(invalid_response_error());
         };
-        let remote = remote.into_iter().next().ok_or_else(invalid_response)?;
+        let remote = remote
+            .into_iter()
+            .next()
+            .ok_or_else(invalid_response_error)?;
         if self.is_excluded(id) {
             return Ok(());
         }
@@ -367,9 +373,9 @@ impl<'a> Verifier<'a> {
             self.compare_entries(id)?;
         }
         drop(guard);
-        let attributes = detail::differing_attributes(&local, &remote);
+        let attributes = detail::list_differing_attributes(&local, &remote);
         if !attributes.is_empty() {
-            let path = differences::object_path(replicated_dir, id);
+            let path = differences::resolve_object_path(replicated_dir, id);
             self.record_difference(
                 id,
                 Difference {
@@ -390,13 +396,13 @@ impl<'a> Verifier<'a> {
             && self
                 .replicated_dir
                 .exclude
-                .covers(&differences::object_path(self.replicated_dir, id))
+                .is_excluded(&differences::resolve_object_path(self.replicated_dir, id))
     }
 
     /// Reports objects that are absent from the secondary's table although all their names exist
     /// there. Other missing objects have already been reported by name.
-    fn report_absent(&mut self) {
-        for id in std::mem::take(&mut self.absent).sorted() {
+    fn report_absent_objects(&mut self) {
+        for id in std::mem::take(&mut self.absent).to_sorted_vec() {
             if self.reported_by_name.contains(id)
                 || self.replicated_dir.objects.is_orphan(id)
                 || self.replicated_dir.objects.stat(id).is_err()
@@ -405,7 +411,7 @@ impl<'a> Verifier<'a> {
             }
             self.found.mark_for_resend(id);
             self.found.select_object(id);
-            let path = differences::object_path(self.replicated_dir, id);
+            let path = differences::resolve_object_path(self.replicated_dir, id);
             self.record_difference(id, Difference::new(&path, DifferenceKind::Missing));
         }
     }
@@ -439,7 +445,7 @@ impl<'a> Verifier<'a> {
             }
             let response = self.channel.receive().map_err(VerifyError::Peer)?;
             if response.number > self.last {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             }
             // Discard responses to an earlier verification that was stopped.
             if response.number >= self.first {
@@ -477,7 +483,7 @@ impl<'a> Verifier<'a> {
     }
 }
 
-fn invalid_response() -> VerifyError {
+fn invalid_response_error() -> VerifyError {
     VerifyError::Peer("the response does not match the query".into())
 }
 
@@ -494,7 +500,7 @@ impl Verifier<'_> {
         };
         let Some(local) = self.ignore_if_deleted(
             dir,
-            sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
+            read_sorted_entries(&replicated_dir.objects, &open_dir, &replicated_dir.exclude),
         )?
         else {
             return Ok(());
@@ -523,7 +529,7 @@ impl Verifier<'_> {
                     };
                     if !replicated_dir
                         .exclude
-                        .matches(open_dir.as_fd(), OsStr::from_bytes(name))
+                        .is_entry_excluded(open_dir.as_fd(), OsStr::from_bytes(name))
                     {
                         self.report_entry(dir, name, DifferenceKind::Extra);
                     }
@@ -548,7 +554,7 @@ impl Verifier<'_> {
 
     fn report_entry(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
         self.found.select_name(dir, name, kind);
-        let path = differences::entry_path(self.replicated_dir, dir, name);
+        let path = differences::resolve_entry_path(self.replicated_dir, dir, name);
         self.record_difference(dir, Difference::new(&path, kind));
     }
 
@@ -563,7 +569,7 @@ impl Verifier<'_> {
                 .map_or_else(Bytes::default, |(name, _)| name.clone());
             let number = self.send_query(QueryRequest::Entries { dir, after })?;
             let QueryResult::Entries(batch) = self.wait_for_response(number)? else {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             };
             let Some(batch) = batch else { return Ok(all) };
             let more = batch.more && !batch.entries.is_empty();
@@ -575,7 +581,7 @@ impl Verifier<'_> {
                 .chain(&batch.entries)
                 .is_sorted_by(|(a, _), (b, _)| a < b);
             if !ascends {
-                return Err(invalid_response());
+                return Err(invalid_response_error());
             }
             all.extend(batch.entries);
             if !more {

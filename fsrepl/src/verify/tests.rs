@@ -6,7 +6,8 @@ use crate::id::Seq;
 use crate::op::{Query, QueryRequest, QueryResponse};
 use crate::resync::tests::pair::Pair;
 use crate::resync::tests::workload::{
-    NO_CHANGES, create, create_object, link, mkdir, put_file, remove, setattr, write, xattr,
+    NO_CHANGES, create_file, create_file_with_content, create_object, link, mkdir, remove,
+    set_or_remove_xattr, setattr, write,
 };
 use crate::resync::{BulkChannel, Plan};
 use std::fs::{self, File, OpenOptions};
@@ -14,7 +15,7 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 
-fn verify(pair: &Pair, options: VerifyOptions) -> Result<Differences, VerifyError> {
+fn run_verify(pair: &Pair, options: VerifyOptions) -> Result<Differences, VerifyError> {
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(false));
     pair.with_bulk_channel(|stream, channel| {
         Verifier::new(&pair.primary, stream, channel, options, &progress, &stop).run()
@@ -22,27 +23,28 @@ fn verify(pair: &Pair, options: VerifyOptions) -> Result<Differences, VerifyErro
 }
 
 /// Creates an in-sync pair with directories, files, an extended attribute and both kinds of link.
-fn synced_pair() -> Pair {
+fn create_synced_pair() -> Pair {
     let mut pair = Pair::new(1024);
     let primary = &pair.primary;
     mkdir(primary, "d").unwrap();
     mkdir(primary, "d/e").unwrap();
-    put_file(primary, "d/small", b"small").unwrap();
-    put_file(primary, "d/large", &vec![7; 3 << 20]).unwrap();
-    put_file(primary, "d/e/attributes", b"x").unwrap();
-    xattr(primary, "d/e/attributes", "user.colour", Some(b"red")).unwrap();
+    create_file_with_content(primary, "d/small", b"small").unwrap();
+    create_file_with_content(primary, "d/large", &vec![7; 3 << 20]).unwrap();
+    create_file_with_content(primary, "d/e/attributes", b"x").unwrap();
+    set_or_remove_xattr(primary, "d/e/attributes", "user.colour", Some(b"red")).unwrap();
     link(primary, "d/small", "d/e/other name").unwrap();
     create_object(primary, "d/link", libc::S_IFLNK | 0o777, Some("small")).unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair
 }
 
 /// Asserts that there is exactly one difference and returns its kind, path, attributes and ranges.
-fn single_difference(
+fn expect_single_difference(
     pair: &Pair,
     options: VerifyOptions,
 ) -> (DifferenceKind, String, Vec<String>, Vec<(u64, u64)>) {
-    let found = verify(pair, options).unwrap();
+    let found = run_verify(pair, options).unwrap();
     assert_eq!(
         (found.count, found.listed.len()),
         (1, 1),
@@ -59,7 +61,7 @@ fn single_difference(
 }
 
 /// Flips one bit and restores the modification time, so that only the content differs.
-fn corrupt(path: &Path, offset: u64) {
+fn flip_bit_preserving_mtime(path: &Path, offset: u64) {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -74,11 +76,14 @@ fn corrupt(path: &Path, offset: u64) {
 
 #[test]
 fn identical_replicas_have_no_differences() {
-    let pair = synced_pair();
-    assert_eq!(verify(&pair, VerifyOptions::default()).unwrap().count, 0);
+    let pair = create_synced_pair();
+    assert_eq!(
+        run_verify(&pair, VerifyOptions::default()).unwrap().count,
+        0
+    );
     write(&pair.primary, "d/large", 1 << 20, b"mirrored").unwrap();
     assert_eq!(
-        verify(&pair, VerifyOptions::default()).unwrap().count,
+        run_verify(&pair, VerifyOptions::default()).unwrap().count,
         0,
         "lazily written times must not count as a difference"
     );
@@ -86,11 +91,11 @@ fn identical_replicas_have_no_differences() {
 
 #[test]
 fn corrupt_byte_is_reported_with_its_range() {
-    let pair = synced_pair();
-    corrupt(&pair.secondary_root.join("d/large"), (2 << 20) + 5000);
+    let pair = create_synced_pair();
+    flip_bit_preserving_mtime(&pair.secondary_root.join("d/large"), (2 << 20) + 5000);
     let range = ((2 << 20) + 4096, 4096);
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         (
             DifferenceKind::Content,
             "/d/large".into(),
@@ -102,7 +107,7 @@ fn corrupt_byte_is_reported_with_its_range() {
 
 #[test]
 fn direct_io_finds_a_corrupt_byte() {
-    let pair = synced_pair();
+    let pair = create_synced_pair();
     let path = pair.secondary_root.join("d/large");
     if rustix::fs::open(
         &path,
@@ -113,7 +118,7 @@ fn direct_io_finds_a_corrupt_byte() {
     {
         // Without O_DIRECT, `verify` must report that instead of a result.
         assert!(matches!(
-            verify(
+            run_verify(
                 &pair,
                 VerifyOptions {
                     direct: true,
@@ -125,7 +130,7 @@ fn direct_io_finds_a_corrupt_byte() {
         return testbed::skip("the temporary directory does not support O_DIRECT; set TMPDIR");
     }
     assert_eq!(
-        verify(
+        run_verify(
             &pair,
             VerifyOptions {
                 direct: true,
@@ -136,8 +141,8 @@ fn direct_io_finds_a_corrupt_byte() {
         .count,
         0
     );
-    corrupt(&path, 10);
-    let direct = single_difference(
+    flip_bit_preserving_mtime(&path, 10);
+    let direct = expect_single_difference(
         &pair,
         VerifyOptions {
             direct: true,
@@ -157,7 +162,7 @@ fn direct_io_finds_a_corrupt_byte() {
 
 #[test]
 fn missing_extra_and_replaced_names_are_reported() {
-    let pair = synced_pair();
+    let pair = create_synced_pair();
     let secondary_dir = pair.secondary_root.join("d/e");
     let preserving_mtime = |change: &dyn Fn()| {
         let time = fs::metadata(&secondary_dir).unwrap().modified().unwrap();
@@ -169,7 +174,7 @@ fn missing_extra_and_replaced_names_are_reported() {
     };
     preserving_mtime(&|| fs::write(secondary_dir.join("stranger"), "").unwrap());
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         (
             DifferenceKind::Extra,
             "/d/e/stranger".into(),
@@ -185,12 +190,12 @@ fn missing_extra_and_replaced_names_are_reported() {
         fs::rename(secondary_dir.join("copy"), secondary_dir.join("other name")).unwrap();
     });
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()).0,
+        expect_single_difference(&pair, VerifyOptions::default()).0,
         DifferenceKind::Replaced
     );
     preserving_mtime(&|| fs::remove_file(secondary_dir.join("other name")).unwrap());
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         (
             DifferenceKind::Missing,
             "/d/e/other name".into(),
@@ -199,7 +204,7 @@ fn missing_extra_and_replaced_names_are_reported() {
         )
     );
     preserving_mtime(&|| fs::remove_file(secondary_dir.join("attributes")).unwrap());
-    let found = verify(&pair, VerifyOptions::default()).unwrap();
+    let found = run_verify(&pair, VerifyOptions::default()).unwrap();
     assert_eq!(
         found
             .listed
@@ -215,7 +220,7 @@ fn missing_extra_and_replaced_names_are_reported() {
 
 #[test]
 fn differing_attributes_are_reported_by_name() {
-    let pair = synced_pair();
+    let pair = create_synced_pair();
     let path = pair.secondary_root.join("d/e/attributes");
     let expected = |attributes: &[&str]| {
         (
@@ -227,7 +232,7 @@ fn differing_attributes_are_reported_by_name() {
     };
     fs::set_permissions(&path, PermissionsExt::from_mode(0o751)).unwrap();
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         expected(&["mode"])
     );
     rustix::fs::setxattr(
@@ -239,7 +244,7 @@ fn differing_attributes_are_reported_by_name() {
     .unwrap();
     rustix::fs::setxattr(&path, "user.size", b"1", rustix::fs::XattrFlags::empty()).unwrap();
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         expected(&["mode", "xattr user.colour", "xattr user.size"])
     );
     File::open(&path)
@@ -257,7 +262,7 @@ fn differing_attributes_are_reported_by_name() {
     .unwrap();
     // The replicated change has corrected both the mode and the modification time.
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         expected(&["xattr user.colour", "xattr user.size"])
     );
 }
@@ -265,22 +270,26 @@ fn differing_attributes_are_reported_by_name() {
 #[test]
 fn holes_equal_zeros_and_data_in_holes_is_reported() {
     let mut pair = Pair::new(1024);
-    put_file(&pair.primary, "sparse", b"head").unwrap();
+    create_file_with_content(&pair.primary, "sparse", b"head").unwrap();
     write(&pair.primary, "sparse", 64 << 20, b"tail").unwrap();
-    put_file(&pair.primary, "zeros", &vec![0; 1 << 20]).unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    create_file_with_content(&pair.primary, "zeros", &vec![0; 1 << 20]).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     let zeros = pair.secondary_root.join("zeros");
     let file = OpenOptions::new().write(true).open(&zeros).unwrap();
     let time = file.metadata().unwrap().modified().unwrap();
     let flags = rustix::fs::FallocateFlags::PUNCH_HOLE | rustix::fs::FallocateFlags::KEEP_SIZE;
     rustix::fs::fallocate(&file, flags, 128 << 10, 512 << 10).unwrap();
     file.set_modified(time).unwrap();
-    assert_eq!(verify(&pair, VerifyOptions::default()).unwrap().count, 0);
+    assert_eq!(
+        run_verify(&pair, VerifyOptions::default()).unwrap().count,
+        0
+    );
     let path = pair.secondary_root.join("sparse");
-    corrupt(&path, (40 << 20) + 12345);
+    flip_bit_preserving_mtime(&path, (40 << 20) + 12345);
     let range = ((40 << 20) + 12288, 4096);
     assert_eq!(
-        single_difference(&pair, VerifyOptions::default()),
+        expect_single_difference(&pair, VerifyOptions::default()),
         (
             DifferenceKind::Content,
             "/sparse".into(),
@@ -295,9 +304,10 @@ fn large_directory_is_compared_across_several_responses() {
     let mut pair = Pair::new(1024);
     let name = |n: u32| format!("{n:05}{}", "x".repeat(100));
     for n in 0..6000 {
-        create(&pair.primary, &name(n)).unwrap();
+        create_file(&pair.primary, &name(n)).unwrap();
     }
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     let time = fs::metadata(&pair.secondary_root)
         .unwrap()
         .modified()
@@ -311,7 +321,7 @@ fn large_directory_is_compared_across_several_responses() {
         .unwrap()
         .set_modified(time)
         .unwrap();
-    let found = verify(&pair, VerifyOptions::default()).unwrap();
+    let found = run_verify(&pair, VerifyOptions::default()).unwrap();
     let kinds: Vec<_> = found
         .listed
         .iter()
@@ -328,7 +338,7 @@ fn large_directory_is_compared_across_several_responses() {
 
 #[test]
 fn verify_stops_on_request() {
-    let pair = synced_pair();
+    let pair = create_synced_pair();
     let (progress, stop) = (VerifyProgress::default(), AtomicBool::new(true));
     let outcome = pair.with_bulk_channel(|stream, channel| {
         Verifier::new(
@@ -366,9 +376,10 @@ impl BulkChannel for BeforeContent<'_> {
 
 #[test]
 fn file_that_becomes_excluded_during_verify_is_not_a_difference() {
-    let mut pair = Pair::excluding(1024, &["/excluded"]);
-    put_file(&pair.primary, "file", b"content").unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    let mut pair = Pair::with_exclusions(1024, &["/excluded"]);
+    create_file_with_content(&pair.primary, "file", b"content").unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     let exclude_file = || {
         link(&pair.primary, "file", "excluded").unwrap();
         remove(&pair.primary, "file").unwrap();

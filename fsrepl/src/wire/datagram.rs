@@ -5,7 +5,7 @@
 //! recipient, is authenticated. Replays are not detected here, because the payloads carry their own
 //! sequence numbers.
 
-use super::frame::expand;
+use super::frame::hkdf_expand;
 use super::keys::{Key, KeyRing};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use aws_lc_rs::{hkdf, rand};
@@ -67,15 +67,15 @@ pub enum DatagramError {
     Exhausted,
 }
 
-fn sending_key(key: &Key, salt: &[u8; 16]) -> LessSafeKey {
+fn derive_sender_key(key: &Key, salt: &[u8; 16]) -> LessSafeKey {
     let prk = hkdf::Salt::new(hkdf::HKDF_SHA256, key.secret()).extract(salt);
-    let secret = expand(&prk, &[b"understudy datagrams aes-256-gcm"]);
+    let secret = hkdf_expand(&prk, &[b"understudy datagrams aes-256-gcm"]);
     LessSafeKey::new(
         UnboundKey::new(&AES_256_GCM, secret.as_ref()).expect("AES-256 takes 32 bytes"),
     )
 }
 
-fn nonce(counter: u64) -> Nonce {
+fn nonce_from_counter(counter: u64) -> Nonce {
     let mut nonce = [0; 12];
     nonce[4..].copy_from_slice(&counter.to_le_bytes());
     Nonce::assume_unique_for_key(nonce)
@@ -101,7 +101,7 @@ impl DatagramSealer {
         Ok(DatagramSealer {
             key_id: first.id,
             salt,
-            key: sending_key(first, &salt),
+            key: derive_sender_key(first, &salt),
             counter: AtomicU64::new(0),
         })
     }
@@ -136,7 +136,7 @@ impl DatagramSealer {
         let tag = self
             .key
             .seal_in_place_separate_tag(
-                nonce(counter),
+                nonce_from_counter(counter),
                 Aad::from(header.as_bytes()),
                 &mut out[HEADER..],
             )
@@ -162,7 +162,7 @@ impl DatagramOpener {
     }
 
     /// Replaces the accepted keys with those of `ring`.
-    pub fn replace(&mut self, ring: KeyRing) {
+    pub fn replace_keys(&mut self, ring: KeyRing) {
         self.key_cache.clear();
         self.ring = ring;
     }
@@ -196,7 +196,7 @@ impl DatagramOpener {
             .find(|(id, salt, _)| *id == header.key_id && *salt == header.salt);
         let derived = match cached {
             Some(_) => None,
-            None => Some(sending_key(
+            None => Some(derive_sender_key(
                 self.ring
                     .find(&header.key_id)
                     .ok_or(DatagramError::UnknownKey)?,
@@ -209,7 +209,7 @@ impl DatagramOpener {
             .ok_or(DatagramError::UnknownKey)?;
         let plain = key
             .open_in_place(
-                nonce(header.counter.get()),
+                nonce_from_counter(header.counter.get()),
                 Aad::from(header.as_bytes()),
                 sealed,
             )
@@ -229,18 +229,18 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn key(number: u8) -> Key {
+    fn make_test_key(number: u8) -> Key {
         Key::new([number; 16], [number; 32])
     }
 
-    fn ring(numbers: &[u8]) -> KeyRing {
-        KeyRing::new(numbers.iter().copied().map(key).collect()).expect("a ring")
+    fn make_key_ring(numbers: &[u8]) -> KeyRing {
+        KeyRing::new(numbers.iter().copied().map(make_test_key).collect()).expect("a ring")
     }
 
     #[test]
     fn datagram_opens_only_at_its_recipient() {
-        let sealer = DatagramSealer::new(&ring(&[1])).expect("random");
-        let mut opener = DatagramOpener::new(ring(&[1]));
+        let sealer = DatagramSealer::new(&make_key_ring(&[1])).expect("random");
+        let mut opener = DatagramOpener::new(make_key_ring(&[1]));
         for text in ["one", "two", ""] {
             let mut sealed = sealer.seal(7, 2, text.as_bytes()).expect("short");
             assert_eq!(
@@ -257,11 +257,11 @@ mod tests {
 
     #[test]
     fn every_modified_byte_is_detected() {
-        let sealed = DatagramSealer::new(&ring(&[1]))
+        let sealed = DatagramSealer::new(&make_key_ring(&[1]))
             .expect("random")
             .seal(1, 2, b"a beat")
             .expect("short");
-        let mut opener = DatagramOpener::new(ring(&[1]));
+        let mut opener = DatagramOpener::new(make_key_ring(&[1]));
         for at in 0..sealed.len() {
             let mut altered = sealed.clone();
             altered[at] ^= 1;
@@ -278,16 +278,16 @@ mod tests {
 
     #[test]
     fn keys_rotate_one_step_at_a_time() {
-        let mut opener = DatagramOpener::new(ring(&[1, 2]));
+        let mut opener = DatagramOpener::new(make_key_ring(&[1, 2]));
         for first in [1, 2] {
-            let mut sealed = DatagramSealer::new(&ring(&[first]))
+            let mut sealed = DatagramSealer::new(&make_key_ring(&[first]))
                 .expect("random")
                 .seal(1, 2, b"x")
                 .expect("short");
             assert!(opener.open(2, &mut sealed).is_ok());
         }
-        opener.replace(ring(&[2]));
-        let mut old = DatagramSealer::new(&ring(&[1]))
+        opener.replace_keys(make_key_ring(&[2]));
+        let mut old = DatagramSealer::new(&make_key_ring(&[1]))
             .expect("random")
             .seal(1, 2, b"x")
             .expect("short");
@@ -305,9 +305,9 @@ mod tests {
 
     #[test]
     fn sender_key_cache_is_bounded() {
-        let mut opener = DatagramOpener::new(ring(&[1]));
+        let mut opener = DatagramOpener::new(make_key_ring(&[1]));
         for _ in 0..KEY_CACHE_SIZE + 10 {
-            let mut sealed = DatagramSealer::new(&ring(&[1]))
+            let mut sealed = DatagramSealer::new(&make_key_ring(&[1]))
                 .expect("random")
                 .seal(1, 2, b"x")
                 .expect("short");
@@ -324,7 +324,7 @@ mod tests {
                 bytes[10..12].copy_from_slice(&[2, 0]);
                 bytes[12..28].copy_from_slice(&[1; 16]);
             }
-            prop_assert!(DatagramOpener::new(ring(&[1])).open(2, &mut bytes).is_err());
+            prop_assert!(DatagramOpener::new(make_key_ring(&[1])).open(2, &mut bytes).is_err());
         }
     }
 }

@@ -51,14 +51,14 @@ impl KeyChain {
 
     /// Returns the key and nonce for the next frame. The frame number is consumed even if the frame
     /// later fails.
-    fn advance(&mut self) -> Result<Option<(&LessSafeKey, Nonce)>, WireError> {
+    fn next_key_and_nonce(&mut self) -> Result<Option<(&LessSafeKey, Nonce)>, WireError> {
         let number = self.frame;
         self.frame = number.checked_add(1).ok_or(WireError::Exhausted)?;
         let Some((secret, key)) = &mut self.chain else {
             return Ok(None);
         };
         if number != 0 && number.is_multiple_of(limits::FRAMES_PER_KEY) {
-            let next = derive(secret, b"understudy next");
+            let next = derive_secret(secret, b"understudy next");
             *key = derive_aead_key(&next);
             *secret = next;
         }
@@ -68,15 +68,15 @@ impl KeyChain {
     }
 }
 
-fn derive(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
-    expand(
+fn derive_secret(secret: &[u8; 32], label: &[u8]) -> Zeroizing<[u8; 32]> {
+    hkdf_expand(
         &hkdf::Prk::new_less_safe(hkdf::HKDF_SHA256, secret),
         &[label],
     )
 }
 
 /// Derives 32 bytes with HKDF-Expand.
-pub(super) fn expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
+pub(super) fn hkdf_expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut out = Zeroizing::new([0; 32]);
     prk.expand(info, hkdf::HKDF_SHA256)
         .and_then(|okm| okm.fill(out.as_mut()))
@@ -85,7 +85,7 @@ pub(super) fn expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]> {
 }
 
 fn derive_aead_key(secret: &[u8; 32]) -> LessSafeKey {
-    let key = derive(secret, b"understudy aes-256-gcm");
+    let key = derive_secret(secret, b"understudy aes-256-gcm");
     LessSafeKey::new(
         UnboundKey::new(&AES_256_GCM, key.as_ref())
             .expect("the key has the 32 bytes that AES-256 requires"),
@@ -124,7 +124,7 @@ impl Sealer {
         check_length("payload", payload.len(), limits::FRAME_PAYLOAD)?;
         header.body_len = (body.len() as u32).into();
         header.payload_len = (payload.len() as u32).into();
-        let sealing = self.0.advance()?;
+        let sealing = self.0.next_key_and_nonce()?;
 
         let length = ((HEADER_LEN + body.len() + payload.len() + TAG_LEN) as u32).to_le_bytes();
         out.reserve(LENGTH_LEN + HEADER_LEN + body.len() + payload.len() + TAG_LEN);
@@ -200,7 +200,7 @@ impl Opener {
         if length != sealed.len() {
             return Err(WireError::Truncated);
         }
-        let plain: &[u8] = match self.0.advance()? {
+        let plain: &[u8] = match self.0.next_key_and_nonce()? {
             Some((key, nonce)) => key
                 .open_in_place(nonce, Aad::from(field), sealed)
                 .map_err(|_| WireError::AuthenticationFailed)?,
@@ -239,14 +239,14 @@ fn split_frame(plain: &[u8]) -> Result<Frame<'_>, WireError> {
 #[cfg(test)]
 impl Sealer {
     /// Sets the frame counter without changing the key.
-    pub(super) fn skip_to(&mut self, frame: u64) {
+    pub(super) fn skip_to_frame(&mut self, frame: u64) {
         self.0.frame = frame;
     }
 }
 
 #[cfg(test)]
 impl Opener {
-    pub(super) fn skip_to(&mut self, frame: u64) {
+    pub(super) fn skip_to_frame(&mut self, frame: u64) {
         self.0.frame = frame;
     }
 }
@@ -276,9 +276,9 @@ pub struct Header {
     pub flags: u8,
     /// Sent as 0, ignored when received.
     pub reserved: U16,
-    /// Set by `Sealer::seal`.
+    /// The body length in bytes, which `Sealer::seal` sets.
     pub body_len: U32,
-    /// Set by `Sealer::seal`.
+    /// The payload length in bytes, which `Sealer::seal` sets.
     pub payload_len: U32,
     pub aux: U32,
     pub seq: U64,
@@ -322,7 +322,7 @@ impl Header {
 
     /// Sets the modification time that the primary assigned.
     #[must_use]
-    pub fn mtime(mut self, sec: i64, nsec: u32) -> Self {
+    pub fn with_mtime(mut self, sec: i64, nsec: u32) -> Self {
         self.mtime_sec = sec.into();
         self.mtime_nsec = nsec.into();
         self
@@ -330,14 +330,14 @@ impl Header {
 
     /// Sets the kind-specific flag bits.
     #[must_use]
-    pub fn flags(mut self, flags: u8) -> Self {
+    pub fn with_flags(mut self, flags: u8) -> Self {
         self.flags = flags;
         self
     }
 
     /// Sets the two kind-specific values.
     #[must_use]
-    pub fn aux(mut self, aux: u32, aux2: u32) -> Self {
+    pub fn with_aux(mut self, aux: u32, aux2: u32) -> Self {
         self.aux = aux.into();
         self.aux2 = aux2.into();
         self

@@ -14,7 +14,7 @@ mod tests;
 use super::WireError;
 use super::frame::{Header, LENGTH_LEN, Opener, Sealer};
 use super::keys::{Auth, Hex, Key};
-use crate::wire::frame::expand;
+use crate::wire::frame::hkdf_expand;
 use crate::{faults, limits};
 use aws_lc_rs::agreement::{self, EphemeralPrivateKey, UnparsedPublicKey, X25519};
 use aws_lc_rs::rand::{self, SystemRandom};
@@ -40,7 +40,7 @@ pub const WRITE_ORDER_VERSION: u16 = 3;
 
 /// Returns the versions that this node advertises.
 fn advertised_versions() -> VersionRange {
-    faults::protocol_version().map_or(VERSIONS, |version| VersionRange {
+    faults::protocol_version_override().map_or(VERSIONS, |version| VersionRange {
         oldest: version,
         newest: version,
     })
@@ -179,7 +179,7 @@ pub fn connect(
     hello: &[u8],
     deadline: Instant,
 ) -> Result<Established, HandshakeError> {
-    DeadlineStream::run(stream, deadline, |s| {
+    DeadlineStream::run_with_deadline(stream, deadline, |s| {
         connect_on(s, advertised_versions(), auth, channel, hello)
     })
 }
@@ -197,7 +197,7 @@ pub fn accept(
     deadline: Instant,
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
-    DeadlineStream::run(stream, deadline, |s| {
+    DeadlineStream::run_with_deadline(stream, deadline, |s| {
         accept_on(s, advertised_versions(), auth, respond)
     })
 }
@@ -224,16 +224,16 @@ fn connect_on<S: Read + Write>(
     if !schedule.verify_proof(Side::Acceptor, &read_array(stream)?) {
         // A valid proof is never zero, so this signals to the acceptor that its proof was rejected.
         stream.write_all(&[0; 32])?;
-        return Err(key_error(&ours));
+        return Err(key_mismatch_error(&ours));
     }
 
     let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Connector, &ours);
-    let mut message = schedule.proof(Side::Connector).to_vec();
+    let mut message = schedule.derive_proof(Side::Connector).to_vec();
     sealer.seal(&mut Header::new(HELLO), hello, &[], &mut message)?;
     stream.write_all(&message)?;
     let peer_hello = match read_hello(stream, &mut opener)? {
         (HELLO, hello) => hello,
-        (REFUSAL, reason) => return Err(HandshakeError::Refused(sanitize(&reason))),
+        (REFUSAL, reason) => return Err(HandshakeError::Refused(sanitize_peer_text(&reason))),
         _ => return Err(HandshakeError::Malformed("expected a hello or a refusal")),
     };
     Ok(Established {
@@ -271,10 +271,10 @@ fn accept_on<S: Read + Write>(
     };
     let schedule = derive_schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
     let mut message = ours.as_bytes().to_vec();
-    message.extend_from_slice(schedule.proof(Side::Acceptor).as_ref());
+    message.extend_from_slice(schedule.derive_proof(Side::Acceptor).as_ref());
     stream.write_all(&message)?;
     if !schedule.verify_proof(Side::Connector, &read_array(stream)?) {
-        return Err(key_error(&theirs));
+        return Err(key_mismatch_error(&theirs));
     }
 
     let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Acceptor, &theirs);
@@ -313,10 +313,10 @@ fn check_connector_greeting(
     auth: &Auth,
     theirs: &Greeting,
 ) -> Result<(Option<Key>, Channel, u16), (u8, HandshakeError)> {
-    let Some(version) = versions.common(VersionRange::of(theirs)) else {
+    let Some(version) = versions.newest_common_version(VersionRange::from_greeting(theirs)) else {
         return Err((
             STATUS_BAD_VERSION,
-            version_error(versions, VersionRange::of(theirs)),
+            version_mismatch_error(versions, VersionRange::from_greeting(theirs)),
         ));
     };
     let key = match (auth, theirs.mode) {
@@ -327,7 +327,7 @@ fn check_connector_greeting(
         }
         (Auth::Keys(ring), _) => match ring.find(&theirs.key_id) {
             Some(key) => Some(key.clone()),
-            None => return Err((STATUS_BAD_KEY, key_error(theirs))),
+            None => return Err((STATUS_BAD_KEY, key_mismatch_error(theirs))),
         },
     };
     match Channel::from_u8(theirs.channel) {
@@ -344,10 +344,13 @@ fn check_connector_greeting(
 /// Status codes are not authenticated. An attacker who can forge one could equally cut the
 /// connection, and no forged code can make the handshake succeed.
 fn check_acceptor_greeting(ours: &Greeting, theirs: &Greeting) -> Result<u16, HandshakeError> {
-    let (local, remote) = (VersionRange::of(ours), VersionRange::of(theirs));
+    let (local, remote) = (
+        VersionRange::from_greeting(ours),
+        VersionRange::from_greeting(theirs),
+    );
     let version = local
-        .common(remote)
-        .ok_or_else(|| version_error(local, remote))?;
+        .newest_common_version(remote)
+        .ok_or_else(|| version_mismatch_error(local, remote))?;
     match (ours.mode, theirs.mode) {
         (MODE_INSECURE, m) if m != MODE_INSECURE => {
             return Err(HandshakeError::PeerKeyed);
@@ -357,8 +360,8 @@ fn check_acceptor_greeting(ours: &Greeting, theirs: &Greeting) -> Result<u16, Ha
     }
     match theirs.status {
         STATUS_OK if theirs.key_id == ours.key_id && theirs.channel == ours.channel => Ok(version),
-        STATUS_BAD_KEY => Err(key_error(ours)),
-        STATUS_BAD_VERSION => Err(version_error(local, remote)),
+        STATUS_BAD_KEY => Err(key_mismatch_error(ours)),
+        STATUS_BAD_VERSION => Err(version_mismatch_error(local, remote)),
         STATUS_BAD_CHANNEL => Err(HandshakeError::Malformed(
             "the peer does not support this channel",
         )),
@@ -368,14 +371,14 @@ fn check_acceptor_greeting(ours: &Greeting, theirs: &Greeting) -> Result<u16, Ha
     }
 }
 
-fn version_error(ours: VersionRange, theirs: VersionRange) -> HandshakeError {
+fn version_mismatch_error(ours: VersionRange, theirs: VersionRange) -> HandshakeError {
     HandshakeError::Version {
         ours: ours.to_string(),
         theirs: theirs.to_string(),
     }
 }
 
-fn key_error(connector: &Greeting) -> HandshakeError {
+fn key_mismatch_error(connector: &Greeting) -> HandshakeError {
     HandshakeError::DifferentKeys {
         id: Hex(&connector.key_id).to_string(),
     }
@@ -444,7 +447,7 @@ fn create_ciphers(
     match auth {
         Auth::Insecure => (Sealer::insecure(), Opener::insecure()),
         Auth::Keys(_) => {
-            let secret = |end| Some(schedule.frame_secret(end, connector.channel));
+            let secret = |end| Some(schedule.derive_frame_secret(end, connector.channel));
             (Sealer::new(secret(local)), Opener::new(secret(peer)))
         }
     }
@@ -497,7 +500,7 @@ fn read_hello<S: Read>(
 }
 
 /// Truncates text from the peer and replaces control characters, so that it is safe to print.
-fn sanitize(reason: &[u8]) -> String {
+fn sanitize_peer_text(reason: &[u8]) -> String {
     let reason = &reason[..reason.len().min(limits::MAX_REFUSAL_LEN)];
     String::from_utf8_lossy(reason)
         .chars()
@@ -512,7 +515,7 @@ struct DeadlineStream<'a> {
 }
 
 impl DeadlineStream<'_> {
-    fn run<T>(
+    fn run_with_deadline<T>(
         stream: &TcpStream,
         deadline: Instant,
         handshake: impl FnOnce(&mut DeadlineStream<'_>) -> Result<T, HandshakeError>,
@@ -524,7 +527,7 @@ impl DeadlineStream<'_> {
         Ok(done)
     }
 
-    fn remaining(&self) -> io::Result<Option<Duration>> {
+    fn remaining_time(&self) -> io::Result<Option<Duration>> {
         match self.deadline.saturating_duration_since(Instant::now()) {
             Duration::ZERO => Err(io::ErrorKind::TimedOut.into()),
             remaining => Ok(Some(remaining)),
@@ -534,14 +537,14 @@ impl DeadlineStream<'_> {
 
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        self.stream.set_read_timeout(self.remaining()?)?;
+        self.stream.set_read_timeout(self.remaining_time()?)?;
         (&*self.stream).read(buf)
     }
 }
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-        self.stream.set_write_timeout(self.remaining()?)?;
+        self.stream.set_write_timeout(self.remaining_time()?)?;
         (&*self.stream).write(buf)
     }
 
@@ -621,7 +624,7 @@ struct VersionRange {
 
 impl VersionRange {
     /// Returns the range advertised in `greeting`.
-    pub fn of(greeting: &Greeting) -> Self {
+    pub fn from_greeting(greeting: &Greeting) -> Self {
         VersionRange {
             oldest: greeting.oldest.get(),
             newest: greeting.newest.get(),
@@ -629,7 +632,7 @@ impl VersionRange {
     }
 
     /// Returns the newest version in both ranges, if any.
-    pub fn common(self, other: VersionRange) -> Option<u16> {
+    pub fn newest_common_version(self, other: VersionRange) -> Option<u16> {
         let newest = self.newest.min(other.newest);
         (newest >= self.oldest.max(other.oldest)).then_some(newest)
     }
@@ -695,7 +698,7 @@ impl EphemeralKey {
     }
 
     /// Computes the shared secret. Returns `None` if the peer's public key is invalid.
-    fn agree(self, peer: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
+    fn compute_shared_secret(self, peer: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
         let mut shared = Zeroizing::new([0; 32]);
         if let Some(private) = self.private {
             agreement::agree_ephemeral(
@@ -729,7 +732,7 @@ impl KeySchedule {
         connector: &Greeting,
         acceptor: &Greeting,
     ) -> Option<Self> {
-        let shared = ours.agree(peer)?;
+        let shared = ours.compute_shared_secret(peer)?;
         let mut transcript = digest::Context::new(&digest::SHA256);
         transcript.update(b"understudy handshake 1");
         transcript.update(connector.as_bytes());
@@ -741,8 +744,8 @@ impl KeySchedule {
     }
 
     /// Returns the value with which `end` proves that it holds the key.
-    pub fn proof(&self, end: Side) -> Zeroizing<[u8; 32]> {
-        expand(
+    pub fn derive_proof(&self, end: Side) -> Zeroizing<[u8; 32]> {
+        hkdf_expand(
             &self.prk,
             &[b"understudy proof ", end.label(), self.transcript.as_ref()],
         )
@@ -750,12 +753,12 @@ impl KeySchedule {
 
     /// Returns true if `received` is the proof of `end`. The comparison takes constant time.
     pub fn verify_proof(&self, end: Side, received: &[u8; 32]) -> bool {
-        constant_time::verify_slices_are_equal(self.proof(end).as_ref(), received).is_ok()
+        constant_time::verify_slices_are_equal(self.derive_proof(end).as_ref(), received).is_ok()
     }
 
     /// Returns the secret for the frames that `end` sends on `channel`.
-    pub fn frame_secret(&self, end: Side, channel: u8) -> Zeroizing<[u8; 32]> {
-        expand(
+    pub fn derive_frame_secret(&self, end: Side, channel: u8) -> Zeroizing<[u8; 32]> {
+        hkdf_expand(
             &self.prk,
             &[
                 b"understudy frames ",

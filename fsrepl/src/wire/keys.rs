@@ -57,7 +57,7 @@ impl Key {
     }
 
     /// Derives an independent secret for `purpose`. Every node with this key derives the same one.
-    pub fn derive(&self, purpose: &str) -> [u8; 32] {
+    pub fn derive_secret(&self, purpose: &str) -> [u8; 32] {
         blake3::derive_key(purpose, self.secret.as_ref())
     }
 
@@ -116,7 +116,7 @@ impl KeyRing {
 
     /// Merges several key rings, for a service that serves many clusters. Returns `None` if there
     /// are no keys or if IDs are duplicated.
-    pub fn union<'a>(rings: impl IntoIterator<Item = &'a KeyRing>) -> Option<Self> {
+    pub fn merge_rings<'a>(rings: impl IntoIterator<Item = &'a KeyRing>) -> Option<Self> {
         let keys: Vec<Key> = rings.into_iter().flat_map(KeyRing::iter).cloned().collect();
         let mut ids: Vec<[u8; 16]> = keys.iter().map(|key| key.id).collect();
         ids.sort_unstable();
@@ -188,7 +188,7 @@ impl KeyRing {
             .custom_flags(nonblock)
             .open(path)
             .map_err(io_error(path, "open"))?;
-        check_metadata(&file, path)?;
+        check_key_file_metadata(&file, path)?;
         let mut text = Zeroizing::new(String::with_capacity(
             limits::MAX_KEY_FILE_BYTES as usize + 1,
         ));
@@ -200,7 +200,7 @@ impl KeyRing {
                 path: path.into(),
                 size: size as u64,
             }),
-            Ok(_) => parse(&text, path),
+            Ok(_) => parse_key_file(&text, path),
             Err(e) => Err(io_error(path, "read")(e)),
         }
     }
@@ -214,7 +214,7 @@ fn io_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyErr
     }
 }
 
-fn check_metadata(file: &File, path: &Path) -> Result<(), KeyError> {
+fn check_key_file_metadata(file: &File, path: &Path) -> Result<(), KeyError> {
     let metadata = file.metadata().map_err(io_error(path, "examine"))?;
     if !metadata.is_file() {
         return Err(KeyError::NotAFile(path.into()));
@@ -234,7 +234,7 @@ fn check_metadata(file: &File, path: &Path) -> Result<(), KeyError> {
     Ok(())
 }
 
-fn parse(text: &str, path: &Path) -> Result<KeyRing, KeyError> {
+fn parse_key_file(text: &str, path: &Path) -> Result<KeyRing, KeyError> {
     let line_error = |line: usize, found, expected: &str| KeyError::Line {
         path: path.into(),
         line,
@@ -320,7 +320,7 @@ mod tests {
     use std::fs::{Permissions, read_to_string, set_permissions, write};
     use std::os::unix::fs::PermissionsExt;
 
-    fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
+    fn write_key_file(text: &str) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("pair.key");
         write(&path, text).expect("written");
@@ -328,8 +328,8 @@ mod tests {
         (dir, path)
     }
 
-    fn load_error(text: &str) -> String {
-        let (_dir, path) = file(text);
+    fn load_and_expect_error(text: &str) -> String {
+        let (_dir, path) = write_key_file(text);
         let message = KeyRing::load(&path).expect_err("refused").to_string();
         message.replace(&format!("{}", path.display()), "F")
     }
@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn permissive_mode_is_rejected_with_a_hint() {
         for mode in [0o640, 0o604, 0o620, 0o660, 0o644] {
-            let (_dir, path) = file("irrelevant");
+            let (_dir, path) = write_key_file("irrelevant");
             set_permissions(&path, Permissions::from_mode(mode)).expect("mode");
             let message = KeyRing::load(&path).expect_err("refused").to_string();
             assert!(
@@ -376,7 +376,7 @@ mod tests {
             "01".repeat(32),
             "ff".repeat(32)
         );
-        let (_dir, path) = file(&text);
+        let (_dir, path) = write_key_file(&text);
         let ring = KeyRing::load(&path).expect("loads");
         assert_eq!(ring.first(), &Key::new([0x0a; 16], [1; 32]));
         assert_eq!(
@@ -390,11 +390,14 @@ mod tests {
     #[test]
     fn parse_errors_name_line_and_expectation() {
         let key = format!("{} {}", "0a".repeat(16), "01".repeat(32));
-        assert!(load_error("").starts_with("F:1: missing or unsupported version"));
-        assert!(load_error("understudy-keys 2\n").contains("expected `understudy-keys 1`"));
-        assert!(load_error(&format!("{VERSION}\n")).starts_with("F:1: no key"));
+        assert!(load_and_expect_error("").starts_with("F:1: missing or unsupported version"));
         assert!(
-            load_error(&format!("{VERSION}\n{key}\n{key}\n")).starts_with("F:3: duplicate key ID")
+            load_and_expect_error("understudy-keys 2\n").contains("expected `understudy-keys 1`")
+        );
+        assert!(load_and_expect_error(&format!("{VERSION}\n")).starts_with("F:1: no key"));
+        assert!(
+            load_and_expect_error(&format!("{VERSION}\n{key}\n{key}\n"))
+                .starts_with("F:3: duplicate key ID")
         );
         let short = &key[..key.len() - 1];
         for bad in [
@@ -405,7 +408,7 @@ mod tests {
             &key.replace("01", "é"),
         ] {
             assert!(
-                load_error(&format!("{VERSION}\n#\n{bad}\n"))
+                load_and_expect_error(&format!("{VERSION}\n#\n{bad}\n"))
                     .starts_with("F:3: invalid key: expected an ID"),
                 "{bad}"
             );
@@ -413,7 +416,7 @@ mod tests {
         let many: String = (0..=limits::MAX_KEYS)
             .map(|i| format!("{i:032x} {}\n", "01".repeat(32)))
             .collect();
-        assert!(load_error(&format!("{VERSION}\n{many}")).contains("too many keys"));
+        assert!(load_and_expect_error(&format!("{VERSION}\n{many}")).contains("too many keys"));
     }
 
     #[test]
@@ -428,7 +431,7 @@ mod tests {
             .to_string();
         assert!(missing.contains("none: cannot open"), "{missing}");
         assert!(
-            load_error(&"#".repeat(limits::MAX_KEY_FILE_BYTES as usize + 1))
+            load_and_expect_error(&"#".repeat(limits::MAX_KEY_FILE_BYTES as usize + 1))
                 .contains("too large for a key file")
         );
     }

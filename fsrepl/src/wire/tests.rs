@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 use std::io;
 use zeroize::Zeroizing;
 
-fn pair() -> (Sealer, Opener) {
+fn create_sealer_and_opener() -> (Sealer, Opener) {
     let secret = || Some(Zeroizing::new([7; 32]));
     (Sealer::new(secret()), Opener::new(secret()))
 }
@@ -61,7 +61,7 @@ fn seal_all(sealer: &mut Sealer, frames: &[OwnedFrame]) -> Vec<u8> {
 }
 
 /// Reads frames until an error occurs, and returns the frames and the error.
-fn drain<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, WireError) {
+fn read_until_error<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, WireError) {
     let mut frames = Vec::new();
     loop {
         loop {
@@ -84,7 +84,7 @@ fn drain<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, WireError) {
 }
 
 fn read_all(bytes: Vec<u8>, opener: Opener) -> (Vec<OwnedFrame>, WireError) {
-    drain(&mut FrameReader::new(Chunks::new([bytes]), opener))
+    read_until_error(&mut FrameReader::new(Chunks::new([bytes]), opener))
 }
 
 fn sample_frames() -> Vec<OwnedFrame> {
@@ -97,13 +97,13 @@ fn sample_frames() -> Vec<OwnedFrame> {
 
 #[test]
 fn a_frame_has_the_documented_shape() {
-    let (mut sealer, mut opener) = pair();
+    let (mut sealer, mut opener) = create_sealer_and_opener();
     let mut header = Header::new(9)
         .with_sequence(5, 4)
         .with_object(77, 1 << 40)
-        .mtime(-1, 999)
-        .flags(1)
-        .aux(6, 8);
+        .with_mtime(-1, 999)
+        .with_flags(1)
+        .with_aux(6, 8);
     let mut out = b"before".to_vec();
     sealer
         .seal(&mut header, b"body", b"payload", &mut out)
@@ -144,7 +144,7 @@ fn insecure_frames_have_the_same_shape_in_the_clear() {
 
 #[test]
 fn batch_is_split_into_frames() {
-    let (mut sealer, opener) = pair();
+    let (mut sealer, opener) = create_sealer_and_opener();
     let (frames, end) = read_all(seal_all(&mut sealer, &sample_frames()), opener);
     assert_eq!(frames, sample_frames());
     assert!(matches!(end, WireError::Closed));
@@ -152,7 +152,7 @@ fn batch_is_split_into_frames() {
 
 #[test]
 fn sealing_into_capacity_allocates_nothing() {
-    let (mut sealer, _) = pair();
+    let (mut sealer, _) = create_sealer_and_opener();
     let mut out = Vec::with_capacity(LENGTH_LEN + HEADER_LEN + 4096 + TAG_LEN);
     let at = out.as_ptr();
     sealer
@@ -163,7 +163,7 @@ fn sealing_into_capacity_allocates_nothing() {
 
 #[test]
 fn largest_frame_round_trips_and_larger_is_rejected() {
-    let (mut sealer, opener) = pair();
+    let (mut sealer, opener) = create_sealer_and_opener();
     let largest = vec![(
         1,
         vec![1; limits::FRAME_BODY],
@@ -191,11 +191,14 @@ fn largest_frame_round_trips_and_larger_is_rejected() {
 
 #[test]
 fn every_altered_byte_is_noticed() {
-    let frame = seal_all(&mut pair().0, &[(1, vec![1; 10], vec![2; 10])]);
+    let frame = seal_all(
+        &mut create_sealer_and_opener().0,
+        &[(1, vec![1; 10], vec![2; 10])],
+    );
     for at in 0..frame.len() {
         let mut altered = frame.clone();
         altered[at] ^= 0x40;
-        let (frames, end) = read_all(altered, pair().1);
+        let (frames, end) = read_all(altered, create_sealer_and_opener().1);
         assert!(frames.is_empty(), "byte {at}");
         assert!(
             matches!(
@@ -211,7 +214,7 @@ fn every_altered_byte_is_noticed() {
 
 #[test]
 fn replayed_reordered_and_missing_frames_are_noticed() {
-    let (mut sealer, _) = pair();
+    let (mut sealer, _) = create_sealer_and_opener();
     let [a, b, c] = [1, 2, 3].map(|seq| seal_all(&mut sealer, &[(seq, vec![], vec![0; 8])]));
     for (stream, good) in [
         ([&a, &a, &b], 1),
@@ -219,7 +222,10 @@ fn replayed_reordered_and_missing_frames_are_noticed() {
         ([&a, &c, &b], 1),
         ([&c, &c, &c], 0),
     ] {
-        let (frames, end) = read_all(stream.into_iter().flatten().copied().collect(), pair().1);
+        let (frames, end) = read_all(
+            stream.into_iter().flatten().copied().collect(),
+            create_sealer_and_opener().1,
+        );
         assert_eq!(frames.len(), good);
         assert!(matches!(end, WireError::AuthenticationFailed), "{end}");
     }
@@ -227,9 +233,12 @@ fn replayed_reordered_and_missing_frames_are_noticed() {
 
 #[test]
 fn a_stream_that_ends_inside_a_frame_is_truncated() {
-    let frame = seal_all(&mut pair().0, &[(1, vec![], vec![0; 8])]);
+    let frame = seal_all(
+        &mut create_sealer_and_opener().0,
+        &[(1, vec![], vec![0; 8])],
+    );
     for keep in 1..frame.len() {
-        let (frames, end) = read_all(frame[..keep].to_vec(), pair().1);
+        let (frames, end) = read_all(frame[..keep].to_vec(), create_sealer_and_opener().1);
         assert!(
             frames.is_empty() && matches!(end, WireError::Truncated),
             "{keep}: {end}"
@@ -239,12 +248,12 @@ fn a_stream_that_ends_inside_a_frame_is_truncated() {
 
 #[test]
 fn reader_stays_failed_after_a_protocol_error() {
-    let (mut sealer, opener) = pair();
+    let (mut sealer, opener) = create_sealer_and_opener();
     let mut bytes = seal_all(&mut sealer, &sample_frames());
     bytes[LENGTH_LEN] ^= 1;
     let mut reader = FrameReader::new(Chunks::new([bytes]), opener);
     assert!(
-        matches!(drain(&mut reader), (none, WireError::AuthenticationFailed) if none.is_empty())
+        matches!(read_until_error(&mut reader), (none, WireError::AuthenticationFailed) if none.is_empty())
     );
     assert!(matches!(reader.next(), Err(WireError::Failed)));
     assert!(matches!(reader.fill(), Err(WireError::Failed)));
@@ -261,10 +270,10 @@ fn hostile_lengths_are_refused_before_anything_is_allocated() {
     ] {
         let mut reader = FrameReader::new(
             Chunks::new([(length as u32).to_le_bytes().to_vec()]),
-            pair().1,
+            create_sealer_and_opener().1,
         );
         assert!(
-            matches!(drain(&mut reader).1, WireError::InvalidLength { length: l, .. } if l == length)
+            matches!(read_until_error(&mut reader).1, WireError::InvalidLength { length: l, .. } if l == length)
         );
         assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
     }
@@ -296,9 +305,9 @@ fn lengths_inside_the_header_must_add_up() {
 
 #[test]
 fn both_ends_rekey_at_the_same_frame() {
-    let (mut sealer, mut opener) = pair();
-    sealer.skip_to(limits::FRAMES_PER_KEY - 2);
-    opener.skip_to(limits::FRAMES_PER_KEY - 2);
+    let (mut sealer, mut opener) = create_sealer_and_opener();
+    sealer.skip_to_frame(limits::FRAMES_PER_KEY - 2);
+    opener.skip_to_frame(limits::FRAMES_PER_KEY - 2);
     let (frames, end) = read_all(seal_all(&mut sealer, &sample_frames()), opener);
     assert_eq!(frames, sample_frames());
     assert!(matches!(end, WireError::Closed));
@@ -309,13 +318,13 @@ fn rekeying_changes_the_key() {
     // Seal the same frame number with and without crossing the rekeying point.
     let number = limits::FRAMES_PER_KEY + 1;
     let end = |first: u64| {
-        let (mut sealer, mut opener) = pair();
-        sealer.skip_to(first);
+        let (mut sealer, mut opener) = create_sealer_and_opener();
+        sealer.skip_to_frame(first);
         let mut frame = Vec::new();
         for _ in first..=number {
             frame = seal_all(&mut sealer, &sample_frames()[..1]);
         }
-        opener.skip_to(number);
+        opener.skip_to_frame(number);
         read_all(frame, opener).1
     };
     assert!(matches!(end(number), WireError::Closed));
@@ -324,9 +333,9 @@ fn rekeying_changes_the_key() {
 
 #[test]
 fn frame_numbers_never_wrap() {
-    let (mut sealer, mut opener) = pair();
-    sealer.skip_to(u64::MAX);
-    opener.skip_to(u64::MAX);
+    let (mut sealer, mut opener) = create_sealer_and_opener();
+    sealer.skip_to_frame(u64::MAX);
+    opener.skip_to_frame(u64::MAX);
     let mut out = Vec::new();
     assert!(matches!(
         sealer.seal(&mut Header::new(1), b"", b"", &mut out),
@@ -350,7 +359,7 @@ fn reader_is_usable_after_a_timeout() {
             Ok(bytes.len())
         }
     }
-    let (mut sealer, opener) = pair();
+    let (mut sealer, opener) = create_sealer_and_opener();
     let bytes = seal_all(&mut sealer, &sample_frames());
     let (a, b) = bytes.split_at(120);
     let calls = vec![
@@ -360,19 +369,19 @@ fn reader_is_usable_after_a_timeout() {
         Ok(a.to_vec()),
     ];
     let mut reader = FrameReader::new(ScriptedRecv(RefCell::new(calls)), opener);
-    let (none, err) = drain(&mut reader);
+    let (none, err) = read_until_error(&mut reader);
     assert!(none.is_empty() && err.is_timeout(), "{err}");
-    assert_eq!(drain(&mut reader).0, sample_frames());
+    assert_eq!(read_until_error(&mut reader).0, sample_frames());
 }
 
 #[test]
 fn fill_returns_zero_when_the_buffer_is_full() {
-    let (mut sealer, opener) = pair();
+    let (mut sealer, opener) = create_sealer_and_opener();
     let many: Vec<OwnedFrame> = (0..9).map(|i| (i, vec![], vec![0; 60_000])).collect();
     let mut reader = FrameReader::new(Chunks::new([seal_all(&mut sealer, &many)]), opener);
     while reader.fill().expect("reads") > 0 {}
     assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
-    assert_eq!(drain(&mut reader).0, many);
+    assert_eq!(read_until_error(&mut reader).0, many);
 }
 
 fn any_frames() -> impl Strategy<Value = Vec<OwnedFrame>> {
@@ -399,7 +408,7 @@ proptest! {
         cuts in proptest::collection::vec(1usize..5000, 1..40),
         insecure in any::<bool>(),
     ) {
-        let (mut sealer, opener) = if insecure { (Sealer::insecure(), Opener::insecure()) } else { pair() };
+        let (mut sealer, opener) = if insecure { (Sealer::insecure(), Opener::insecure()) } else { create_sealer_and_opener() };
         let mut rest = seal_all(&mut sealer, &frames);
         let mut chunks = Vec::new();
         for cut in cuts.into_iter().cycle() {
@@ -408,7 +417,7 @@ proptest! {
             chunks.push(std::mem::replace(&mut rest, tail));
         }
         let mut reader = FrameReader::new(Chunks::new(chunks), opener);
-        let (got, end) = drain(&mut reader);
+        let (got, end) = read_until_error(&mut reader);
         prop_assert_eq!(got, frames);
         prop_assert!(matches!(end, WireError::Closed));
         prop_assert!(reader.capacity() <= limits::RECEIVE_BUFFER_MAX);
@@ -420,23 +429,23 @@ proptest! {
         length in proptest::option::of(0u32..(MAX_FRAME_LEN as u32 + 10)),
         insecure in any::<bool>(),
     ) {
-        let opener = if insecure { Opener::insecure() } else { pair().1 };
+        let opener = if insecure { Opener::insecure() } else { create_sealer_and_opener().1 };
         let first = length.map(|l| l.to_le_bytes().to_vec()).into_iter();
         let mut reader = FrameReader::new(Chunks::new(first.chain(chunks)), opener);
-        let (frames, _) = drain(&mut reader);
+        let (frames, _) = read_until_error(&mut reader);
         prop_assert!(insecure || frames.is_empty());
         prop_assert!(reader.capacity() <= limits::RECEIVE_BUFFER_MAX);
     }
 }
 
-/// `cargo test --release -p fsrepl wire::tests::cost -- --ignored --nocapture`
+/// `cargo test --release -p fsrepl benchmark_seal_and_open -- --ignored --nocapture`
 #[test]
 #[ignore = "a measurement"]
-fn cost() {
+fn benchmark_seal_and_open() {
     for (name, keyed) in [("sealed", true), ("insecure", false)] {
         for size in [0, 4096, limits::FRAME_PAYLOAD] {
             let (mut sealer, mut opener) = if keyed {
-                pair()
+                create_sealer_and_opener()
             } else {
                 (Sealer::insecure(), Opener::insecure())
             };

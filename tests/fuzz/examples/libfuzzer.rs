@@ -13,7 +13,7 @@ use std::{env, fs};
 static TARGET: OnceLock<&Target> = OnceLock::new();
 
 libfuzzer_sys::fuzz_target!(init: select_target(), |input: &[u8]| {
-    TARGET.get().expect("a target was selected").run(input);
+    TARGET.get().expect("a target was selected").run_input(input);
 });
 
 fn select_target() {
@@ -25,13 +25,13 @@ fn select_target() {
         write_seeds().expect("write the seeds");
         std::process::exit(0);
     };
-    let target = fuzz::targets().find(|target| target.name == name);
+    let target = fuzz::all_targets().find(|target| target.name == name);
     TARGET.get_or_init(|| target.expect("FUZZ_TARGET names a target"));
 }
 
 fn write_seeds() -> io::Result<()> {
     let corpus = PathBuf::from(env::var_os("FUZZ_CORPUS").expect("FUZZ_CORPUS is set"));
-    for target in fuzz::targets() {
+    for target in fuzz::all_targets() {
         let dir = corpus.join(target.name);
         fs::create_dir_all(&dir)?;
         for (index, seed) in (target.seeds)().iter().enumerate() {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 static LARGEST: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns the size in bytes of the largest allocation since the previous call.
-pub fn take_largest() -> usize {
+pub fn take_largest_allocation_size() -> usize {
     LARGEST.swap(0, Relaxed)
 }
 

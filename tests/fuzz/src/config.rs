@@ -1,7 +1,7 @@
 //! Configuration files, configuration pushed by a peer, and the importers.
 
 use crate::Target;
-use crate::input::{join, records};
+use crate::input::{join_records, split_records};
 use crate::sandbox::Scratch;
 use cli::import::{self, Import, ImportContext, Source, keepalived, safekit};
 use cli::unit::{self, Evidence, ServiceFacts, Unit};
@@ -12,12 +12,16 @@ use std::fs;
 use std::path::{Component, Path};
 
 pub const TARGETS: &[Target] = &[
-    Target::new("cluster-toml", cluster_toml, cluster_seeds),
-    Target::new("module-toml", module_toml, module_seeds),
-    Target::new("config-push", config_push, push_seeds),
-    Target::new("import-keepalived", import_keepalived, keepalived_seeds),
-    Target::new("import-safekit", import_safekit, safekit_seeds),
-    Target::new("import-unit", import_unit, unit_seeds),
+    Target::new("cluster-toml", fuzz_cluster_toml, build_cluster_seeds),
+    Target::new("module-toml", fuzz_module_toml, build_module_seeds),
+    Target::new("config-push", fuzz_config_push, build_config_push_seeds),
+    Target::new(
+        "import-keepalived",
+        fuzz_keepalived_import,
+        build_keepalived_seeds,
+    ),
+    Target::new("import-safekit", fuzz_safekit_import, build_safekit_seeds),
+    Target::new("import-unit", fuzz_unit_import, build_unit_seeds),
 ];
 
 const CLUSTER: &str = r#"schema = 1
@@ -39,7 +43,7 @@ run = ["/bin/true"]
 "#;
 
 /// Checks that a rejected file comes with at least one problem, and that its line exists.
-fn is_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
+fn check_load_result<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
     let Err(problems) = result else {
         return true;
     };
@@ -51,13 +55,13 @@ fn is_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
     false
 }
 
-fn cluster_toml(input: &[u8]) -> bool {
+fn fuzz_cluster_toml(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     scratch.write("cluster.toml", input);
-    is_valid(config::load_cluster(scratch.path()), input)
+    check_load_result(config::load_cluster(scratch.path()), input)
 }
 
-fn cluster_seeds() -> Vec<Vec<u8>> {
+fn build_cluster_seeds() -> Vec<Vec<u8>> {
     [
         "[quorum]\nkind = \"witness\"\naddress = \"10.0.0.9:7409\"\nkey_file = \"witness.key\"\n",
         "[quorum]\nkind = \"tiebreaker\"\naddress = \"10.0.0.9\"\n",
@@ -76,40 +80,43 @@ fn cluster_seeds() -> Vec<Vec<u8>> {
     .into()
 }
 
-/// The first record is `module.toml`. The second lists the executable files beside it.
-fn module_toml(input: &[u8]) -> bool {
-    let (scratch, records) = (Scratch::new(), records(input));
+/// Fuzzes the module loader. The first record of the input is `module.toml`. The second lists the
+/// executable files beside it.
+fn fuzz_module_toml(input: &[u8]) -> bool {
+    let (scratch, records) = (Scratch::new(), split_records(input));
     scratch.write("cluster.toml", CLUSTER);
     let scripts = String::from_utf8_lossy(records.get(1).unwrap_or(&&[][..]));
-    for name in scripts.lines().filter(|name| config::is_name(name)) {
+    for name in scripts.lines().filter(|name| config::is_valid_name(name)) {
         scratch.write(format!("modules/app/{name}"), "#!/bin/sh\n");
     }
     scratch.write("modules/app/module.toml", records[0]);
-    let (_, mut modules) = config::load_all(scratch.path()).expect("cluster.toml is valid");
-    is_valid(modules.remove(0).1, records[0])
+    let (_, mut modules) =
+        config::load_cluster_and_modules(scratch.path()).expect("cluster.toml is valid");
+    check_load_result(modules.remove(0).1, records[0])
 }
 
 /// Renders every template with the examples of its keys.
-fn module_seeds() -> Vec<Vec<u8>> {
+fn build_module_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![SERVICE.into()];
-    for template in templates::templates() {
+    for template in templates::all_templates() {
         let required = template.keys.iter().filter(|key| key.required);
         let values = required.map(|key| (key.name.clone(), key.example.clone()));
-        let files = templates::render(template, &values.collect()).expect("render a template");
+        let files =
+            templates::render_template(template, &values.collect()).expect("render a template");
         let names: Vec<_> = files.iter().map(|file| file.path.as_str()).collect();
         // Comments would dilute the mutations.
         let module = String::from_utf8_lossy(&files[0].bytes);
         let lines: Vec<_> = module.lines().filter(|l| !l.starts_with('#')).collect();
-        seeds.push(join(
+        seeds.push(join_records(
             [lines, names].map(|lines| lines.join("\n").into_bytes()),
         ));
     }
     seeds
 }
 
-/// Each record is a path, a newline and the content. A rejected push must change nothing, and no
-/// push may write outside the configuration directory and its backup.
-fn config_push(input: &[u8]) -> bool {
+/// Fuzzes a configuration push. Each record is a path, a newline and the content. A rejected push
+/// must change nothing, and no push may write outside the configuration directory and its backup.
+fn fuzz_config_push(input: &[u8]) -> bool {
     let image = |record: &[u8]| {
         let text = String::from_utf8_lossy(record);
         let (path, content) = text.split_once('\n')?;
@@ -119,32 +126,32 @@ fn config_push(input: &[u8]) -> bool {
             bytes: content.into(),
         })
     };
-    let images: Vec<_> = records(input).into_iter().filter_map(image).collect();
+    let images: Vec<_> = split_records(input).into_iter().filter_map(image).collect();
     let scratch = Scratch::new();
     scratch.write("etc/cluster.toml", CLUSTER);
     let dir = scratch.path().join("etc");
-    let before = push::pack(&dir).expect("pack the configuration");
-    let is_accepted = push::unpack(&dir, &images).is_ok();
+    let before = push::pack_config_dir(&dir).expect("pack the configuration");
+    let is_accepted = push::install_config(&dir, &images).is_ok();
     for entry in fs::read_dir(scratch.path()).expect("list the scratch directory") {
         let name = entry.expect("read an entry").file_name();
         assert!(name == "etc" || name == "etc.previous", "created {name:?}");
     }
-    let after = push::pack(&dir).expect("pack the configuration");
+    let after = push::pack_config_dir(&dir).expect("pack the configuration");
     assert!(is_accepted || after == before);
-    config::load_all(&dir).expect("the configuration is still valid");
+    config::load_cluster_and_modules(&dir).expect("the configuration is still valid");
     is_accepted
 }
 
-fn push_seeds() -> Vec<Vec<u8>> {
+fn build_config_push_seeds() -> Vec<Vec<u8>> {
     let files = [
         format!("cluster.toml\n{CLUSTER}"),
         format!("modules/app/module.toml\n{SERVICE}"),
         "modules/app/bin/start\n#!/bin/sh\n".into(),
     ];
-    vec![join(files.map(String::into_bytes))]
+    vec![join_records(files.map(String::into_bytes))]
 }
 
-fn site() -> ImportContext {
+fn build_import_context() -> ImportContext {
     ImportContext {
         nodes: vec!["node1".into(), "node2".into()],
         local_node: Some("node1".into()),
@@ -155,7 +162,7 @@ fn site() -> ImportContext {
 }
 
 /// Checks that `module.toml` is well-formed and that all files stay in the module's directory.
-fn check_module(files: &[RenderedFile]) {
+fn check_generated_module(files: &[RenderedFile]) {
     let text = str::from_utf8(&files[0].bytes).expect("module.toml is UTF-8");
     if let Err(err) = text.parse::<toml::Table>() {
         panic!("the generated module.toml is malformed: {err}\n{text}");
@@ -167,23 +174,26 @@ fn check_module(files: &[RenderedFile]) {
     }
 }
 
-fn is_imported<E>(result: Result<Import, E>) -> bool {
-    result.inspect(|import| check_module(&import.files)).is_ok()
+fn check_import_result<E>(result: Result<Import, E>) -> bool {
+    result
+        .inspect(|import| check_generated_module(&import.files))
+        .is_ok()
 }
 
-/// The first record is the file. The second, if present, names the instance to import.
-fn import_keepalived(input: &[u8]) -> bool {
-    let records = records(input);
+/// Fuzzes the keepalived importer. The first record is the file. The second, if present, names the
+/// instance to import.
+fn fuzz_keepalived_import(input: &[u8]) -> bool {
+    let records = split_records(input);
     let source = Source {
         text: import::decode_text(records[0].to_vec()),
         lines: Vec::new(),
     };
     let instance = records.get(1).map(|name| String::from_utf8_lossy(name));
-    is_imported(keepalived::import_module(
+    check_import_result(keepalived::import_module(
         "keepalived.conf",
         source,
         instance.as_deref(),
-        &site(),
+        &build_import_context(),
     ))
 }
 
@@ -193,13 +203,17 @@ macro_rules! example {
     };
 }
 
-fn keepalived_seeds() -> Vec<Vec<u8>> {
-    vec![join([example!("keepalived.conf"), b"outside".into()])]
+fn build_keepalived_seeds() -> Vec<Vec<u8>> {
+    vec![join_records([
+        example!("keepalived.conf"),
+        b"outside".into(),
+    ])]
 }
 
-/// The first record is `userconfig.xml` or `cluster.xml`. The others are the module's scripts.
-fn import_safekit(input: &[u8]) -> bool {
-    let records = records(input);
+/// Fuzzes the SafeKit importer. The first record is `userconfig.xml` or `cluster.xml`. The others
+/// are the module's scripts.
+fn fuzz_safekit_import(input: &[u8]) -> bool {
+    let records = split_records(input);
     let text = import::decode_text(records[0].to_vec());
     let names = ["start_prim", "stop_prim", "start_both", "stop_both"];
     let script = |(name, bytes): (&str, &&[u8])| RenderedFile {
@@ -208,56 +222,59 @@ fn import_safekit(input: &[u8]) -> bool {
         executable: true,
     };
     let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
-    is_imported(safekit::import_module(
+    check_import_result(safekit::import_module(
         "userconfig.xml",
         &text,
         Some(scripts),
         Vec::new(),
-        &site(),
+        &build_import_context(),
     )) | safekit::import_cluster("cluster.xml", &text).is_ok()
 }
 
-fn safekit_seeds() -> Vec<Vec<u8>> {
+fn build_safekit_seeds() -> Vec<Vec<u8>> {
     let scripts = [
         example!("crm/bin/start_prim"),
         example!("crm/bin/stop_prim"),
     ];
     vec![
-        join([&[example!("crm/conf/userconfig.xml")][..], &scripts].concat()),
+        join_records([&[example!("crm/conf/userconfig.xml")][..], &scripts].concat()),
         example!("shop/conf/userconfig.xml"),
         example!("crm/cluster.xml"),
     ]
 }
 
-/// The input is the output of `systemctl show`.
-fn import_unit(input: &[u8]) -> bool {
+/// Fuzzes the systemd unit importer. The input is the output of `systemctl show`.
+fn fuzz_unit_import(input: &[u8]) -> bool {
     let mut facts = ServiceFacts {
         unit: Unit::parse(&String::from_utf8_lossy(input)),
         ..ServiceFacts::default()
     };
     let declared = [
         facts.unit.state_directories(),
-        facts.unit.paths("ReadWritePaths"),
+        facts.unit.parse_path_property("ReadWritePaths"),
     ]
     .concat();
-    for path in declared.iter().map(|path| facts.unit.host_path(path)) {
-        if unit::is_plain(&path) {
+    for path in declared
+        .iter()
+        .map(|path| facts.unit.translate_to_host_path(path))
+    {
+        if unit::is_printable_path(&path) {
             facts.evidence.insert((path, Evidence::Declared));
         }
     }
-    let Ok(proposal) = unit::propose(&facts, None) else {
+    let Ok(proposal) = unit::propose_module(&facts, None) else {
         return false;
     };
-    let template = templates::find(unit::TEMPLATE).expect("the template exists");
-    let Ok(mut files) = templates::render(template, &proposal.values) else {
+    let template = templates::find_template(unit::TEMPLATE).expect("the template exists");
+    let Ok(mut files) = templates::render_template(template, &proposal.values) else {
         return false;
     };
-    files[0].bytes = proposal.complete_module_file(&files[0].bytes);
-    check_module(&files);
+    files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
+    check_generated_module(&files);
     true
 }
 
-fn unit_seeds() -> Vec<Vec<u8>> {
+fn build_unit_seeds() -> Vec<Vec<u8>> {
     let properties = "Id=shop.service\nLoadState=loaded\nActiveState=active\nUser=shop\n\
         StateDirectory=shop\nReadWritePaths=-/srv/shop /data/x\nBindPaths=/mnt/x:/data/x:rbind\n\
         TimeoutStartUSec=1min 30s\nTimeoutStopUSec=infinity\nTriggeredBy=shop.socket\n\

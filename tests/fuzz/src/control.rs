@@ -2,10 +2,13 @@
 
 use crate::Target;
 use crate::input::{
-    ID, PlainFrame, from_json, is_json, join, json_seeds, key_ring, msgpack, records, round_trip,
+    ID, PlainFrame, check_json_round_trip, check_msgpack_round_trip, check_round_trip,
+    fixed_key_ring, from_json, join_records, serialize_json_seeds, split_records,
 };
 use crate::sandbox::Scratch;
-use crate::sockets::{self, TIMEOUT, deadline, intercept, interception, send_last};
+use crate::sockets::{
+    self, TIMEOUT, deadline, encode_tail_replacement, run_with_replaced_tail, send_and_shut_down,
+};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::api::{self, console, setup};
 use cluster::invite::{self, Code, exchange};
@@ -26,20 +29,36 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::UNIX_EPOCH;
 
 pub const TARGETS: &[Target] = &[
-    Target::new("preface", preface, preface_seeds),
-    Target::new("control-channel", channel, channel_seeds),
-    Target::new("control-messages", messages, message_seeds),
-    Target::new("api-json", api_json, api_seeds),
-    Target::new("console-session", session, session_seeds),
-    Target::new("witness-messages", witness_messages, witness_seeds),
-    Target::new("etcd-responses", etcd, etcd_seeds),
-    Target::new("invite-exchange", invite_exchange, exchange_seeds),
-    Target::new("invite-messages", invite_messages, invite_seeds),
+    Target::new("preface", fuzz_connection_preface, build_preface_seeds),
+    Target::new("control-channel", fuzz_control_channel, build_channel_seeds),
+    Target::new(
+        "control-messages",
+        fuzz_control_messages,
+        build_message_seeds,
+    ),
+    Target::new("api-json", fuzz_api_json, build_api_seeds),
+    Target::new("console-session", fuzz_console_session, build_session_seeds),
+    Target::new(
+        "witness-messages",
+        fuzz_witness_messages,
+        build_witness_seeds,
+    ),
+    Target::new("etcd-responses", fuzz_etcd_responses, build_etcd_seeds),
+    Target::new(
+        "invite-exchange",
+        fuzz_invite_exchange,
+        build_invite_exchange_seeds,
+    ),
+    Target::new(
+        "invite-messages",
+        fuzz_invite_messages,
+        build_invite_message_seeds,
+    ),
 ];
 
-fn preface(input: &[u8]) -> bool {
-    let (local, peer) = sockets::pair();
-    send_last(&peer, input);
+fn fuzz_connection_preface(input: &[u8]) -> bool {
+    let (local, peer) = sockets::connect_loopback_pair();
+    send_and_shut_down(&peer, input);
     let Ok(preface) = Preface::read(&local, TIMEOUT) else {
         return false;
     };
@@ -50,7 +69,7 @@ fn preface(input: &[u8]) -> bool {
     true
 }
 
-fn preface_seeds() -> Vec<Vec<u8>> {
+fn build_preface_seeds() -> Vec<Vec<u8>> {
     let module = "pg".into();
     [Preface::Control, Preface::Replication { module }]
         .map(|preface| preface.encode().expect("encode a preface"))
@@ -58,16 +77,17 @@ fn preface_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Reassembles messages from the frames of a peer that has the key.
-fn channel(input: &[u8]) -> bool {
-    let auth = Auth::Keys(key_ring());
-    let (local, peer) = sockets::pair();
+fn fuzz_control_channel(input: &[u8]) -> bool {
+    let auth = Auth::Keys(fixed_key_ring());
+    let (local, peer) = sockets::connect_loopback_pair();
     std::thread::scope(|scope| {
         scope.spawn(|| {
             let mut established = wire::connect(&peer, &auth, Channel::Control, &[], deadline())
                 .expect("connect with the right key");
             let mut wire = Vec::new();
-            PlainFrame::all(input).for_each(|frame| frame.seal(&mut established.sealer, &mut wire));
-            send_last(&peer, &wire);
+            PlainFrame::parse_all(input)
+                .for_each(|frame| frame.seal(&mut established.sealer, &mut wire));
+            send_and_shut_down(&peer, &wire);
         });
         let respond = |_: &[u8]| Ok(Vec::new());
         let (mut secure, _) =
@@ -77,28 +97,30 @@ fn channel(input: &[u8]) -> bool {
         while let Ok(message) = secure.recv(deadline()) {
             received.extend(message.bytes);
         }
-        let sent: Vec<_> = PlainFrame::all(input).map(|frame| frame.body).collect();
+        let sent: Vec<_> = PlainFrame::parse_all(input)
+            .map(|frame| frame.body)
+            .collect();
         assert!(sent.concat().starts_with(&received), "a message changed");
         !received.is_empty()
     })
 }
 
-fn channel_seeds() -> Vec<Vec<u8>> {
+fn build_channel_seeds() -> Vec<Vec<u8>> {
     let part = |more| {
-        let header = Header::new(MessageKind::Request as u8).flags(more);
-        PlainFrame::record(header, b"part", &[])
+        let header = Header::new(MessageKind::Request as u8).with_flags(more);
+        PlainFrame::encode_record(header, b"part", &[])
     };
-    vec![join([part(1), part(0), part(0)])]
+    vec![join_records([part(1), part(0), part(0)])]
 }
 
-fn messages(input: &[u8]) -> bool {
+fn fuzz_control_messages(input: &[u8]) -> bool {
     let response = Message::respond(input, |_| Message::Done);
     Message::decode(&response).expect("every request gets a valid response");
-    round_trip(input, |bytes| Message::decode(bytes).ok(), Message::encode).is_some()
-        | msgpack::<NodeIdentity>(input).is_some()
+    check_round_trip(input, |bytes| Message::decode(bytes).ok(), Message::encode).is_some()
+        | check_msgpack_round_trip::<NodeIdentity>(input).is_some()
 }
 
-fn message_seeds() -> Vec<Vec<u8>> {
+fn build_message_seeds() -> Vec<Vec<u8>> {
     let identity = NodeIdentity::node("demo", NodeId(0), "node1");
     let messages = [
         json!({"Facts": {
@@ -118,28 +140,28 @@ fn message_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Requests and responses of the control sockets and the console, and the status of a peer.
-fn api_json(input: &[u8]) -> bool {
+fn fuzz_api_json(input: &[u8]) -> bool {
     if let Ok(request) = serde_json::from_slice::<Value>(input) {
-        let _ = fsrepl::node::control::parse::<api::Request>(request.clone());
-        let _ = fsrepl::node::control::parse::<engine::Request>(request);
+        let _ = fsrepl::node::control::parse_request::<api::Request>(request.clone());
+        let _ = fsrepl::node::control::parse_request::<engine::Request>(request);
     }
-    is_json::<api::Request>(input)
-        | is_json::<api::status::ClusterStatus>(input)
-        | is_json::<daemon::PeerStatus>(input)
-        | is_json::<engine::Request>(input)
-        | is_json::<engine::EngineView>(input)
-        | is_json::<engine::Status>(input)
+    check_json_round_trip::<api::Request>(input)
+        | check_json_round_trip::<api::status::ClusterStatus>(input)
+        | check_json_round_trip::<daemon::PeerStatus>(input)
+        | check_json_round_trip::<engine::Request>(input)
+        | check_json_round_trip::<engine::EngineView>(input)
+        | check_json_round_trip::<engine::Status>(input)
         | serde_json::from_slice::<console::Credentials>(input).is_ok()
         | serde_json::from_slice::<console::NewUser>(input).is_ok()
         | serde_json::from_slice::<console::ModuleCommandParams>(input).is_ok()
         | serde_json::from_slice::<setup::NewCluster>(input).is_ok()
-        | is_json::<setup::NewModule>(input)
+        | check_json_round_trip::<setup::NewModule>(input)
         | serde_json::from_slice::<setup::Join>(input).is_ok()
-        | is_json::<Users>(input)
+        | check_json_round_trip::<Users>(input)
 }
 
-fn api_seeds() -> Vec<Vec<u8>> {
-    json_seeds([
+fn build_api_seeds() -> Vec<Vec<u8>> {
+    serialize_json_seeds([
         json!({"verb": "promote", "args": {"module": "pg", "node": "node1", "accept": "first"}}),
         json!({"verb": "engine", "args": {"module": "pg", "verb": "sync", "args": {}}}),
         json!({"verb": "config-unpack", "args": {"files": [{"path": "a", "mode": 420, "bytes": [1]}]}}),
@@ -153,42 +175,46 @@ fn api_seeds() -> Vec<Vec<u8>> {
 }
 
 /// The session cookie of the console. A modified cookie must not change the user or the role.
-fn session(input: &[u8]) -> bool {
-    let (keys, cookie) = (SharedKeys::new(key_ring()), String::from_utf8_lossy(input));
+fn fuzz_console_session(input: &[u8]) -> bool {
+    let (keys, cookie) = (
+        SharedKeys::new(fixed_key_ring()),
+        String::from_utf8_lossy(input),
+    );
     login::verify_session(&keys, &Users::default(), &cookie, UNIX_EPOCH)
         .inspect(|user| assert!(user.name == "root" && user.role == Role::Viewer))
         .is_some()
 }
 
-fn session_seeds() -> Vec<Vec<u8>> {
+fn build_session_seeds() -> Vec<Vec<u8>> {
     let user = AuthenticatedUser {
         name: "root".into(),
         role: Role::Viewer,
     };
-    let keys = SharedKeys::new(key_ring());
+    let keys = SharedKeys::new(fixed_key_ring());
     vec![login::create_session(&keys, &Users::default(), &user, UNIX_EPOCH).into_bytes()]
 }
 
 /// Lets one witness handle a series of requests. Its state may change only when it reports that it
 /// did, because only then is the state written to disk.
-fn witness_messages(input: &[u8]) -> bool {
-    let mut witness = Witness::blank(ID);
+fn fuzz_witness_messages(input: &[u8]) -> bool {
+    let mut witness = Witness::without_records(ID);
     let mut is_accepted = true;
-    for record in records(input) {
-        let reply = round_trip(record, witness::decode_reply, witness::encode_reply);
-        let Some(query) = round_trip(record, WitnessQuery::decode, WitnessQuery::encode) else {
+    for record in split_records(input) {
+        let reply = check_round_trip(record, witness::decode_reply, witness::encode_reply);
+        let Some(query) = check_round_trip(record, WitnessQuery::decode, WitnessQuery::encode)
+        else {
             is_accepted &= reply.is_some();
             continue;
         };
         let before = json!(witness);
-        let (reply, is_changed) = witness.handle(query.module, &query.request);
+        let (reply, is_changed) = witness.handle_request(query.module, &query.request);
         assert!(is_changed || json!(witness) == before);
         assert!(witness::decode_reply(&witness::encode_reply(&reply)).is_some());
     }
     is_accepted
 }
 
-fn witness_seeds() -> Vec<Vec<u8>> {
+fn build_witness_seeds() -> Vec<Vec<u8>> {
     let next = uuid::Uuid::from_bytes([8; 16]);
     let queries = [
         json!({"Register": {
@@ -200,19 +226,19 @@ fn witness_seeds() -> Vec<Vec<u8>> {
         json!("Query"),
     ]
     .map(|request| from_json::<WitnessQuery>(json!([ID, request])));
-    let mut witness = Witness::blank(ID);
+    let mut witness = Witness::without_records(ID);
     let mut reply = |query: &WitnessQuery| {
-        witness::encode_reply(&witness.handle(query.module, &query.request).0)
+        witness::encode_reply(&witness.handle_request(query.module, &query.request).0)
     };
     vec![
-        join(queries.iter().map(WitnessQuery::encode)),
-        join(queries.iter().map(&mut reply)),
+        join_records(queries.iter().map(WitnessQuery::encode)),
+        join_records(queries.iter().map(&mut reply)),
     ]
 }
 
 /// Each record is the body of one response from etcd. Text between backticks is sent in base64, as
 /// etcd sends values, so that mutations reach the JSON inside.
-fn etcd(input: &[u8]) -> bool {
+fn fuzz_etcd_responses(input: &[u8]) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen on loopback");
     let address = listener.local_addr().expect("get the listening address");
     let etcd = config::Etcd {
@@ -222,7 +248,7 @@ fn etcd(input: &[u8]) -> bool {
         login: None,
     };
     let state = Scratch::new();
-    let client = WitnessClient::etcd(EtcdSettings::new(etcd, "demo", state.path()));
+    let client = WitnessClient::with_etcd(EtcdSettings::new(etcd, "demo", state.path()));
     let claim = WitnessRequest::Claim {
         by: NodeId(1),
         lineage: vec![ID],
@@ -231,7 +257,7 @@ fn etcd(input: &[u8]) -> bool {
     let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut responses = records(input).into_iter();
+            let mut responses = split_records(input).into_iter();
             for stream in listener.incoming().take_while(|_| !is_done.load(SeqCst)) {
                 let body = responses.next().unwrap_or_default();
                 let _ = stream.and_then(|stream| respond_as_etcd(&stream, body));
@@ -272,7 +298,7 @@ fn respond_as_etcd(mut stream: &TcpStream, record: &[u8]) -> io::Result<()> {
     stream.write_all(&[head.as_bytes(), &body].concat())
 }
 
-fn etcd_seeds() -> Vec<Vec<u8>> {
+fn build_etcd_seeds() -> Vec<Vec<u8>> {
     let range = |value: Value| {
         format!(r#"{{"response_range":{{"kvs":[{{"mod_revision":"1","value":"`{value}`"}}]}}}}"#)
     };
@@ -281,18 +307,18 @@ fn etcd_seeds() -> Vec<Vec<u8>> {
     let header = r#""header":{"cluster_id":"1"}"#;
     let read = format!(r#"{{{header},"responses":[{memory},{entry}]}}"#);
     let written = format!(r#"{{{header},"succeeded":true}}"#);
-    vec![join([read.into_bytes(), written.into_bytes()])]
+    vec![join_records([read.into_bytes(), written.into_bytes()])]
 }
 
 /// The password-authenticated key exchange of an invitation.
-fn invite_exchange(input: &[u8]) -> bool {
+fn fuzz_invite_exchange(input: &[u8]) -> bool {
     static CODE: LazyLock<Code> = LazyLock::new(|| "1234-5678".parse().expect("a valid code"));
     static VERIFIER: LazyLock<exchange::CodeVerifier> =
         LazyLock::new(|| exchange::CodeVerifier::new(&CODE).expect("register the code"));
-    let Some((hello, is_admitted)) = intercept(
+    let Some((hello, is_admitted)) = run_with_replaced_tail(
         input,
-        |stream| exchange::connect(stream, &CODE, deadline()).map(|(_, hello)| hello),
-        |stream| exchange::accept(stream, &VERIFIER, || true, b"hello", deadline()).is_ok(),
+        |stream| exchange::connect_to_host(stream, &CODE, deadline()).map(|(_, hello)| hello),
+        |stream| exchange::accept_guest(stream, &VERIFIER, || true, b"hello", deadline()).is_ok(),
     ) else {
         return false;
     };
@@ -302,19 +328,19 @@ fn invite_exchange(input: &[u8]) -> bool {
     })
 }
 
-fn exchange_seeds() -> Vec<Vec<u8>> {
+fn build_invite_exchange_seeds() -> Vec<Vec<u8>> {
     (0..2)
-        .map(|direction| interception(direction, 1024, &[]))
+        .map(|direction| encode_tail_replacement(direction, 1024, &[]))
         .collect()
 }
 
-fn invite_messages(input: &[u8]) -> bool {
-    msgpack::<invite::InviteHello>(input).is_some()
-        | msgpack::<invite::JoinRequest>(input).is_some()
-        | msgpack::<invite::JoinResponse>(input).is_some()
+fn fuzz_invite_messages(input: &[u8]) -> bool {
+    check_msgpack_round_trip::<invite::InviteHello>(input).is_some()
+        | check_msgpack_round_trip::<invite::JoinRequest>(input).is_some()
+        | check_msgpack_round_trip::<invite::JoinResponse>(input).is_some()
 }
 
-fn invite_seeds() -> Vec<Vec<u8>> {
+fn build_invite_message_seeds() -> Vec<Vec<u8>> {
     let file = json!(["cluster.toml", 0o644, "schema = 1"]);
     let hello: invite::InviteHello = from_json(json!(["demo", "node1", "node", ["10.0.0.1"]]));
     let request: invite::JoinRequest = from_json(json!(["node2", "host", ["fd00::2"]]));

@@ -2,7 +2,7 @@
 //! echoes.
 
 use crate::Target;
-use crate::input::{ID, join, key_ring, records, round_trip};
+use crate::input::{ID, check_round_trip, fixed_key_ring, join_records, split_records};
 use cluster::NodeId;
 use cluster::heartbeat::{self, PeerMonitor, Profile};
 use cluster::net::heartbeats::{Packet, ReplayWindow};
@@ -16,22 +16,30 @@ use vip::farm::membership::{Action, Membership};
 use vip::farm::settings::{Affinity, Protocol, Rule, Settings, VirtualAddress};
 
 pub const TARGETS: &[Target] = &[
-    Target::new("datagrams", datagrams, datagram_seeds),
-    Target::new("heartbeats", heartbeats, heartbeat_seeds),
-    Target::new("farm-beats", farm_beats, farm_seeds),
-    Target::new("neighbour-packets", neighbours, neighbour_seeds),
-    Target::new("echo-replies", echo_replies, echo_seeds),
+    Target::new("datagrams", fuzz_datagrams, build_datagram_seeds),
+    Target::new("heartbeats", fuzz_heartbeats, build_heartbeat_seeds),
+    Target::new("farm-beats", fuzz_farm_heartbeats, build_farm_seeds),
+    Target::new(
+        "neighbour-packets",
+        fuzz_neighbour_packets,
+        build_neighbour_seeds,
+    ),
+    Target::new(
+        "echo-replies",
+        fuzz_icmp_echo_replies,
+        build_icmp_echo_seeds,
+    ),
 ];
 
 /// The time between two records of an input.
 const STEP: Duration = Duration::from_millis(100);
 
 /// Each record is tried as a datagram without the key, and then sealed as a farm packet.
-fn datagrams(input: &[u8]) -> bool {
-    let sealer = DatagramSealer::new(&key_ring()).expect("create a sealer");
-    let mut opener = DatagramOpener::new(key_ring());
+fn fuzz_datagrams(input: &[u8]) -> bool {
+    let sealer = DatagramSealer::new(&fixed_key_ring()).expect("create a sealer");
+    let mut opener = DatagramOpener::new(fixed_key_ring());
     let (mut window, mut seen) = (ReplayWindow::default(), BTreeSet::new());
-    for record in records(input) {
+    for record in split_records(input) {
         let Ok(mut sealed) = sealer.seal(1, 0, record) else {
             return false;
         };
@@ -53,31 +61,33 @@ fn datagrams(input: &[u8]) -> bool {
     !seen.is_empty()
 }
 
-fn datagram_seeds() -> Vec<Vec<u8>> {
+fn build_datagram_seeds() -> Vec<Vec<u8>> {
     let packet = |seq| Packet {
         from: NodeId(1),
         epoch: 1,
         seq,
         bytes: b"beat",
     };
-    vec![join([1, 3, 2, 3, 200].map(|seq| packet(seq).encode()))]
+    vec![join_records(
+        [1, 3, 2, 3, 200].map(|seq| packet(seq).encode()),
+    )]
 }
 
-fn peer(node: u16) -> PeerMonitor {
+fn new_peer_monitor(node: u16) -> PeerMonitor {
     PeerMonitor::new(NodeId(node), 2, Profile::LAN, 1, ID, Duration::ZERO)
 }
 
 /// Feeds heartbeats to the failure detector, which must still produce valid ones of its own.
-fn heartbeats(input: &[u8]) -> bool {
+fn fuzz_heartbeats(input: &[u8]) -> bool {
     let decode = |bytes: &[u8]| heartbeat::Heartbeat::decode(bytes).ok();
-    let (mut peer, mut is_accepted) = (peer(1), true);
-    for (record, step) in records(input).into_iter().zip(1..) {
+    let (mut peer, mut is_accepted) = (new_peer_monitor(1), true);
+    for (record, step) in split_records(input).into_iter().zip(1..) {
         let local = peer
             .next_heartbeat(NodeId(0), 0, 0)
             .expect("network 0 exists");
         assert_eq!(decode(&local.encode()), Some(local));
-        match round_trip(record, decode, heartbeat::Heartbeat::encode) {
-            Some(beat) => drop(peer.receive(&beat, STEP * step)),
+        match check_round_trip(record, decode, heartbeat::Heartbeat::encode) {
+            Some(beat) => drop(peer.handle_heartbeat(&beat, STEP * step)),
             None => is_accepted = false,
         }
         peer.tick(STEP * step);
@@ -85,24 +95,24 @@ fn heartbeats(input: &[u8]) -> bool {
     is_accepted
 }
 
-fn heartbeat_seeds() -> Vec<Vec<u8>> {
-    let (mut receiver, mut sender) = (peer(1), peer(0));
-    vec![join((1..5).map(|step| {
+fn build_heartbeat_seeds() -> Vec<Vec<u8>> {
+    let (mut receiver, mut sender) = (new_peer_monitor(1), new_peer_monitor(0));
+    vec![join_records((1..5).map(|step| {
         let local = receiver
             .next_heartbeat(NodeId(0), 0, 0)
             .expect("network 0 exists");
-        sender.receive(&local, STEP * step);
+        sender.handle_heartbeat(&local, STEP * step);
         let beat = sender
             .next_heartbeat(NodeId(1), 0, 0)
             .expect("network 0 exists");
-        receiver.receive(&beat, STEP * step);
+        receiver.handle_heartbeat(&beat, STEP * step);
         beat.encode()
     }))]
 }
 
 const FARM: [&str; 3] = ["a", "b", "c"];
 
-fn farm_member(member: u8) -> Membership {
+fn new_farm_member(member: u8) -> Membership {
     let mut settings = Settings::new("web", &FARM);
     settings.addresses.push(VirtualAddress {
         ip: IpAddr::from([10, 0, 0, 100]),
@@ -118,16 +128,16 @@ fn farm_member(member: u8) -> Membership {
     let settings = settings.validate().expect("valid farm settings");
     let macs = vec![[2, 0, 0, 0, 0, member]];
     let mut membership = Membership::new(settings, member, 1, macs, Duration::ZERO);
-    membership.set_up(true, Duration::ZERO);
+    membership.set_application_up(true, Duration::ZERO);
     membership
 }
 
 /// Advances a farm member and returns the heartbeats that it sends.
-fn tick(member: &mut Membership, now: Duration) -> Vec<FarmHeartbeat> {
+fn tick_and_collect_heartbeats(member: &mut Membership, now: Duration) -> Vec<FarmHeartbeat> {
     let mut beats = Vec::new();
     for action in member.tick(now) {
         match action {
-            Action::Load(plan) => member.set_loaded(plan, now),
+            Action::Load(plan) => member.record_loaded_plan(plan, now),
             Action::Send(beat) => beats.push(beat),
         }
     }
@@ -135,41 +145,42 @@ fn tick(member: &mut Membership, now: Duration) -> Vec<FarmHeartbeat> {
 }
 
 /// Feeds heartbeats to a farm member, whose own heartbeats must remain decodable.
-fn farm_beats(input: &[u8]) -> bool {
-    let (mut member, mut is_accepted) = (farm_member(0), true);
-    for (record, step) in records(input).into_iter().zip(1..) {
-        let beat = round_trip(
+fn fuzz_farm_heartbeats(input: &[u8]) -> bool {
+    let (mut member, mut is_accepted) = (new_farm_member(0), true);
+    for (record, step) in split_records(input).into_iter().zip(1..) {
+        let beat = check_round_trip(
             record,
             |bytes| FarmHeartbeat::decode(bytes).ok(),
             FarmHeartbeat::encode,
         );
         is_accepted &= beat.is_some_and(|beat| member.on_heartbeat(beat, STEP * step).is_ok());
-        for local in tick(&mut member, STEP * step) {
+        for local in tick_and_collect_heartbeats(&mut member, STEP * step) {
             assert_eq!(FarmHeartbeat::decode(&local.encode()), Ok(local));
         }
     }
     is_accepted
 }
 
-fn farm_seeds() -> Vec<Vec<u8>> {
-    let (mut receiver, mut sender) = (farm_member(0), farm_member(1));
+fn build_farm_seeds() -> Vec<Vec<u8>> {
+    let (mut receiver, mut sender) = (new_farm_member(0), new_farm_member(1));
     let mut beats = Vec::new();
     for now in (1..40).map(|step| STEP * step) {
-        for beat in tick(&mut sender, now) {
+        for beat in tick_and_collect_heartbeats(&mut sender, now) {
             beats.push(beat.encode());
             receiver
                 .on_heartbeat(beat, now)
                 .expect("a genuine heartbeat");
         }
-        for beat in tick(&mut receiver, now) {
+        for beat in tick_and_collect_heartbeats(&mut receiver, now) {
             sender.on_heartbeat(beat, now).expect("a genuine heartbeat");
         }
     }
-    vec![join(beats)]
+    vec![join_records(beats)]
 }
 
-/// Any host on the network can send these, so the ICMPv6 checksum is corrected first.
-fn neighbours(input: &[u8]) -> bool {
+/// Fuzzes the parser of ARP and neighbour discovery packets. Any host on the network can send these
+/// with a valid ICMPv6 checksum, so the checksum is corrected first.
+fn fuzz_neighbour_packets(input: &[u8]) -> bool {
     let mut frame = input.to_vec();
     correct_icmpv6_checksum(&mut frame);
     let Some(claim) = conflict::parse_claim(&frame) else {
@@ -177,10 +188,10 @@ fn neighbours(input: &[u8]) -> bool {
     };
     assert!(!claim.ip.is_unspecified() && claim.mac.is_unicast());
     assert_eq!(
-        conflict::conflicting_mac(&frame, claim.ip, &[claim.mac]),
+        conflict::find_conflicting_mac(&frame, claim.ip, &[claim.mac]),
         None
     );
-    for announcement in announce::announcement_frames(claim.ip, claim.mac) {
+    for announcement in announce::build_announcement_frames(claim.ip, claim.mac) {
         assert_eq!(conflict::parse_claim(&announcement), Some(claim));
     }
     true
@@ -203,19 +214,20 @@ fn correct_icmpv6_checksum(frame: &mut [u8]) -> Option<()> {
     Some(())
 }
 
-fn neighbour_seeds() -> Vec<Vec<u8>> {
+fn build_neighbour_seeds() -> Vec<Vec<u8>> {
     let mac = [2, 0, 0, 0, 0, 1].into();
     let v6 = "fd00::1".parse().expect("an address");
-    let mut seeds = announce::announcement_frames(IpAddr::from([10, 0, 0, 1]), mac);
-    seeds.extend(announce::announcement_frames(v6, mac));
-    seeds.push(announce::probe_frame(v6, mac, "fe80::1".parse().ok()));
+    let mut seeds = announce::build_announcement_frames(IpAddr::from([10, 0, 0, 1]), mac);
+    seeds.extend(announce::build_announcement_frames(v6, mac));
+    seeds.push(announce::build_probe_frame(v6, mac, "fe80::1".parse().ok()));
     seeds
 }
 
 const TOKEN: [u8; 16] = [7; 16];
 
-/// Replies from the tiebreaker. Only a packet that contains the token may count.
-fn echo_replies(input: &[u8]) -> bool {
+/// Fuzzes the parser of ICMP echo replies from the tiebreaker. Only a packet that contains the
+/// request's token may count.
+fn fuzz_icmp_echo_replies(input: &[u8]) -> bool {
     let is_reply = [IpAddr::from([1; 4]), IpAddr::from([1; 16])]
         .into_iter()
         .any(|address| cluster::ping::is_echo_reply(address, input, &TOKEN));
@@ -223,7 +235,7 @@ fn echo_replies(input: &[u8]) -> bool {
     is_reply
 }
 
-fn echo_seeds() -> Vec<Vec<u8>> {
+fn build_icmp_echo_seeds() -> Vec<Vec<u8>> {
     let echo = |kind| [&[kind, 0, 0, 0, 7, 7, 0, 1][..], &TOKEN].concat();
     let with_ip_header = [&[0x45][..], &[0; 19], &echo(0)].concat();
     vec![echo(0), echo(129), with_ip_header]

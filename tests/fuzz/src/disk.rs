@@ -4,8 +4,11 @@
 //! format changes, its seeds are rejected and the replay test fails.
 
 use crate::Target;
-use crate::input::{ID, from_json, is_json, join, json_seeds, msgpack, records};
-use crate::sandbox::{Scratch, confined, open_dir};
+use crate::input::{
+    ID, check_json_round_trip, check_msgpack_round_trip, from_json, join_records,
+    serialize_json_seeds, split_records,
+};
+use crate::sandbox::{Scratch, open_dir, run_in_chroot};
 use cluster::daemon::status_store::DesiredState;
 use cluster::engine::EngineSpec;
 use cluster::heartbeat::Profile;
@@ -29,15 +32,19 @@ use std::path::Path;
 use std::sync::LazyLock;
 
 pub const TARGETS: &[Target] = &[
-    Target::new("activity-log", activity_log, activity_log_seeds),
-    Target::new("rollback-log", rollback_log, rollback_seeds),
-    Target::new("object-table", object_table, object_table_seeds).requiring_root(),
-    Target::new("identity", identity, identity_seeds),
-    Target::new("witness-record", witness_record, witness_record_seeds),
-    Target::new("key-file", key_file, key_seeds),
-    Target::new("event-log", event_log, event_seeds),
-    Target::new("state-files", state_files, state_seeds),
-    Target::new("mount-table", mount_table, mount_seeds),
+    Target::new("activity-log", fuzz_activity_log, build_activity_log_seeds),
+    Target::new("rollback-log", fuzz_rollback_log, build_rollback_seeds),
+    Target::new("object-table", fuzz_object_table, build_object_table_seeds).requiring_root(),
+    Target::new("identity", fuzz_identity_file, build_identity_seeds),
+    Target::new(
+        "witness-record",
+        fuzz_witness_record,
+        build_witness_record_seeds,
+    ),
+    Target::new("key-file", fuzz_key_file, build_key_file_seeds),
+    Target::new("event-log", fuzz_event_log, build_event_log_seeds),
+    Target::new("state-files", fuzz_state_files, build_state_file_seeds),
+    Target::new("mount-table", fuzz_mount_table, build_mount_table_seeds),
 ];
 
 const BLOCK: usize = 4096;
@@ -45,10 +52,10 @@ const BLOCK: usize = 4096;
 /// Modifies a file that is too large to be an input itself. Each record consists of a block number
 /// (one byte), an offset in the block (two bytes) and the bytes to write there. Blocks of zeros are
 /// not counted, and positions wrap around.
-fn patch(image: &mut [u8], input: &[u8]) {
+fn apply_block_patches(image: &mut [u8], input: &[u8]) {
     let mut blocks: Vec<_> = image.chunks_exact_mut(BLOCK).collect();
     blocks.retain(|block| **block != [0; BLOCK]);
-    for record in records(input) {
+    for record in split_records(input) {
         if let Some((&[number, low, high], bytes)) = record.split_first_chunk() {
             let index = usize::from(number) % blocks.len();
             let offset = usize::from(u16::from_le_bytes([low, high])) % BLOCK;
@@ -58,9 +65,10 @@ fn patch(image: &mut [u8], input: &[u8]) {
     }
 }
 
-/// The first byte selects whether the checksums are recomputed; the rest is applied by [`patch`].
-/// A damaged log must be reported as entirely dirty, and reopening must not lose a dirty region.
-fn activity_log(input: &[u8]) -> bool {
+/// The first byte selects whether the checksums are recomputed; the rest is applied by
+/// [`apply_block_patches`]. A damaged log must be reported as entirely dirty, and reopening must
+/// not lose a dirty region.
+fn fuzz_activity_log(input: &[u8]) -> bool {
     const FILE: &str = "dirty-log";
     const LIMITS: Limits = Limits {
         slots: limits::ACTIVITY_LOG_SLOTS_MIN,
@@ -69,7 +77,7 @@ fn activity_log(input: &[u8]) -> bool {
         let scratch = Scratch::new();
         let log = ActivityLog::create(open_dir(scratch.path()), LIMITS).expect("create a log");
         log.clear_all(ObjectId(1 << 20)).expect("clear the log");
-        let operation = log.begin();
+        let operation = log.begin_op();
         operation.mark_extent(ObjectId(16), 0, 1).expect("mark");
         operation.mark_entries(ObjectId::ROOT).expect("mark");
         fs::read(scratch.path().join(FILE)).expect("read the log")
@@ -78,9 +86,9 @@ fn activity_log(input: &[u8]) -> bool {
         return false;
     };
     let mut image = IMAGE.clone();
-    patch(&mut image, patches);
+    apply_block_patches(&mut image, patches);
     if mode & 1 != 0 {
-        reseal_activity_log(&mut image);
+        recompute_activity_log_checksums(&mut image);
     }
     let scratch = Scratch::new();
     scratch.write(FILE, &image);
@@ -95,7 +103,7 @@ fn activity_log(input: &[u8]) -> bool {
     first.full_compare_reason.is_none()
 }
 
-fn reseal_activity_log(image: &mut [u8]) {
+fn recompute_activity_log_checksums(image: &mut [u8]) {
     let ring_key = blake3::derive_key("understudy dirty log records 1", &image[8..24]);
     let superblock_key = blake3::derive_key("understudy dirty log superblock 1", &[]);
     let last = image.len() / BLOCK - 1;
@@ -114,22 +122,22 @@ fn reseal_activity_log(image: &mut [u8]) {
     }
 }
 
-fn activity_log_seeds() -> Vec<Vec<u8>> {
+fn build_activity_log_seeds() -> Vec<Vec<u8>> {
     // In the first ring blocks, which hold the newest records: the ID high-water mark, and a dirty
     // object.
-    let patches = join([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
+    let patches = join_records([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
     vec![vec![0], [&[1][..], &patches].concat()]
 }
 
 /// The first record is the body of the header. Each further record consists of the length of its
 /// payload (one byte), its body and its payload; a length of 255 appends the bytes unsealed, as a
 /// torn write would.
-fn rollback_log(input: &[u8]) -> bool {
+fn fuzz_rollback_log(input: &[u8]) -> bool {
     const MAGIC: &[u8] = b"usundo1\n";
     let digest = |parts: &[&[u8]]| blake3::hash(&parts.concat()).as_bytes()[..16].to_vec();
-    let records = records(input);
+    let records = split_records(input);
     let header = records[0];
-    let id = msgpack::<UndoHeader>(header).map_or(ID, |header| header.id);
+    let id = check_msgpack_round_trip::<UndoHeader>(header).map_or(ID, |header| header.id);
     let length = (header.len() as u32).to_le_bytes();
     let mut log = [MAGIC, &length, &digest(&[MAGIC, header]), header].concat();
     log.resize(BLOCK, 0);
@@ -161,12 +169,12 @@ fn rollback_log(input: &[u8]) -> bool {
     recovered.len() == log.len()
 }
 
-fn rollback_seeds() -> Vec<Vec<u8>> {
+fn build_rollback_seeds() -> Vec<Vec<u8>> {
     let header: UndoHeader = from_json(json!([ID, "Keeping", ID, ID, "time", "boot", 1 << 20]));
     let object = json!([12, 1, [1, 2, 3, 4, 5, 6, 7, 8]]);
     let record =
         |body, payload: &[u8]| [&[payload.len() as u8][..], &op::encode(&body), payload].concat();
-    vec![join([
+    vec![join_records([
         op::encode(&header),
         record(
             json!({"Attributes": [object, 0o100_644, 0, 0, 9000, [1, 2], [["a", "b"]], 0]}),
@@ -180,10 +188,11 @@ fn rollback_seeds() -> Vec<Vec<u8>> {
     ])]
 }
 
-/// Damages the database of object IDs with [`patch`], then opens, reads and writes it.
-fn object_table(input: &[u8]) -> bool {
+/// Damages the database of object IDs with [`apply_block_patches`], then opens, reads and writes
+/// it.
+fn fuzz_object_table(input: &[u8]) -> bool {
     const FILE: &str = "/replica/.understudy/objects.redb";
-    confined(|| {
+    run_in_chroot(|| {
         let meta_dir = open_dir("/replica/.understudy");
         let open = || Objects::open(open_dir("/replica"), &meta_dir);
         let objects = open().expect("create the table");
@@ -196,7 +205,7 @@ fn object_table(input: &[u8]) -> bool {
         drop(objects);
 
         let mut image = fs::read(FILE).expect("read the table");
-        patch(&mut image, input);
+        apply_block_patches(&mut image, input);
         fs::write(FILE, image).expect("damage the table");
         let Ok(objects) = open() else {
             return false;
@@ -204,13 +213,13 @@ fn object_table(input: &[u8]) -> bool {
         let known = objects
             .table
             .objects_in_range(ObjectId::FIRST, ObjectId(20));
-        objects.table.by_inode(1016);
+        objects.table.find_by_inode(1016);
         objects.table.insert(ObjectId(21), entry);
         objects.table.commit(ObjectId(21)).is_ok() && known.len() == 4
     })
 }
 
-fn object_table_seeds() -> Vec<Vec<u8>> {
+fn build_object_table_seeds() -> Vec<Vec<u8>> {
     // Changes the unused end of the first block.
     vec![vec![0, 0xf0, 0x0f, 1, 2, 3, 4]]
 }
@@ -222,7 +231,7 @@ fn with_checksum(input: &[u8]) -> Vec<u8> {
     [line, format!("{checksum}\n").into_bytes()].concat()
 }
 
-fn identity(input: &[u8]) -> bool {
+fn fuzz_identity_file(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let root = open_dir(scratch.path());
     scratch.write(".understudy/identity", input);
@@ -236,7 +245,7 @@ fn identity(input: &[u8]) -> bool {
     true
 }
 
-fn identity_seeds() -> Vec<Vec<u8>> {
+fn build_identity_seeds() -> Vec<Vec<u8>> {
     let mut identity = Identity::create("data");
     identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);
@@ -244,10 +253,10 @@ fn identity_seeds() -> Vec<Vec<u8>> {
     let mut previous = json!(IdentityFlags::from(identity));
     previous["schema"] = 1.into();
     previous["state"].take();
-    json_seeds([file, previous])
+    serialize_json_seeds([file, previous])
 }
 
-fn witness_record(input: &[u8]) -> bool {
+fn fuzz_witness_record(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let _ = WitnessedCluster::load(&scratch.write("record", input));
     let path = scratch.write("record", with_checksum(input));
@@ -255,20 +264,20 @@ fn witness_record(input: &[u8]) -> bool {
         return false;
     };
     let claim = from_json(json!({"Claim": {"by": 1, "lineage": [ID], "next": uuid::Uuid::max()}}));
-    record.handle(ID, &claim).expect("write the record");
+    record.handle_request(ID, &claim).expect("write the record");
     let reloaded = WitnessedCluster::load(&path).expect("reload the record");
-    let query = |record: &WitnessedCluster| record.handle(ID, &WitnessRequest::Query).ok();
+    let query = |record: &WitnessedCluster| record.handle_request(ID, &WitnessRequest::Query).ok();
     assert_eq!(query(&reloaded), query(&record));
     true
 }
 
-fn witness_record_seeds() -> Vec<Vec<u8>> {
+fn build_witness_record_seeds() -> Vec<Vec<u8>> {
     let record = json!({"generation": ID, "primary": 0, "in_sync": [0, 1], "version": 1});
     let memory = json!({"incarnation": ID, "modules": {ID.to_string(): record}});
-    json_seeds([json!({"schema": 1, "keys": [ID], "memory": memory})])
+    serialize_json_seeds([json!({"schema": 1, "keys": [ID], "memory": memory})])
 }
 
-fn key_file(input: &[u8]) -> bool {
+fn fuzz_key_file(input: &[u8]) -> bool {
     let Ok(ring) = KeyRing::load(&Scratch::new().write("key", input)) else {
         return false;
     };
@@ -277,13 +286,13 @@ fn key_file(input: &[u8]) -> bool {
     true
 }
 
-fn key_seeds() -> Vec<Vec<u8>> {
+fn build_key_file_seeds() -> Vec<Vec<u8>> {
     let key = |digit: &str| format!("{} {}\n", digit.repeat(32), digit.repeat(64));
     vec![format!("understudy-keys 1\n# comment\n{}{}", key("1"), key("a")).into_bytes()]
 }
 
 /// Whatever a module's event log contains, an event that is appended must be readable.
-fn event_log(input: &[u8]) -> bool {
+fn fuzz_event_log(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let path = scratch.write("pg.log", input);
     let log = EventLog::open(&path, "node1", "pg", 1 << 20, 1).expect("open the log");
@@ -295,53 +304,53 @@ fn event_log(input: &[u8]) -> bool {
         consequence: String::new(),
     };
     let seq = log.append(event).expect("append an event");
-    let entries = events::read(&path, 2).expect("read the log");
+    let entries = events::read_log_tail(&path, 2).expect("read the log");
     let last = entries.last().expect("the appended event");
     assert_eq!((last.seq, last.reason.as_str()), (seq, "appended"));
     entries.len() == 2
 }
 
-fn event_seeds() -> Vec<Vec<u8>> {
-    json_seeds([json!({
+fn build_event_log_seeds() -> Vec<Vec<u8>> {
+    serialize_json_seeds([json!({
         "schema": 1, "seq": 1_844_674_407_370_955_161_u64, "time": "2026-01-01T00:00:00Z",
         "node": "node1", "module": "pg", "kind": "state", "reason": "a", "reason_code": "b",
     })])
 }
 
 /// The small JSON and TOML files without a checksum. Each input is tried as all of them.
-fn state_files(input: &[u8]) -> bool {
+fn fuzz_state_files(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let file = scratch.write("users.toml", input);
     let users = Users::load(scratch.path()).ok();
     let start = StartRecord::read(&file);
-    let addresses = vip::manager::read_record(&file);
+    let addresses = vip::manager::read_address_record(&file);
     if let Some(users) = &users {
         users.store(scratch.path()).expect("store the users");
         assert!(Users::load(scratch.path()).is_ok_and(|again| again == *users));
     }
 
     let (registry, replica) = (Registry::new(scratch.path()), Path::new("/data"));
-    scratch.write(registry.path(replica), input);
+    scratch.write(registry.record_path(replica), input);
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
     scratch.write("kept/1/manifest.json", input);
-    let copies =
-        fsrepl::conflict_copy::list(open_dir(scratch.path())).expect("list the conflict copies");
+    let copies = fsrepl::conflict_copy::list_copies(open_dir(scratch.path()))
+        .expect("list the conflict copies");
     assert_eq!(copies.len(), 1);
 
     users.is_some()
         | start.is_ok()
         | addresses.is_ok()
         | registry.lookup(replica).is_ok()
-        | is_json::<fsrepl::conflict_copy::Manifest>(input)
-        | is_json::<DesiredState>(input)
-        | is_json::<EngineSpec>(input)
+        | check_json_round_trip::<fsrepl::conflict_copy::Manifest>(input)
+        | check_json_round_trip::<DesiredState>(input)
+        | check_json_round_trip::<EngineSpec>(input)
 }
 
-fn state_seeds() -> Vec<Vec<u8>> {
+fn build_state_file_seeds() -> Vec<Vec<u8>> {
     let boot = boot_id().expect("read the boot ID");
     let address = json!({"module": "pg", "ip": "10.0.0.100", "prefix": 24, "interface": "eth0"});
-    let mut seeds = json_seeds([
+    let mut seeds = serialize_json_seeds([
         json!({"schema": 1, "boot": boot, "launch": "scripts", "leader": null, "started": true}),
         json!({"version": 1, "boot_id": boot, "addresses": [address]}),
         json!({"schema": 1, "name": "data", "dir": "/data", "set": ID}),
@@ -362,14 +371,15 @@ fn state_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// The kernel writes this file, but unprivileged users choose the names in it.
-fn mount_table(input: &[u8]) -> bool {
-    let mounts = fsrepl::node::mounts::read(&Scratch::new().write("mountinfo", input));
+/// Fuzzes the `mountinfo` parser. The kernel writes this file, but unprivileged users choose the
+/// names in it.
+fn fuzz_mount_table(input: &[u8]) -> bool {
+    let mounts = fsrepl::node::mounts::read_mountinfo(&Scratch::new().write("mountinfo", input));
     let mounts = mounts.expect("malformed lines are skipped");
     assert!(mounts.len() <= input.split(|byte| *byte == b'\n').count());
     !mounts.is_empty()
 }
 
-fn mount_seeds() -> Vec<Vec<u8>> {
+fn build_mount_table_seeds() -> Vec<Vec<u8>> {
     vec![br"36 35 98:0 /a /mnt/b\040c ro,noatime master:1 - fuse.understudy data rw".into()]
 }

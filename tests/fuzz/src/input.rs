@@ -15,7 +15,7 @@ pub const ID: Uuid = Uuid::from_bytes([7; 16]);
 const SEPARATOR: &[u8] = b"\n%%\n";
 
 /// Splits an input into its records. There is always at least one.
-pub fn records(mut input: &[u8]) -> Vec<&[u8]> {
+pub fn split_records(mut input: &[u8]) -> Vec<&[u8]> {
     let mut records = Vec::new();
     while let Some(at) = input.windows(SEPARATOR.len()).position(|w| w == SEPARATOR) {
         records.push(&input[..at]);
@@ -25,8 +25,8 @@ pub fn records(mut input: &[u8]) -> Vec<&[u8]> {
     records
 }
 
-/// The inverse of [`records`].
-pub fn join(records: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
+/// The inverse of [`split_records`].
+pub fn join_records(records: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     records.into_iter().collect::<Vec<_>>().join(SEPARATOR)
 }
 
@@ -39,8 +39,8 @@ pub struct PlainFrame<'a> {
 
 impl<'a> PlainFrame<'a> {
     /// Returns the frames of an input, skipping records that are shorter than a header.
-    pub fn all(input: &'a [u8]) -> impl Iterator<Item = PlainFrame<'a>> {
-        records(input).into_iter().filter_map(|record| {
+    pub fn parse_all(input: &'a [u8]) -> impl Iterator<Item = PlainFrame<'a>> {
+        split_records(input).into_iter().filter_map(|record| {
             let (header, rest) = Header::read_from_prefix(record).ok()?;
             let (body, payload) = rest.split_at(rest.len().saturating_sub(header.payload_len()));
             Some(PlainFrame {
@@ -52,7 +52,7 @@ impl<'a> PlainFrame<'a> {
     }
 
     /// Encodes a frame as a record.
-    pub fn record(mut header: Header, body: &[u8], payload: &[u8]) -> Vec<u8> {
+    pub fn encode_record(mut header: Header, body: &[u8], payload: &[u8]) -> Vec<u8> {
         header.payload_len = (payload.len() as u32).into();
         [header.as_bytes(), body, payload].concat()
     }
@@ -66,7 +66,7 @@ impl<'a> PlainFrame<'a> {
 }
 
 /// Returns a fixed key ring.
-pub fn key_ring() -> KeyRing {
+pub fn fixed_key_ring() -> KeyRing {
     KeyRing::new(vec![Key::new([1; 16], [2; 32])]).expect("one key forms a ring")
 }
 
@@ -77,12 +77,12 @@ pub fn from_json<T: DeserializeOwned>(value: Value) -> T {
 }
 
 /// Serialises JSON seeds.
-pub fn json_seeds<const N: usize>(values: [Value; N]) -> Vec<Vec<u8>> {
+pub fn serialize_json_seeds<const N: usize>(values: [Value; N]) -> Vec<Vec<u8>> {
     values.map(|value| value.to_string().into_bytes()).into()
 }
 
 /// Decodes `input` and checks that the value survives encoding and decoding unchanged.
-pub fn round_trip<T>(
+pub fn check_round_trip<T>(
     input: &[u8],
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
@@ -94,9 +94,9 @@ pub fn round_trip<T>(
     Some(value)
 }
 
-/// Applies [`round_trip`] to MessagePack.
-pub fn msgpack<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
-    round_trip(
+/// Applies [`check_round_trip`] to MessagePack.
+pub fn check_msgpack_round_trip<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
+    check_round_trip(
         input,
         |bytes| fsrepl::op::decode(bytes).ok(),
         fsrepl::op::encode,
@@ -105,7 +105,7 @@ pub fn msgpack<T: Serialize + DeserializeOwned>(input: &[u8]) -> Option<T> {
 
 /// Returns whether `input` is JSON for `T`, and checks that the value can be written and read
 /// again. The texts are not compared, because parsing a float may change its last digit.
-pub fn is_json<T: Serialize + DeserializeOwned>(input: &[u8]) -> bool {
+pub fn check_json_round_trip<T: Serialize + DeserializeOwned>(input: &[u8]) -> bool {
     let Ok(value) = serde_json::from_slice::<T>(input) else {
         return false;
     };

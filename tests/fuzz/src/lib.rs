@@ -34,7 +34,7 @@ pub struct Target {
 }
 
 /// Returns all targets.
-pub fn targets() -> impl Iterator<Item = &'static Target> {
+pub fn all_targets() -> impl Iterator<Item = &'static Target> {
     [
         replication::TARGETS,
         control::TARGETS,
@@ -75,23 +75,23 @@ impl Target {
     ///
     /// # Panics
     /// If any thread panics, an invariant is violated, or an allocation exceeds the limit.
-    pub fn run(&self, input: &[u8]) -> bool {
+    pub fn run_input(&self, input: &[u8]) -> bool {
         static EXCLUSIVE: Mutex<()> = Mutex::new(());
         static HOOK: Once = Once::new();
         let _exclusive = EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
         HOOK.call_once(|| {
             let print = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                if !fsrepl::panics::is_contained() {
+                if !fsrepl::panics::are_panics_contained() {
                     PANICKED.store(true, SeqCst);
                     print(panic);
                 }
             }));
         });
         PANICKED.store(false, SeqCst);
-        allocation::take_largest();
+        allocation::take_largest_allocation_size();
         let accepted = (self.parse)(input);
-        let largest = allocation::take_largest();
+        let largest = allocation::take_largest_allocation_size();
         assert!(!PANICKED.load(SeqCst), "a background thread panicked");
         assert!(
             largest <= ALLOCATION_LIMIT,

@@ -1,9 +1,11 @@
 //! The replication protocol: handshake, frames, message bodies, and both ends of a session.
 
 use crate::Target;
-use crate::input::{PlainFrame, from_json, join, key_ring, msgpack};
-use crate::sandbox::{confined, open_dir};
-use crate::sockets::{self, deadline, intercept, interception, send_last};
+use crate::input::{PlainFrame, check_msgpack_round_trip, fixed_key_ring, from_json, join_records};
+use crate::sandbox::{open_dir, run_in_chroot};
+use crate::sockets::{
+    self, deadline, encode_tail_replacement, run_with_replaced_tail, send_and_shut_down,
+};
 use fsrepl::activity_log::DirtySet;
 use fsrepl::apply::Exclude;
 use fsrepl::id::ObjectId;
@@ -29,24 +31,33 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
 pub const TARGETS: &[Target] = &[
-    Target::new("handshake", handshake, handshake_seeds),
-    Target::new("frames", frames, frame_seeds),
-    Target::new("replication-bodies", bodies, body_seeds),
-    Target::new("secondary-session", secondary, secondary_seeds).requiring_root(),
-    Target::new("acknowledgements", acknowledgements, acknowledgement_seeds),
+    Target::new("handshake", fuzz_handshake, build_handshake_seeds),
+    Target::new("frames", fuzz_frame_reader, build_frame_seeds),
+    Target::new("replication-bodies", fuzz_message_bodies, build_body_seeds),
+    Target::new(
+        "secondary-session",
+        fuzz_secondary_session,
+        build_secondary_seeds,
+    )
+    .requiring_root(),
+    Target::new(
+        "acknowledgements",
+        fuzz_acknowledgements,
+        build_acknowledgement_seeds,
+    ),
 ];
 
 const HELLO: &[u8] = b"hello";
 
 /// Bit 1 of the first byte selects keys. Without them, frames carry no authentication, so the input
 /// reaches the code that only a peer with the key could reach otherwise.
-fn handshake(input: &[u8]) -> bool {
+fn fuzz_handshake(input: &[u8]) -> bool {
     let is_keyed = input.first().is_some_and(|byte| byte & 2 != 0);
     let auth = match is_keyed {
-        true => Auth::Keys(key_ring()),
+        true => Auth::Keys(fixed_key_ring()),
         false => Auth::Insecure,
     };
-    let Some((client, server)) = intercept(
+    let Some((client, server)) = run_with_replaced_tail(
         input,
         |stream| wire::connect(&stream, &auth, Channel::Ordered, HELLO, deadline()),
         |stream| wire::accept(&stream, &auth, deadline(), |_, _| Ok(HELLO.into())),
@@ -63,19 +74,19 @@ fn handshake(input: &[u8]) -> bool {
     client.is_ok() && server.is_ok()
 }
 
-fn handshake_seeds() -> Vec<Vec<u8>> {
+fn build_handshake_seeds() -> Vec<Vec<u8>> {
     /// The bytes that precede the hello in either direction: greeting and proof.
     const PREAMBLE: u16 = 64 + 32;
-    let hello = sealed(&PlainFrame::record(Header::new(1), b"other", &[]));
-    let untouched = (0..4).map(|mode| interception(mode, u16::MAX, &[]));
-    let replaced = (0..2).map(|direction| interception(direction, PREAMBLE, &hello));
+    let hello = to_wire_frames(&PlainFrame::encode_record(Header::new(1), b"other", &[]));
+    let untouched = (0..4).map(|mode| encode_tail_replacement(mode, u16::MAX, &[]));
+    let replaced = (0..2).map(|direction| encode_tail_replacement(direction, PREAMBLE, &hello));
     untouched.chain(replaced).collect()
 }
 
 /// Converts the frames of an input to their wire form, without keys.
-fn sealed(input: &[u8]) -> Vec<u8> {
+fn to_wire_frames(input: &[u8]) -> Vec<u8> {
     let (mut sealer, mut wire) = (Sealer::insecure(), Vec::new());
-    PlainFrame::all(input).for_each(|frame| frame.seal(&mut sealer, &mut wire));
+    PlainFrame::parse_all(input).for_each(|frame| frame.seal(&mut sealer, &mut wire));
     wire
 }
 
@@ -92,7 +103,7 @@ impl Recv for Chunks<'_> {
 }
 
 /// The first byte is the size of each receive. Accepted frames must seal to the original bytes.
-fn frames(input: &[u8]) -> bool {
+fn fuzz_frame_reader(input: &[u8]) -> bool {
     let Some((&size, wire)) = input.split_first() else {
         return false;
     };
@@ -121,18 +132,24 @@ fn frames(input: &[u8]) -> bool {
     is_complete
 }
 
-fn frame_seeds() -> Vec<Vec<u8>> {
-    let wire = |input: &Vec<u8>| [&[100][..], &sealed(input)].concat();
-    secondary_seeds().iter().map(wire).collect()
+fn build_frame_seeds() -> Vec<Vec<u8>> {
+    let wire = |input: &Vec<u8>| [&[100][..], &to_wire_frames(input)].concat();
+    build_secondary_seeds().iter().map(wire).collect()
 }
 
-fn bodies(input: &[u8]) -> bool {
-    let digests = digest::unpack(input);
-    assert_eq!(digest::unpack(&digest::pack(&digests)), digests);
+fn fuzz_message_bodies(input: &[u8]) -> bool {
+    let digests = digest::unpack_digests(input);
+    assert_eq!(
+        digest::unpack_digests(&digest::pack_digests(&digests)),
+        digests
+    );
     let refusal = Refusal::from_text(&String::from_utf8_lossy(input));
     assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
 
-    let (hello, response) = (msgpack::<Hello>(input), msgpack::<op::QueryResponse>(input));
+    let (hello, response) = (
+        check_msgpack_round_trip::<Hello>(input),
+        check_msgpack_round_trip::<op::QueryResponse>(input),
+    );
     if let Some(Hello::Ordered { exclude, .. }) = &hello {
         let _ = Exclude::new(exclude);
     }
@@ -144,41 +161,41 @@ fn bodies(input: &[u8]) -> bool {
     {
         let dirty = DirtySet::from_wire(keys.iter().copied(), *id_high_water);
         for key in dirty.keys() {
-            let (first, last) = key.objects();
-            assert!(first <= last && key.bytes().1 > 0 && dirty.covers(key));
+            let (first, last) = key.object_id_range();
+            assert!(first <= last && key.byte_range().1 > 0 && dirty.covers(key));
         }
     }
     hello.is_some()
         | response.is_some()
-        | msgpack::<Welcome>(input).is_some()
-        | msgpack::<op::Create>(input).is_some()
-        | msgpack::<op::Name>(input).is_some()
-        | msgpack::<op::Rename>(input).is_some()
-        | msgpack::<op::SetAttr>(input).is_some()
-        | msgpack::<op::Fallocate>(input).is_some()
-        | msgpack::<op::Xattr>(input).is_some()
-        | msgpack::<op::Flags>(input).is_some()
-        | msgpack::<op::SyncNames>(input).is_some()
-        | msgpack::<op::SyncMeta>(input).is_some()
-        | msgpack::<op::Query>(input).is_some()
-        | msgpack::<op::Failed>(input).is_some()
+        | check_msgpack_round_trip::<Welcome>(input).is_some()
+        | check_msgpack_round_trip::<op::Create>(input).is_some()
+        | check_msgpack_round_trip::<op::Name>(input).is_some()
+        | check_msgpack_round_trip::<op::Rename>(input).is_some()
+        | check_msgpack_round_trip::<op::SetAttr>(input).is_some()
+        | check_msgpack_round_trip::<op::Fallocate>(input).is_some()
+        | check_msgpack_round_trip::<op::Xattr>(input).is_some()
+        | check_msgpack_round_trip::<op::Flags>(input).is_some()
+        | check_msgpack_round_trip::<op::SyncNames>(input).is_some()
+        | check_msgpack_round_trip::<op::SyncMeta>(input).is_some()
+        | check_msgpack_round_trip::<op::Query>(input).is_some()
+        | check_msgpack_round_trip::<op::Failed>(input).is_some()
 }
 
 /// Encodes the body of type `T` that is given as JSON. Structures may be written as arrays.
 #[track_caller]
-fn body<T: Serialize + DeserializeOwned>(value: Value) -> Vec<u8> {
+fn encode_body<T: Serialize + DeserializeOwned>(value: Value) -> Vec<u8> {
     op::encode(&from_json::<T>(value))
 }
 
-fn body_seeds() -> Vec<Vec<u8>> {
+fn build_body_seeds() -> Vec<Vec<u8>> {
     let id = crate::input::ID;
-    let response = |result| body::<op::QueryResponse>(json!([1, result]));
+    let response = |result| encode_body::<op::QueryResponse>(json!([1, result]));
     let mut seeds = vec![
-        body::<Hello>(json!({"Ordered": {
+        encode_body::<Hello>(json!({"Ordered": {
             "session": id, "sender": IdentityFlags::from(Identity::create("data")), "incarnation": id, "floor": 16,
             "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
         }})),
-        body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
+        encode_body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
         response(json!({"Digests": [[4096, [1, 0, 0]]]})),
         response(json!({"Stats": [[1, [2, 3]], null]})),
         response(
@@ -188,16 +205,16 @@ fn body_seeds() -> Vec<Vec<u8>> {
         response(json!({"Details": [[0o644, 0, 0, 1, [1, 2], 0, null, [], 0, null]]})),
         response(json!({"Entries": [[["name", 16]], false]})),
     ];
-    for session in secondary_seeds() {
-        let bodies = PlainFrame::all(&session).map(|frame| frame.body.to_vec());
+    for session in build_secondary_seeds() {
+        let bodies = PlainFrame::parse_all(&session).map(|frame| frame.body.to_vec());
         seeds.extend(bodies.filter(|body| !body.is_empty()));
     }
     seeds
 }
 
 /// Returns a link, its reader, and the peer's end of the connection.
-fn connection() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
-    let (local, peer) = sockets::pair();
+fn open_loopback_link() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
+    let (local, peer) = sockets::connect_loopback_pair();
     let (link, receiver) =
         transport::open(local, Transport::Plain, ReaderThread::Any).expect("open a link");
     (link, FrameReader::new(receiver, Opener::insecure()), peer)
@@ -206,7 +223,7 @@ fn connection() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
 struct NoRecords;
 
 impl SessionObserver for NoRecords {
-    fn flush_failed(&self) {}
+    fn record_flush_failure(&self) {}
 
     fn record_in_sync(&self, _: ObjectId) -> Result<(), String> {
         Ok(())
@@ -225,11 +242,11 @@ impl SessionObserver for NoRecords {
 /// Neither the files outside the replica nor its identity may change.
 ///
 /// Sequence numbers in the input are relative to the expected one, so that frames can be reordered.
-fn secondary(input: &[u8]) -> bool {
+fn fuzz_secondary_session(input: &[u8]) -> bool {
     const PROTECTED: [&str; 2] = ["/outside", "/replica/.understudy/identity"];
     let (mut sealer, mut wire, mut queries) = (Sealer::insecure(), Vec::new(), Vec::new());
     let mut expected = 1u64;
-    for mut frame in PlainFrame::all(input) {
+    for mut frame in PlainFrame::parse_all(input) {
         let header = &mut frame.header;
         if header.kind == kind::QUERY {
             queries.extend(op::decode::<op::Query>(frame.body));
@@ -240,9 +257,9 @@ fn secondary(input: &[u8]) -> bool {
         expected += u64::from(!continues && !matches!(header.kind, kind::PING | kind::AFTER));
         frame.seal(&mut sealer, &mut wire);
     }
-    let (link, reader, peer) = connection();
-    send_last(&peer, &wire);
-    confined(|| {
+    let (link, reader, peer) = open_loopback_link();
+    send_and_shut_down(&peer, &wire);
+    run_in_chroot(|| {
         let meta_dir = open_dir("/replica/.understudy");
         for path in PROTECTED {
             fs::write(path, "protected").expect("write a protected file");
@@ -289,19 +306,19 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
         } => drop(digest::compute_digests(objects, *direct, *block, ranges)),
         QueryRequest::PreserveModified { .. } => {}
         QueryRequest::Stats(ids) => drop(digest::stat_files(objects, ids)),
-        QueryRequest::Details(ids) => drop(verify::details_response(objects, ids)),
+        QueryRequest::Details(ids) => drop(verify::build_details_response(objects, ids)),
         QueryRequest::Entries { dir, after } => {
-            drop(verify::entries_response(objects, *dir, after))
+            drop(verify::build_entries_response(objects, *dir, after))
         }
-        QueryRequest::Data(id, from) => drop(verify::data_response(objects, *id, *from)),
+        QueryRequest::Data(id, from) => drop(verify::build_data_response(objects, *id, *from)),
         QueryRequest::Marks(_) | QueryRequest::Created | QueryRequest::Preserve(_) => {}
     }
 }
 
-fn secondary_seeds() -> Vec<Vec<u8>> {
+fn build_secondary_seeds() -> Vec<Vec<u8>> {
     let (root, file, dir, symlink) = (1, 16, 17, 18);
-    let header = |kind, object| Header::new(kind).with_object(object, 0).mtime(1, 2);
-    let frame = |header, body: Vec<u8>| PlainFrame::record(header, &body, &[]);
+    let header = |kind, object| Header::new(kind).with_object(object, 0).with_mtime(1, 2);
+    let frame = |header, body: Vec<u8>| PlainFrame::encode_record(header, &body, &[]);
     let entry = |name: &str, mode: u32, target: Option<&str>| {
         json!([root, name, [mode & 0o777, 0], mode, 0, 0, 0, target, [1, 2]])
     };
@@ -311,30 +328,33 @@ fn secondary_seeds() -> Vec<Vec<u8>> {
         (symlink, entry("s", 0o120_777, Some("/outside"))),
     ];
     let name = |parent: u64, name: &str| json!([parent, name, [1, 2]]);
-    let write = PlainFrame::record(header(kind::WRITE, file), &[], b"content");
+    let write = PlainFrame::encode_record(header(kind::WRITE, file), &[], b"content");
     let meta = |object, mode: u32, size: Option<u64>| {
-        let meta = body::<op::SyncMeta>(json!([mode, 0, 0, size, [], null]));
+        let meta = encode_body::<op::SyncMeta>(json!([mode, 0, 0, size, [], null]));
         frame(header(kind::SYNC_META, object), meta)
     };
     let query = |request| {
         frame(
             Header::new(kind::QUERY),
-            body::<op::Query>(json!([1, request])),
+            encode_body::<op::Query>(json!([1, request])),
         )
     };
     let done = frame(Header::new(kind::SYNC_DONE), vec![]);
 
-    let names = body::<op::SyncNames>(json!([entries]));
+    let names = encode_body::<op::SyncNames>(json!([entries]));
     let resync = [
-        frame(header(kind::SYNC_NAMES, root).flags(op::FIRST), names),
+        frame(header(kind::SYNC_NAMES, root).with_flags(op::FIRST), names),
         frame(
-            header(kind::SYNC_NAMES, dir).flags(op::FIRST),
-            body::<op::SyncNames>(json!([[]])),
+            header(kind::SYNC_NAMES, dir).with_flags(op::FIRST),
+            encode_body::<op::SyncNames>(json!([[]])),
         ),
-        frame(header(kind::PARK, file), body::<op::Name>(name(root, "f"))),
+        frame(
+            header(kind::PARK, file),
+            encode_body::<op::Name>(name(root, "f")),
+        ),
         frame(
             header(kind::PLACE, file),
-            body::<op::Create>(entries[0].1.clone()),
+            encode_body::<op::Create>(entries[0].1.clone()),
         ),
         frame(Header::new(kind::SYNC_PURGE), vec![]),
         write.clone(),
@@ -347,47 +367,53 @@ fn secondary_seeds() -> Vec<Vec<u8>> {
         query(json!({"Entries": {"dir": root, "after": ""}})),
     ];
 
-    let create = |(id, entry)| frame(header(kind::CREATE, id), body::<op::Create>(entry));
+    let create = |(id, entry)| frame(header(kind::CREATE, id), encode_body::<op::Create>(entry));
     let created = entries.map(create);
     let attributes = op::ATTR_SIZE | op::ATTR_OWNER_MODE | op::ATTR_MTIME;
     let live = [
         write,
         frame(
             header(kind::FALLOCATE, file),
-            body::<op::Fallocate>(json!([4096])),
+            encode_body::<op::Fallocate>(json!([4096])),
         ),
         frame(
-            header(kind::SETATTR, file).aux(attributes, 0),
-            body::<op::SetAttr>(json!([3, 0o100_600, 1, 1])),
+            header(kind::SETATTR, file).with_aux(attributes, 0),
+            encode_body::<op::SetAttr>(json!([3, 0o100_600, 1, 1])),
         ),
-        PlainFrame::record(
+        PlainFrame::encode_record(
             header(kind::SETXATTR, file),
-            &body::<op::Xattr>(json!(["trusted.a", 0o100_600])),
+            &encode_body::<op::Xattr>(json!(["trusted.a", 0o100_600])),
             b"value",
         ),
-        frame(header(kind::LINK, file), body::<op::Name>(name(dir, "l"))),
+        frame(
+            header(kind::LINK, file),
+            encode_body::<op::Name>(name(dir, "l")),
+        ),
         frame(
             header(kind::RENAME, file),
-            body::<op::Rename>(json!([name(root, "f"), name(dir, "g"), 0])),
+            encode_body::<op::Rename>(json!([name(root, "f"), name(dir, "g"), 0])),
         ),
-        frame(header(kind::UNLINK, file), body::<op::Name>(name(dir, "l"))),
-        frame(header(kind::FSYNC, file).flags(op::STABLE), vec![]),
-        frame(Header::new(kind::SYNC_ALL).flags(op::STABLE), vec![]),
+        frame(
+            header(kind::UNLINK, file),
+            encode_body::<op::Name>(name(dir, "l")),
+        ),
+        frame(header(kind::FSYNC, file).with_flags(op::STABLE), vec![]),
+        frame(Header::new(kind::SYNC_ALL).with_flags(op::STABLE), vec![]),
     ];
     vec![
-        join(resync),
-        join([&created[..], &live].concat()),
-        join([&[done][..], &created, &live].concat()),
+        join_records(resync),
+        join_records([&created[..], &live].concat()),
+        join_records([&[done][..], &created, &live].concat()),
     ]
 }
 
 /// Lets a primary with two operations in flight read the responses of a hostile secondary.
-fn acknowledgements(input: &[u8]) -> bool {
-    let (link, reader, peer) = connection();
+fn fuzz_acknowledgements(input: &[u8]) -> bool {
+    let (link, reader, peer) = open_loopback_link();
     let (losses, lost) = crossbeam::channel::unbounded();
     let primary = Arc::new(Primary::new(Ack::Memory, WriteOrder::default(), losses));
     primary
-        .attach(
+        .attach_connection(
             1,
             wire::WRITE_ORDER_VERSION,
             link,
@@ -396,30 +422,35 @@ fn acknowledgements(input: &[u8]) -> bool {
         )
         .expect("attach the link");
     let operation = Op::new(kind::FSYNC, ObjectId::ROOT);
-    primary.push(&operation, false);
-    let last = primary.push(&operation, true).expect("the link is up");
-    send_last(&peer, &sealed(input));
+    primary.send_resync_op(&operation, false);
+    let last = primary
+        .send_resync_op(&operation, true)
+        .expect("the link is up");
+    send_and_shut_down(&peer, &to_wire_frames(input));
     lost.recv_timeout(sockets::TIMEOUT)
         .expect("the end of the stream is reported");
     let is_applied = primary.wait_applied(last);
     let acknowledges =
         |frame: PlainFrame<'_>| frame.header.kind == kind::ACK && frame.header.seq.get() >= last;
     assert!(
-        !is_applied || PlainFrame::all(input).any(acknowledges),
+        !is_applied || PlainFrame::parse_all(input).any(acknowledges),
         "an operation completed without an acknowledgement"
     );
     is_applied
 }
 
-fn acknowledgement_seeds() -> Vec<Vec<u8>> {
+fn build_acknowledgement_seeds() -> Vec<Vec<u8>> {
     let ack = |seq: u64| {
-        PlainFrame::record(
+        PlainFrame::encode_record(
             Header::new(kind::ACK).with_sequence(seq, 0),
             &seq.to_le_bytes(),
             &[],
         )
     };
-    let failed = body::<op::Failed>(json!(["disk full"]));
-    let failed = PlainFrame::record(Header::new(kind::FAILED), &failed, &[]);
-    vec![join([ack(1), ack(2)]), join([ack(2), failed])]
+    let failed = encode_body::<op::Failed>(json!(["disk full"]));
+    let failed = PlainFrame::encode_record(Header::new(kind::FAILED), &failed, &[]);
+    vec![
+        join_records([ack(1), ack(2)]),
+        join_records([ack(2), failed]),
+    ]
 }

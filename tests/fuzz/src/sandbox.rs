@@ -40,7 +40,7 @@ pub fn open_dir(path: impl AsRef<Path>) -> OwnedFd {
 ///
 /// The code under test creates symbolic links and device nodes as the input dictates. The chroot
 /// and `nodev` protect the machine if it then follows or opens them by mistake.
-pub fn confined<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub fn run_in_chroot<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let scratch = Scratch::new();
     let root = scratch.path();
     let enter = || -> std::io::Result<()> {

@@ -14,7 +14,7 @@ pub fn deadline() -> Instant {
 }
 
 /// Returns both ends of a new connection.
-pub fn pair() -> (TcpStream, TcpStream) {
+pub fn connect_loopback_pair() -> (TcpStream, TcpStream) {
     static LISTENER: LazyLock<TcpListener> =
         LazyLock::new(|| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen on loopback"));
     let address = LISTENER.local_addr().expect("get the listening address");
@@ -27,7 +27,7 @@ pub fn pair() -> (TcpStream, TcpStream) {
 }
 
 /// Sends `bytes`, which must fit into the socket buffers, followed by the end of the stream.
-pub fn send_last(mut stream: &TcpStream, bytes: &[u8]) {
+pub fn send_and_shut_down(mut stream: &TcpStream, bytes: &[u8]) {
     // The receiver may already have rejected the connection.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
@@ -38,21 +38,22 @@ pub fn send_last(mut stream: &TcpStream, bytes: &[u8]) {
 /// The genuine prefix takes the replacement past key exchanges and proofs that a fuzzer cannot
 /// guess. The first byte of `input` selects the direction, the next two are the length of the
 /// prefix, and the rest is the replacement. Returns `None` if `input` is too short.
-pub fn intercept<C: Send, S>(
+pub fn run_with_replaced_tail<C: Send, S>(
     input: &[u8],
     client: impl FnOnce(TcpStream) -> C + Send,
     server: impl FnOnce(TcpStream) -> S,
 ) -> Option<(C, S)> {
     let (&[direction, low, high], replacement) = input.split_first_chunk()?;
     let prefix = u64::from(u16::from_le_bytes([low, high]));
-    let ((client_end, to_client), (to_server, server_end)) = (pair(), pair());
+    let ((client_end, to_client), (to_server, server_end)) =
+        (connect_loopback_pair(), connect_loopback_pair());
     let (from, to) = match direction & 1 {
         0 => (&to_client, &to_server),
         _ => (&to_server, &to_client),
     };
     let relay = |from: &TcpStream, mut to: &TcpStream, length, tail| {
         let _ = io::copy(&mut from.take(length), &mut to);
-        send_last(to, tail);
+        send_and_shut_down(to, tail);
     };
     Some(std::thread::scope(|scope| {
         scope.spawn(|| relay(from, to, prefix, replacement));
@@ -63,7 +64,7 @@ pub fn intercept<C: Send, S>(
     }))
 }
 
-/// Encodes an input for [`intercept`].
-pub fn interception(direction: u8, prefix: u16, replacement: &[u8]) -> Vec<u8> {
+/// Encodes an input for [`run_with_replaced_tail`].
+pub fn encode_tail_replacement(direction: u8, prefix: u16, replacement: &[u8]) -> Vec<u8> {
     [&[direction][..], &prefix.to_le_bytes(), replacement].concat()
 }

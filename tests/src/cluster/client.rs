@@ -140,7 +140,7 @@ impl Clients {
     /// Waits for `n` further acknowledgements.
     pub fn wait_for_acks(&self, n: u64, limit: Duration) {
         let target = self.stats().acknowledged + n;
-        self.wait(limit, &format!("{n} more acknowledgements"), |stats| {
+        self.wait_for_stats(limit, &format!("{n} more acknowledgements"), |stats| {
             stats.acknowledged >= target
         });
     }
@@ -149,14 +149,19 @@ impl Clients {
     pub fn wait_for_acks_from(&self, node: &str, n: u64, limit: Duration) {
         let count = |stats: &AckStats| stats.by_node.get(node).copied().unwrap_or_default();
         let target = count(&self.stats()) + n;
-        self.wait(
+        self.wait_for_stats(
             limit,
             &format!("{n} more acknowledgements by {node}"),
             |stats| count(stats) >= target,
         );
     }
 
-    fn wait(&self, limit: Duration, description: &str, is_done: impl Fn(&AckStats) -> bool) {
+    fn wait_for_stats(
+        &self,
+        limit: Duration,
+        description: &str,
+        is_done: impl Fn(&AckStats) -> bool,
+    ) {
         let (lock, changed) = &self.shared.stats;
         let deadline = Instant::now() + limit;
         let mut stats = lock.lock().expect("lock is not poisoned");
@@ -209,14 +214,20 @@ impl Worker {
     }
 
     fn next_request(&mut self) -> UpdateRequest {
-        let (register, is_removal) = match self.rng.below(8) {
+        let (register, is_removal) = match self.rng.random_below(8) {
             0..=3 => (
-                Register::Slot(self.thread_number, self.rng.below(SLOTS as u64) as usize),
+                Register::Slot(
+                    self.thread_number,
+                    self.rng.random_below(SLOTS as u64) as usize,
+                ),
                 false,
             ),
             4 | 5 => (Register::Log(self.thread_number), false),
             _ => (
-                Register::Name(self.thread_number, self.rng.below(NAMES as u64) as usize),
+                Register::Name(
+                    self.thread_number,
+                    self.rng.random_below(NAMES as u64) as usize,
+                ),
                 self.rng.one_in(4),
             ),
         };
@@ -291,7 +302,9 @@ fn send_request(
     connection: &mut BufReader<TcpStream>,
     request: &UpdateRequest,
 ) -> io::Result<String> {
-    connection.get_mut().write_all(request.line().as_bytes())?;
+    connection
+        .get_mut()
+        .write_all(request.to_protocol_line().as_bytes())?;
     let mut response = String::new();
     connection.read_line(&mut response)?;
     match response.trim_end().split_once(' ') {
@@ -304,5 +317,5 @@ fn send_request(
 /// name of the node that acknowledged it.
 pub fn send_once(init_pid: i32, address: SocketAddr, request: UpdateRequest) -> io::Result<String> {
     Namespace::open(&format!("/proc/{init_pid}/ns/net"))?
-        .inside(|| send_request(&mut connect(address, RESPONSE_TIMEOUT)?, &request))?
+        .run_in_namespace(|| send_request(&mut connect(address, RESPONSE_TIMEOUT)?, &request))?
 }

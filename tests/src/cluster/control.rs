@@ -10,14 +10,15 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Sends a request and returns its result. An I/O error or an error response is returned as text.
-pub fn call(
+pub fn send_control_request(
     directory: &Path,
     name: &str,
     verb: &str,
     args: &Value,
     timeout: Duration,
 ) -> Result<Value, String> {
-    let response = exchange(directory, name, verb, args, timeout).map_err(|err| err.to_string())?;
+    let response =
+        exchange_json_lines(directory, name, verb, args, timeout).map_err(|err| err.to_string())?;
     if response["ok"] == true {
         Ok(response["result"].clone())
     } else {
@@ -25,7 +26,7 @@ pub fn call(
     }
 }
 
-fn exchange(
+fn exchange_json_lines(
     directory: &Path,
     name: &str,
     verb: &str,

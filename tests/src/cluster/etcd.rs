@@ -8,7 +8,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Allows for an election on a busy machine.
+/// The timeout for an etcd leader election. It allows for a busy machine.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(40);
 /// The client port of the first member. The next port is its peer port.
 const BASE_PORT: u16 = 2379;
@@ -24,7 +24,7 @@ pub struct Etcd {
 }
 
 /// Returns the client endpoints of `count` members.
-pub fn endpoints(address: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
+pub fn client_endpoints(address: Ipv4Addr, count: usize) -> Vec<SocketAddr> {
     (0..count)
         .map(|index| (address, BASE_PORT + 2 * index as u16).into())
         .collect()
@@ -78,9 +78,9 @@ impl Etcd {
             "--listen-peer-urls",
             &self.peer_url(index),
         ];
-        let start = EngineBuilder::program(host, "etcd", &format!("{}-etcd{index}", host.name))
+        let start = EngineBuilder::for_program(host, "etcd", &format!("{}-etcd{index}", host.name))
             .args(args)
-            .args(self.identity_args(index));
+            .args(self.member_identity_args(index));
         start
             .args(self.tls.iter().flat_map(|[member, _]| member))
             .spawn()
@@ -90,7 +90,7 @@ impl Etcd {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         format!(
             "{scheme}://{}",
-            endpoints(self.address, self.members.len())[index]
+            client_endpoints(self.address, self.members.len())[index]
         )
     }
 
@@ -103,7 +103,7 @@ impl Etcd {
     }
 
     /// Returns the arguments that identify a member, both at startup and when restoring a snapshot.
-    fn identity_args(&self, index: usize) -> [String; 8] {
+    fn member_identity_args(&self, index: usize) -> [String; 8] {
         let all: Vec<String> = (0..self.members.len())
             .map(|member| format!("m{member}={}", self.peer_url(member)))
             .collect();
@@ -145,14 +145,14 @@ impl Etcd {
     }
 
     /// Runs `etcdctl`, which must succeed, and returns its output.
-    pub fn etcdctl(&self, host: &Host, args: &[&str]) -> String {
+    pub fn run_etcdctl(&self, host: &Host, args: &[&str]) -> String {
         let (succeeded, output) = self.try_etcdctl(host, args);
         assert!(succeeded, "etcdctl {args:?}: {output}");
         output
     }
 
     /// Waits for any election to finish and returns the index of the leader.
-    pub fn leader(&self, host: &Host) -> usize {
+    pub fn wait_for_leader(&self, host: &Host) -> usize {
         let status = || self.try_etcdctl(host, &["endpoint", "status", "-w", "json"]);
         let is_leader =
             |member: &Value| member["Status"]["leader"] == member["Status"]["header"]["member_id"];
@@ -166,7 +166,7 @@ impl Etcd {
     }
 
     /// Kills a member with SIGKILL. Its data directory is preserved.
-    pub fn kill(&mut self, index: usize) {
+    pub fn kill_member(&mut self, index: usize) {
         self.members[index]
             .take()
             .expect("the member is running")
@@ -193,7 +193,7 @@ impl Etcd {
     pub fn restore_snapshot(&mut self, host: &Host, snapshot: &Path) {
         for index in 0..self.members.len() {
             if self.members[index].is_some() {
-                self.kill(index);
+                self.kill_member(index);
             }
             fs::remove_dir_all(self.data.join(format!("m{index}")))
                 .expect("remove the member's data directory");
@@ -202,7 +202,7 @@ impl Etcd {
                 ["etcdctl", "snapshot", "restore", &file]
                     .map(str::to_owned)
                     .into_iter()
-                    .chain(self.identity_args(index)),
+                    .chain(self.member_identity_args(index)),
             );
         }
         self.start_members(host);

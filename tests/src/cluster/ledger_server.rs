@@ -6,7 +6,7 @@
 //! be executed twice. A request older than the last executed one is rejected.
 
 use crate::ledger::state::{
-    BODY_SIZE, RECORD_SIZE, encode, read_register, register_path, registers,
+    BODY_SIZE, RECORD_SIZE, all_registers, encode_version, read_register, register_path,
 };
 use crate::ledger::{Observed, Register, SLOT};
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ struct LedgerServer {
 
 /// Returns the directory that holds a register. With several directories, slots are in the first
 /// and everything else is in the last, so that most requests depend on one in the other directory.
-pub fn root_of(roots: &[PathBuf], register: Register) -> &Path {
+pub fn directory_of_register(roots: &[PathBuf], register: Register) -> &Path {
     let index = if matches!(register, Register::Slot(..)) {
         0
     } else {
@@ -39,11 +39,16 @@ pub fn root_of(roots: &[PathBuf], register: Register) -> &Path {
     &roots[index]
 }
 
-/// Reads every register, like [`crate::ledger::read_all`] does for a single directory.
-pub fn read_all(roots: &[PathBuf], threads: usize) -> Vec<(Register, Observed)> {
-    registers(threads)
+/// Reads every register, like [`crate::ledger::read_all_registers`] does for a single directory.
+pub fn read_all_registers(roots: &[PathBuf], threads: usize) -> Vec<(Register, Observed)> {
+    all_registers(threads)
         .into_iter()
-        .map(|register| (register, read_register(root_of(roots, register), register)))
+        .map(|register| {
+            (
+                register,
+                read_register(directory_of_register(roots, register), register),
+            )
+        })
         .collect()
 }
 
@@ -82,7 +87,7 @@ pub struct UpdateRequest {
 
 impl UpdateRequest {
     /// Encodes the request as a protocol line.
-    pub fn line(&self) -> String {
+    pub fn to_protocol_line(&self) -> String {
         let (kind, thread, number) = match self.register {
             Register::Slot(t, n) => ("slot", t, n),
             Register::Log(t) => ("log", t, 0),
@@ -119,7 +124,7 @@ impl UpdateRequest {
         })
     }
 
-    fn thread(&self) -> usize {
+    fn client_thread(&self) -> usize {
         match self.register {
             Register::Slot(t, _) | Register::Log(t) | Register::Name(t, _) => t,
         }
@@ -133,7 +138,7 @@ impl LedgerServer {
         for line in BufReader::new(client).lines() {
             let line = line?;
             let response = match UpdateRequest::parse(&line) {
-                Some(request) => self.execute(&request).map_or_else(
+                Some(request) => self.execute_request(&request).map_or_else(
                     |err| format!("no {err}\n"),
                     |()| format!("ok {}\n", self.node),
                 ),
@@ -144,12 +149,12 @@ impl LedgerServer {
         Ok(())
     }
 
-    fn execute(&self, request: &UpdateRequest) -> io::Result<()> {
+    fn execute_request(&self, request: &UpdateRequest) -> io::Result<()> {
         let latest = self
             .latest
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .entry(request.thread())
+            .entry(request.client_thread())
             .or_default()
             .clone();
         let mut latest = latest.lock().unwrap_or_else(PoisonError::into_inner);
@@ -157,11 +162,14 @@ impl LedgerServer {
             return Err(io::Error::other("older than what was done"));
         }
         *latest = request.number;
-        perform(root_of(&self.roots, request.register), request)
+        apply_update(
+            directory_of_register(&self.roots, request.register),
+            request,
+        )
     }
 }
 
-fn perform(root: &Path, request: &UpdateRequest) -> io::Result<()> {
+fn apply_update(root: &Path, request: &UpdateRequest) -> io::Result<()> {
     let (register, version) = (request.register, request.version);
     let name = register_path(root, register);
     if request.is_removal {
@@ -175,7 +183,7 @@ fn perform(root: &Path, request: &UpdateRequest) -> io::Result<()> {
         Register::Log(_) => (RECORD_SIZE, (version as usize - 1) * RECORD_SIZE),
         Register::Name(..) => {
             let temporary = name.with_extension("tmp");
-            fs::write(&temporary, encode(register, version, BODY_SIZE))?;
+            fs::write(&temporary, encode_version(register, version, BODY_SIZE))?;
             return fs::rename(&temporary, &name);
         }
     };
@@ -184,7 +192,7 @@ fn perform(root: &Path, request: &UpdateRequest) -> io::Result<()> {
         .truncate(false)
         .write(true)
         .open(&name)?;
-    file.write_all_at(&encode(register, version, size), offset as u64)?;
+    file.write_all_at(&encode_version(register, version, size), offset as u64)?;
     if request.sync {
         file.sync_data()
     } else {

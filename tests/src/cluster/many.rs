@@ -1,10 +1,10 @@
 //! Helpers for a test cluster with many modules.
 
 use super::client::Clients;
-use super::ledger_server::read_all;
-use super::setup::{address, directories, name, port};
+use super::ledger_server::read_all_registers;
+use super::setup::{module_address, module_directories, module_name, module_port};
 use super::site::{REACTION_TIMEOUT, Site};
-use crate::ledger::{OpHistory, check_final};
+use crate::ledger::{OpHistory, check_final_state};
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -13,15 +13,15 @@ impl Site {
     /// Performs the first start of all modules, with `a` as the primary.
     pub fn first_start_all_modules(&mut self, limit: Duration) {
         self.nodes.iter_mut().for_each(super::Node::start_daemon);
-        for module in (0..self.setup.modules).map(name) {
+        for module in (0..self.setup.modules).map(module_name) {
             for index in 0..2 {
-                self.must_call(
+                self.request_or_panic(
                     index,
                     "start",
                     &json!({ "module": module, "node": self.nodes[index].name }),
                 );
             }
-            self.must_call(
+            self.request_or_panic(
                 0,
                 "promote",
                 &json!({ "module": module, "node": "a", "accept": "first" }),
@@ -41,7 +41,7 @@ impl Site {
         });
     }
 
-    fn must_call(&self, index: usize, verb: &str, args: &Value) {
+    fn request_or_panic(&self, index: usize, verb: &str, args: &Value) {
         self.nodes[index]
             .request(verb, args)
             .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.nodes[index].name));
@@ -94,28 +94,31 @@ impl Site {
         timeout: Duration,
         think_time: Duration,
     ) -> Clients {
-        let to = SocketAddr::from((address(self.virtual_address(), number), port(number)));
+        let to = SocketAddr::from((
+            module_address(self.virtual_address(), number),
+            module_port(number),
+        ));
         Clients::start_with_timing(
             self.hub.init_pid(),
             to,
             (timeout, think_time),
             0,
             1,
-            crate::rng::seed(&name(number)),
+            crate::rng::choose_and_print_seed(&module_name(number)),
         )
     }
 
     /// Asserts that the directories on node `index`, which must be serving, contain every write
     /// that module `number` acknowledged.
     pub fn assert_module_has_acked_writes(&self, index: usize, number: usize, history: &OpHistory) {
-        let roots = directories(&self.setup, &self.nodes[index].mounted_dirs(), number);
-        let result = check_final(history, &read_all(&roots, 1));
+        let roots = module_directories(&self.setup, &self.nodes[index].mounted_dirs(), number);
+        let result = check_final_state(history, &read_all_registers(&roots, 1));
         assert!(
             result.acknowledged > 0,
             "{}: nothing was acknowledged",
-            name(number)
+            module_name(number)
         );
-        result.assert_clean();
+        result.assert_no_problems();
     }
 
     /// Waits until node `index` is the primary of all modules and all of them can fail over.

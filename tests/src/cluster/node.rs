@@ -4,8 +4,8 @@
 use super::control;
 use super::{MODULE, SECOND_DIRECTORY, setup};
 use crate::engine::{DEFAULT_TIMEOUT, wait_for};
-use crate::hosts::{Host, kill, nic};
-use crate::lab::understudy;
+use crate::hosts::{Host, interface_name, send_signal};
+use crate::lab::understudy_binary;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs;
@@ -65,9 +65,9 @@ impl Node {
 
     /// Writes the node's configuration and creates its replicated directories.
     pub fn configure(&self, setup: &setup::Setup, paths: &setup::Layout) {
-        setup::write(setup, paths);
+        setup::write_node_config(setup, paths);
         for number in 0..setup.modules {
-            for directory in setup::directories(setup, &self.backing_dirs(), number) {
+            for directory in setup::module_directories(setup, &self.backing_dirs(), number) {
                 fs::create_dir_all(directory).expect("create the replicated directory");
             }
         }
@@ -96,7 +96,7 @@ impl Node {
                 .count()
         };
         let before = ready();
-        let mut command = self.host.command(understudy());
+        let mut command = self.host.command(understudy_binary());
         command.env("NO_COLOR", "1").env(
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
@@ -135,8 +135,8 @@ impl Node {
         args: &Value,
         timeout: Duration,
     ) -> Result<Value, String> {
-        control::call(
-            &self.host.view(&self.dir_path("run/node")),
+        control::send_control_request(
+            &self.host.external_path(&self.dir_path("run/node")),
             "daemon",
             verb,
             args,
@@ -172,23 +172,23 @@ impl Node {
                 &self.dir_path("state"),
             ]);
         } else {
-            self.host.small_disk("state", "ext4", 8);
+            self.host.create_small_disk("state", "ext4", 8);
         }
     }
 
     /// Fills the file system of the run directory completely.
-    pub fn fill_run(&self) {
-        self.fill("run");
+    pub fn fill_run_dir(&self) {
+        self.fill_file_system("run");
     }
 
     /// Fills the file system of the named node directory completely.
-    pub fn fill(&self, dir: &str) {
-        fill(&self.host.view(&self.dir_path(dir)));
+    pub fn fill_file_system(&self, dir: &str) {
+        fill_file_system(&self.host.external_path(&self.dir_path(dir)));
     }
 
     /// Runs an `understudy` command on this node and returns its output. Panics if it fails.
     pub fn run_cli<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> String {
-        self.host.run(self.command_line(arguments))
+        self.host.run(self.build_command_line(arguments))
     }
 
     /// Runs an `understudy` command on this node, and returns its exit code and all its output.
@@ -196,7 +196,7 @@ impl Node {
         &self,
         arguments: impl IntoIterator<Item = S>,
     ) -> (Option<i32>, String) {
-        let output = self.host.try_run(self.command_line(arguments));
+        let output = self.host.try_run(self.build_command_line(arguments));
         let text = [output.stdout, output.stderr]
             .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
             .concat();
@@ -206,7 +206,7 @@ impl Node {
     /// Runs `invite` with these arguments and waits until it has printed the invitation.
     pub fn invite(&self, arguments: &[&str]) -> Invitation {
         let arguments = ["invite", "--json"].iter().chain(arguments);
-        let line = self.command_line(arguments);
+        let line = self.build_command_line(arguments);
         let mut child = self
             .host
             .command(&line[0])
@@ -245,7 +245,10 @@ impl Node {
         )
     }
 
-    fn command_line<S: AsRef<str>>(&self, arguments: impl IntoIterator<Item = S>) -> Vec<String> {
+    fn build_command_line<S: AsRef<str>>(
+        &self,
+        arguments: impl IntoIterator<Item = S>,
+    ) -> Vec<String> {
         let paths = ["config", "state", "run"].map(|name| {
             [
                 format!("--{name}"),
@@ -253,22 +256,22 @@ impl Node {
             ]
         });
         let arguments = arguments.into_iter().map(|word| word.as_ref().to_owned());
-        std::iter::once(understudy().display().to_string())
+        std::iter::once(understudy_binary().display().to_string())
             .chain(arguments)
             .chain(paths.concat())
             .collect()
     }
 
     /// Sends a request about the module to the daemon. Panics if it fails.
-    pub fn module_request(&self, verb: &str, mut args: Value) -> Value {
+    pub fn send_module_request(&self, verb: &str, mut args: Value) -> Value {
         args["module"] = json!(MODULE);
         self.request(verb, &args)
             .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.name))
     }
 
     /// Returns the reason codes of the module's events on this node, oldest first.
-    pub fn reason_codes(&self) -> Vec<String> {
-        let log = self.module_request("log", json!({ "count": 1000 }));
+    pub fn logged_reason_codes(&self) -> Vec<String> {
+        let log = self.send_module_request("log", json!({ "count": 1000 }));
         let events = log["events"].as_array().cloned().unwrap_or_default();
         events
             .iter()
@@ -277,8 +280,8 @@ impl Node {
     }
 
     /// Sends a request about the module that applies only to this node.
-    pub fn local_module_request(&self, verb: &str) -> Value {
-        self.module_request(verb, json!({ "node": self.name }))
+    pub fn send_local_module_request(&self, verb: &str) -> Value {
+        self.send_module_request(verb, json!({ "node": self.name }))
     }
 
     /// Returns the module's status from the daemon, or null if the daemon does not respond.
@@ -331,8 +334,8 @@ impl Node {
     /// `peer`. The daemon's status does not always show it.
     pub fn wait_lease_holder(&self, holder: &str, timeout: Duration) {
         let view = || {
-            control::call(
-                &self.host.view(&self.dir_path("run")),
+            control::send_control_request(
+                &self.host.external_path(&self.dir_path("run")),
                 MODULE,
                 "watch",
                 &json!({}),
@@ -382,7 +385,7 @@ impl Node {
     }
 
     /// Sends SIGKILL to the named process. Panics if it is not running.
-    pub fn kill(&self, process: &str) {
+    pub fn kill_named_process(&self, process: &str) {
         let pid = match process {
             "engine" => self.engine_pid(),
             "second engine" => self.second_engine_pid(),
@@ -390,7 +393,7 @@ impl Node {
             "daemon" => self.daemon_pid(),
             _ => None,
         };
-        kill(
+        send_signal(
             pid.unwrap_or_else(|| panic!("{}: no {process} is running", self.name)),
             Signal::KILL,
         );
@@ -398,20 +401,20 @@ impl Node {
 
     /// Sends SIGKILL to the daemon and waits for it to exit.
     pub fn kill_daemon(&mut self) {
-        self.kill("daemon");
-        self.wait_daemon();
+        self.kill_named_process("daemon");
+        self.wait_for_daemon_exit();
     }
 
     /// Sends SIGTERM to the daemon and waits for it to exit.
     pub fn stop_daemon(&mut self) {
-        kill(
+        send_signal(
             self.daemon_pid().expect("the daemon is running"),
             Signal::TERM,
         );
-        self.wait_daemon();
+        self.wait_for_daemon_exit();
     }
 
-    fn wait_daemon(&mut self) {
+    fn wait_for_daemon_exit(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
         assert!(
             wait_for(DEFAULT_TIMEOUT, || child
@@ -460,7 +463,7 @@ impl Node {
             .map(backing)
             .map(|backing| {
                 if self.has_small_disk {
-                    self.host.view(&backing)
+                    self.host.external_path(&backing)
                 } else {
                     backing
                 }
@@ -470,17 +473,20 @@ impl Node {
 
     /// Returns the first replicated directory as the host's processes see it, through any mount.
     pub fn mounted_dir(&self) -> PathBuf {
-        self.host.view(&self.data[0])
+        self.host.external_path(&self.data[0])
     }
 
     /// Returns all replicated directories as the host's processes see them.
     pub fn mounted_dirs(&self) -> Vec<PathBuf> {
-        self.data.iter().map(|dir| self.host.view(dir)).collect()
+        self.data
+            .iter()
+            .map(|dir| self.host.external_path(dir))
+            .collect()
     }
 
     /// Returns the name of the interface with this number.
-    pub fn interface(&self, number: u8) -> String {
-        nic(number)
+    pub fn interface_name(&self, number: u8) -> String {
+        interface_name(number)
     }
 }
 
@@ -494,7 +500,7 @@ pub struct Invitation {
 
 impl Invitation {
     /// Waits for `invite` to exit successfully after the join, and returns the rest of its output.
-    pub fn finish(mut self) -> String {
+    pub fn wait_for_exit(mut self) -> String {
         let mut output = String::new();
         self.out
             .read_to_string(&mut output)
@@ -517,7 +523,7 @@ impl Drop for Node {
 }
 
 /// Fills the file system that contains `dir` completely.
-pub fn fill(dir: &Path) {
+pub fn fill_file_system(dir: &Path) {
     let name = dir.join("filler");
     let mut filler = fs::File::options()
         .create(true)

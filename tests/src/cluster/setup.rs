@@ -1,8 +1,8 @@
 //! The configurable properties of a test cluster, and the configuration files generated from them.
 
-use super::etcd::endpoints;
+use super::etcd::client_endpoints;
 use super::{MODULE, PORT};
-use crate::lab::hand;
+use crate::lab::helper_binary;
 use std::fs;
 use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
@@ -19,9 +19,9 @@ pub const FENCE_AGENT: &str = "fence-agent";
 pub struct Setup {
     /// The failure detection profile.
     pub profile: &'static str,
-    /// True if a witness on the hub is the quorum.
+    /// True if the quorum is a witness on the hub, the third host.
     pub witness: bool,
-    /// True if that witness is a three-member etcd instead of `understudy witness`.
+    /// True if the witness is replaced by a three-member etcd cluster.
     pub etcd: bool,
     /// True if a pinged address on the hub is the tiebreaker.
     pub tiebreaker: bool,
@@ -40,7 +40,7 @@ pub struct Setup {
     pub max_restarts: u32,
     /// The `on_failure` of the module's check; `None` configures no check.
     pub check: Option<&'static str>,
-    /// The subcommand of `hand` that is the module's application.
+    /// The subcommand of the test helper program (`hand`) that is the module's application.
     pub application: &'static str,
     /// The number of replicated directories: 1 to 3.
     pub directories: usize,
@@ -91,7 +91,7 @@ impl Default for Setup {
 }
 
 /// Returns the name of module `number`.
-pub fn name(number: usize) -> String {
+pub fn module_name(number: usize) -> String {
     if number == 0 {
         MODULE.to_owned()
     } else {
@@ -101,21 +101,21 @@ pub fn name(number: usize) -> String {
 
 /// Returns the replicated directories of module `number`. With several modules, each has a
 /// subdirectory of the first directory.
-pub fn directories(setup: &Setup, data: &[PathBuf], number: usize) -> Vec<PathBuf> {
+pub fn module_directories(setup: &Setup, data: &[PathBuf], number: usize) -> Vec<PathBuf> {
     if setup.modules == 1 {
         data.to_vec()
     } else {
-        vec![data[0].join(name(number))]
+        vec![data[0].join(module_name(number))]
     }
 }
 
 /// Returns the port on which the application of module `number` listens.
-pub fn port(number: usize) -> u16 {
+pub fn module_port(number: usize) -> u16 {
     PORT + number as u16
 }
 
 /// Returns the virtual address of module `number`, counted from that of the first module.
-pub fn address(first: Ipv4Addr, number: usize) -> Ipv4Addr {
+pub fn module_address(first: Ipv4Addr, number: usize) -> Ipv4Addr {
     Ipv4Addr::from_bits(first.to_bits() + number as u32)
 }
 
@@ -138,23 +138,23 @@ pub struct Layout<'a> {
 }
 
 /// Writes the configuration of a node.
-pub fn write(setup: &Setup, layout: &Layout) {
+pub fn write_node_config(setup: &Setup, layout: &Layout) {
     for number in 0..setup.modules {
         write_module(setup, layout, number);
     }
     fs::write(
         layout.config.join("cluster.toml"),
-        cluster_toml(setup, layout),
+        render_cluster_toml(setup, layout),
     )
     .expect("write cluster.toml");
 }
 
 fn write_module(setup: &Setup, layout: &Layout, number: usize) {
-    let module = layout.config.join("modules").join(name(number));
+    let module = layout.config.join("modules").join(module_name(number));
     fs::create_dir_all(&module).expect("create the module's directory");
     fs::write(
         module.join("module.toml"),
-        module_toml(setup, layout, number),
+        render_module_toml(setup, layout, number),
     )
     .expect("write module.toml");
     let script = format!(
@@ -178,7 +178,7 @@ fn write_executable(path: &Path, script: &str) {
     fs::set_permissions(path, PermissionsExt::from_mode(0o755)).expect("make it executable");
 }
 
-fn cluster_toml(setup: &Setup, layout: &Layout) -> String {
+fn render_cluster_toml(setup: &Setup, layout: &Layout) -> String {
     let mut text = format!(
         "schema = 1\nname = \"lab\"\nkey_file = \"{}\"\nprofile = \"{}\"\n",
         layout.keys[0].display(),
@@ -210,24 +210,24 @@ fn cluster_toml(setup: &Setup, layout: &Layout) -> String {
     }
     if setup.witness {
         text += &if setup.etcd {
-            etcd_quorum_toml(layout.hub)
+            render_etcd_quorum_toml(layout.hub)
         } else {
-            witness_quorum_toml(layout.hub, layout.keys[1])
+            render_witness_quorum_toml(layout.hub, layout.keys[1])
         };
     }
     text
 }
 
 /// Returns the `[quorum]` table for the witness on the hub.
-pub fn witness_quorum_toml(hub: Ipv4Addr, key: &Path) -> String {
+pub fn render_witness_quorum_toml(hub: Ipv4Addr, key: &Path) -> String {
     format!(
         "\n[quorum]\nkind = \"witness\"\naddress = \"{hub}:7409\"\nkey_file = \"{}\"\n",
         key.display()
     )
 }
 
-fn etcd_quorum_toml(hub: Ipv4Addr) -> String {
-    let members: Vec<String> = endpoints(hub, ETCD_MEMBERS)
+fn render_etcd_quorum_toml(hub: Ipv4Addr) -> String {
+    let members: Vec<String> = client_endpoints(hub, ETCD_MEMBERS)
         .iter()
         .map(|member| format!("\"{member}\""))
         .collect();
@@ -237,8 +237,8 @@ fn etcd_quorum_toml(hub: Ipv4Addr) -> String {
     )
 }
 
-fn module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
-    let data = directories(setup, layout.data, number);
+fn render_module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
+    let data = module_directories(setup, layout.data, number);
     let data: Vec<String> = data
         .iter()
         .map(|path| format!("\"{}\"", path.display()))
@@ -262,15 +262,15 @@ fn module_toml(setup: &Setup, layout: &Layout, number: usize) -> String {
     text += &format!(
         "\n[[virtual_ip]]\naddress = \"{}/24\"\n{}\n\
          [application]\nrun = [\"{}\", \"{}\", \"0.0.0.0:{}\", {}]\nmax_restarts = {}\n",
-        address(layout.address, number),
+        module_address(layout.address, number),
         if setup.scripted {
             "script = \"move\"\n"
         } else {
             ""
         },
-        hand().display(),
+        helper_binary().display(),
         setup.application,
-        port(number),
+        module_port(number),
         data.join(", "),
         setup.max_restarts
     );

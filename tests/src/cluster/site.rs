@@ -6,16 +6,16 @@
 
 use super::client::Clients;
 use super::etcd::Etcd;
-use super::ledger_server::read_all;
+use super::ledger_server::read_all_registers;
 use super::node::Node;
-use super::setup::{ETCD_MEMBERS, Layout, Setup, witness_quorum_toml};
+use super::setup::{ETCD_MEMBERS, Layout, Setup, render_witness_quorum_toml};
 use super::{MODULE, PORT, SECOND_DIRECTORY, VipMonitor};
 use crate::engine::{Engine, EngineBuilder, wait_for};
-use crate::hosts::{Host, new_network, nic};
+use crate::hosts::{Host, allocate_network_number, interface_name};
 use crate::lab::Lab;
-use crate::ledger::{OpHistory, check_final};
+use crate::ledger::{OpHistory, check_final_state};
 use crate::pair::create_key;
-use crate::tree::{Ignore, differences};
+use crate::tree::{Ignore, list_tree_differences};
 use serde_json::json;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -42,7 +42,7 @@ struct Network {
 }
 
 impl Network {
-    fn address(&self, host: u8) -> Ipv4Addr {
+    fn host_address(&self, host: u8) -> Ipv4Addr {
         Ipv4Addr::new(10, 77, self.number, host)
     }
 }
@@ -84,7 +84,7 @@ impl Site {
             .map(|name| lab.dir.join(name))
             .collect();
         let site = Site::build(lab, setup, data, Box::new(|_| ()));
-        site.nodes.iter().for_each(|node| site.configure(node));
+        site.nodes.iter().for_each(|node| site.configure_node(node));
         site
     }
 
@@ -103,8 +103,8 @@ impl Site {
     }
 
     fn build(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: BootHook) -> Site {
-        let hub = lab.host("hub");
-        let hosts = NAMES.map(|name| lab.host(name));
+        let hub = lab.start_host("hub");
+        let hosts = NAMES.map(|name| lab.start_host(name));
         let networks: Vec<Network> = (0..setup.networks)
             .map(|item| create_network(lab, &hub, &hosts, item))
             .collect();
@@ -120,7 +120,7 @@ impl Site {
                 .small_disk
                 .filter(|(node_index, _)| *node_index == number - 1);
             if let Some((_, megabytes)) = small {
-                host.small_disk("data", "ext4", megabytes);
+                host.create_small_disk("data", "ext4", megabytes);
             }
             let mut node = Node::new(NAMES[number - 1], host, &data, 1);
             (node.has_small_disk, node.uses_old_protocol) =
@@ -153,26 +153,26 @@ impl Site {
 
     /// Starts a cluster in the common initial state: both daemons are running, and the module is in
     /// sync with `a` as the primary.
-    pub fn in_sync(lab: &Arc<Lab>, setup: Setup) -> Site {
+    pub fn start_in_sync(lab: &Arc<Lab>, setup: Setup) -> Site {
         let mut site = Site::prepare(lab, setup);
-        site.first_start();
+        site.perform_first_start();
         site
     }
 
     /// Starts the daemons and performs the first start of the module.
-    pub fn first_start(&mut self) {
+    pub fn perform_first_start(&mut self) {
         self.nodes.iter_mut().for_each(Node::start_daemon);
-        self.nodes[0].local_module_request("start");
-        self.nodes[1].local_module_request("start");
-        self.nodes[0].module_request("promote", json!({ "node": "a", "accept": "first" }));
+        self.nodes[0].send_local_module_request("start");
+        self.nodes[1].send_local_module_request("start");
+        self.nodes[0].send_module_request("promote", json!({ "node": "a", "accept": "first" }));
         self.wait_roles(0);
     }
 
-    fn configure(&self, node: &Node) {
+    fn configure_node(&self, node: &Node) {
         let addresses: Vec<[Ipv4Addr; 2]> = self
             .networks
             .iter()
-            .map(|network| [network.address(1), network.address(2)])
+            .map(|network| [network.host_address(1), network.host_address(2)])
             .collect();
         node.configure(
             &self.setup,
@@ -181,7 +181,7 @@ impl Site {
                 data: &self.data,
                 keys: [&self.keys[0], &self.keys[1]],
                 networks: &addresses,
-                hub: self.networks[0].address(9),
+                hub: self.networks[0].host_address(9),
                 address: self.virtual_address(),
                 control_dir: &self.lab.dir,
             },
@@ -212,12 +212,12 @@ impl Site {
             "--name",
             "demo",
             "--node",
-            &format!("{}={}", first.name, self.address(1)),
+            &format!("{}={}", first.name, self.host_address(1)),
         ]);
         if self.setup.witness {
             let file = configs[0].join("cluster.toml");
             fs::copy(&self.keys[1], configs[0].join("witness.key")).expect("copy a key");
-            let quorum = witness_quorum_toml(self.address(9), Path::new("witness.key"));
+            let quorum = render_witness_quorum_toml(self.host_address(9), Path::new("witness.key"));
             fs::write(
                 &file,
                 fs::read_to_string(&file).expect("read a file") + &quorum,
@@ -226,7 +226,7 @@ impl Site {
         }
         let invitation = first.invite(&[]);
         second.join(&invitation);
-        invitation.finish();
+        invitation.wait_for_exit();
         self.nodes.iter_mut().for_each(Node::start_daemon);
         let mut arguments: Vec<String> = ["module", "create", MODULE, "--from", template]
             .map(str::to_owned)
@@ -249,18 +249,18 @@ impl Site {
 
     /// Returns the virtual address that clients use.
     pub fn virtual_address(&self) -> Ipv4Addr {
-        self.address(100)
+        self.host_address(100)
     }
 
     /// Returns an address in the first network: 1 and 2 are the nodes, 9 is the hub, and 100 and
     /// above are virtual.
-    pub fn address(&self, host: u8) -> Ipv4Addr {
-        self.networks[0].address(host)
+    pub fn host_address(&self, host: u8) -> Ipv4Addr {
+        self.networks[0].host_address(host)
     }
 
     /// Returns the address of the application on a node, independent of the virtual address.
-    pub fn node_socket(&self, node_index: usize) -> SocketAddr {
-        SocketAddr::from((self.networks[0].address(node_index as u8 + 1), PORT))
+    pub fn application_address_on(&self, node_index: usize) -> SocketAddr {
+        SocketAddr::from((self.networks[0].host_address(node_index as u8 + 1), PORT))
     }
 
     /// Starts or restarts the witness.
@@ -271,7 +271,7 @@ impl Site {
                 None => {
                     self.etcd = Some(Etcd::start(
                         &self.hub,
-                        self.networks[0].address(9),
+                        self.networks[0].host_address(9),
                         ETCD_MEMBERS,
                         None,
                     ))
@@ -279,7 +279,7 @@ impl Site {
             }
             return;
         }
-        let listen = format!("{}:7409", self.networks[0].address(9));
+        let listen = format!("{}:7409", self.networks[0].host_address(9));
         let keys_dir = self.hub.dir.join("keys");
         // Unlike the other commands, `witness` takes no directory as its first argument.
         let start = EngineBuilder::without_dir(&self.hub, "witness")
@@ -293,7 +293,7 @@ impl Site {
     /// Kills the witness, leaving its disk intact. For etcd, kills a majority of the members.
     pub fn kill_witness(&mut self) {
         if let Some(etcd) = &mut self.etcd {
-            return (1..ETCD_MEMBERS).for_each(|node_index| etcd.kill(node_index));
+            return (1..ETCD_MEMBERS).for_each(|node_index| etcd.kill_member(node_index));
         }
         self.witness.take().expect("the witness is running").kill();
     }
@@ -323,18 +323,18 @@ impl Site {
     }
 
     /// Starts clients on the hub that connect through the virtual address.
-    pub fn clients(&self, name: &str) -> Clients {
+    pub fn start_clients(&self, name: &str) -> Clients {
         let address = SocketAddr::from((self.virtual_address(), PORT));
         Clients::start(
             self.hub.init_pid(),
             address,
             CLIENT_THREADS,
-            crate::rng::seed(name),
+            crate::rng::choose_and_print_seed(name),
         )
     }
 
     /// Starts monitoring which nodes have the virtual address.
-    pub fn watch(&self) -> VipMonitor {
+    pub fn start_vip_monitor(&self) -> VipMonitor {
         VipMonitor::start(
             self.virtual_address(),
             [0, 1].map(|node_index| self.nodes[node_index].host.init_pid()),
@@ -342,14 +342,14 @@ impl Site {
     }
 
     /// Cuts or restores one network between the nodes. Both nodes still reach the hub.
-    pub fn cut_between(&self, network_index: usize, cut: bool) {
+    pub fn set_network_cut(&self, network_index: usize, cut: bool) {
         for port in self.networks[network_index].ports {
             let isolated = if cut { "on" } else { "off" };
             self.hub.run([
                 "ip",
                 "link",
                 "set",
-                &nic(port),
+                &interface_name(port),
                 "type",
                 "bridge_slave",
                 "isolated",
@@ -377,7 +377,7 @@ impl Site {
         let interfaces: Vec<String> = self
             .networks
             .iter()
-            .map(|network| nic(network.ports[node_index]))
+            .map(|network| interface_name(network.ports[node_index]))
             .collect();
         for name in interfaces {
             self.hub
@@ -386,7 +386,7 @@ impl Site {
     }
 
     /// Returns true if the node reaches its peer over every network.
-    pub fn networks_up(&self, node_index: usize) -> bool {
+    pub fn are_all_networks_up(&self, node_index: usize) -> bool {
         let Ok(status) = self.nodes[node_index].request("status", &json!({})) else {
             return false;
         };
@@ -405,19 +405,19 @@ impl Site {
 
     /// Boots a node without starting its daemon.
     pub fn boot(&mut self, node_index: usize) {
-        let host = self.lab.host(NAMES[node_index]);
+        let host = self.lab.start_host(NAMES[node_index]);
         for network in &mut self.networks {
-            attach(&self.lab, &self.hub, &host, network, node_index);
+            attach_host_to_network(&self.lab, &self.hub, &host, network, node_index);
         }
         (self.on_boot)(&host);
-        let (boots, older) = (
+        let (boots, uses_old_protocol) = (
             self.nodes[node_index].boots + 1,
             self.nodes[node_index].uses_old_protocol,
         );
         self.nodes[node_index] = Node::new(NAMES[node_index], host, &self.data, boots);
-        self.nodes[node_index].uses_old_protocol = older;
+        self.nodes[node_index].uses_old_protocol = uses_old_protocol;
         if !self.from_template {
-            self.configure(&self.nodes[node_index]);
+            self.configure_node(&self.nodes[node_index]);
         }
     }
 
@@ -426,7 +426,7 @@ impl Site {
     pub fn remove_disk(&self, node_index: usize, label: &str) {
         fs::rename(
             &self.nodes[node_index].host.dir,
-            self.disk(node_index, label),
+            self.stored_disk_path(node_index, label),
         )
         .expect("remove the disk");
     }
@@ -434,13 +434,13 @@ impl Site {
     /// Inserts the disk stored under `label` into a powered-off node that has none.
     pub fn insert_disk(&self, node_index: usize, label: &str) {
         fs::rename(
-            self.disk(node_index, label),
+            self.stored_disk_path(node_index, label),
             &self.nodes[node_index].host.dir,
         )
         .expect("insert the disk");
     }
 
-    fn disk(&self, node_index: usize, label: &str) -> PathBuf {
+    fn stored_disk_path(&self, node_index: usize, label: &str) -> PathBuf {
         self.nodes[node_index]
             .host
             .dir
@@ -460,42 +460,47 @@ impl Site {
     }
 
     /// Asserts that the mounted tree of the given primary contains every acknowledged operation.
-    pub fn assert_acked_writes_present(&self, node_index: usize, notes: &OpHistory) {
-        let result = check_final(
-            notes,
-            &read_all(&self.nodes[node_index].mounted_dirs(), CLIENT_THREADS),
+    pub fn assert_acked_writes_present(&self, node_index: usize, history: &OpHistory) {
+        let result = check_final_state(
+            history,
+            &read_all_registers(&self.nodes[node_index].mounted_dirs(), CLIENT_THREADS),
         );
         assert!(result.acknowledged > 0, "no operation was acknowledged");
-        result.assert_clean();
+        result.assert_no_problems();
     }
 
     /// Runs the final checks of a scenario that ends with `primary` serving: at most one node had
     /// the address at a time (if monitored), no acknowledged operation is missing, and both trees
     /// are equal.
-    pub fn finish_and_check(self, primary: usize, clients: Clients, watch: Option<VipMonitor>) {
-        let notes = clients.stop();
-        if let Some(watch) = watch {
-            watch.stop().assert_no_overlap();
+    pub fn finish_and_check(
+        self,
+        primary: usize,
+        clients: Clients,
+        vip_monitor: Option<VipMonitor>,
+    ) {
+        let history = clients.stop();
+        if let Some(vip_monitor) = vip_monitor {
+            vip_monitor.stop().assert_no_overlap();
         }
-        self.assert_acked_writes_present(primary, &notes);
-        self.finish(&notes);
+        self.assert_acked_writes_present(primary, &history);
+        self.stop_and_check_trees(&history);
     }
 
     /// Stops the module on both nodes, and asserts that both trees are equal and contain every
     /// acknowledged operation.
-    pub fn finish(self, notes: &OpHistory) {
+    pub fn stop_and_check_trees(self, history: &OpHistory) {
         self.stop_everywhere();
         self.assert_trees_equal();
-        check_final(
-            notes,
-            &read_all(&self.nodes[0].backing_dirs(), CLIENT_THREADS),
+        check_final_state(
+            history,
+            &read_all_registers(&self.nodes[0].backing_dirs(), CLIENT_THREADS),
         )
-        .assert_clean();
+        .assert_no_problems();
     }
 
     /// Stops the module on both nodes.
     pub fn stop_everywhere(&self) {
-        self.nodes[0].module_request("stop", json!({}));
+        self.nodes[0].send_module_request("stop", json!({}));
         self.nodes
             .iter()
             .for_each(|node| drop(node.wait_state("STOP", self.timeout)));
@@ -514,7 +519,7 @@ impl Site {
             .iter()
             .zip(&self.nodes[1].backing_dirs())
         {
-            let mut found = differences(entry, other, ignore);
+            let mut found = list_tree_differences(entry, other, ignore);
             found.retain(|line| !excluded.iter().any(|name| line.starts_with(name)));
             assert!(
                 found.is_empty(),
@@ -538,7 +543,7 @@ fn create_network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], network_index: 
         "0",
     ]);
     let mut network = Network {
-        number: new_network(),
+        number: allocate_network_number(),
         bridge,
         ports: [0; 2],
         nics: [0; 2],
@@ -547,7 +552,7 @@ fn create_network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], network_index: 
         "ip",
         "address",
         "add",
-        &format!("{}/24", network.address(9)),
+        &format!("{}/24", network.host_address(9)),
         "dev",
         &network.bridge,
     ]);
@@ -561,19 +566,25 @@ fn create_network(lab: &Arc<Lab>, hub: &Host, hosts: &[Host; 2], network_index: 
         "up",
     ]);
     for (node_index, host) in hosts.iter().enumerate() {
-        attach(lab, hub, host, &mut network, node_index);
+        attach_host_to_network(lab, hub, host, &mut network, node_index);
     }
     network
 }
 
-fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, node_index: usize) {
+fn attach_host_to_network(
+    lab: &Arc<Lab>,
+    hub: &Host,
+    host: &Host,
+    network: &mut Network,
+    node_index: usize,
+) {
     let [port, node_nic] = lab.create_veth_pair(hub, host);
     (network.ports[node_index], network.nics[node_index]) = (port, node_nic);
     hub.run([
         "ip",
         "link",
         "set",
-        &nic(port),
+        &interface_name(port),
         "master",
         &network.bridge,
         "up",
@@ -582,15 +593,15 @@ fn attach(lab: &Arc<Lab>, hub: &Host, host: &Host, network: &mut Network, node_i
         "ip",
         "address",
         "add",
-        &format!("{}/24", network.address(node_index as u8 + 1)),
+        &format!("{}/24", network.host_address(node_index as u8 + 1)),
         "dev",
-        &nic(node_nic),
+        &interface_name(node_nic),
     ]);
     host.run([
         "ip",
         "link",
         "set",
-        &nic(node_nic),
+        &interface_name(node_nic),
         "address",
         &mac_address(network, node_index as u8 + 1),
         "up",

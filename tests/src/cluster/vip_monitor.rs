@@ -61,26 +61,26 @@ impl VipMonitor {
             observations: Mutex::default(),
         });
         let thread_shared = shared.clone();
-        let thread = std::thread::spawn(move || sample_loop(&thread_shared));
+        let thread = std::thread::spawn(move || run_sampling_loop(&thread_shared));
         VipMonitor {
             shared,
             thread: Some(thread),
         }
     }
 
-    /// Excludes host `index` until `include` is called, because it is powered off or unable to
+    /// Excludes host `index` until `include_host` is called, because it is powered off or unable to
     /// remove its address.
-    pub fn exclude(&self, index: usize) {
+    pub fn exclude_host(&self, index: usize) {
         self.shared.hosts.lock().expect("lock is not poisoned")[index] = None;
     }
 
     /// Monitors host `index` again, with the given init PID.
-    pub fn include(&self, index: usize, init_pid: i32) {
+    pub fn include_host(&self, index: usize, init_pid: i32) {
         self.shared.hosts.lock().expect("lock is not poisoned")[index] = Some(init_pid);
     }
 
     /// Returns the number of samples so far.
-    pub fn samples(&self) -> u64 {
+    pub fn sample_count(&self) -> u64 {
         self.shared
             .observations
             .lock()
@@ -137,7 +137,7 @@ impl VipObservations {
     }
 }
 
-fn sample_loop(shared: &Shared) {
+fn run_sampling_loop(shared: &Shared) {
     let start = Instant::now();
     while !shared.stop.load(Ordering::SeqCst) {
         let hosts = shared.hosts.lock().expect("lock is not poisoned");

@@ -83,7 +83,7 @@ impl Exposure {
     /// Adds an event that was complete at time `at`. `was_in_sync` is what both nodes reported
     /// just before it. A report can be out of date, so it counts only if no earlier event of the
     /// round could have interrupted replication.
-    pub fn add(&mut self, impact: Impact, at: Duration, was_in_sync: bool) {
+    pub fn record_fault(&mut self, impact: Impact, at: Duration, was_in_sync: bool) {
         if impact >= Impact::CacheLoss {
             self.cache_loss = Some(at);
             if impact > Impact::CacheLoss || !was_in_sync || self.worst > Impact::Harmless {
@@ -147,7 +147,7 @@ pub fn check_durability(
         let mut later = acks
             .iter()
             .filter(|other| other.instance == ack.instance && other.sent > ack.received);
-        let is_flushed = ack.record.flush || later.clone().any(|other| flushes(other, ack));
+        let is_flushed = ack.record.flush || later.clone().any(|other| flush_covers(other, ack));
         if !is_flushed && exposure.may_have_destroyed(mode, ack) {
             None
         } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
@@ -172,7 +172,7 @@ pub fn check_durability(
 }
 
 /// Returns true if flushing `later` also flushed `earlier`, because both are in the same file.
-fn flushes(later: &Ack, earlier: &Ack) -> bool {
+fn flush_covers(later: &Ack, earlier: &Ack) -> bool {
     let file = |record: &Record| (record.round, record.directory, record.storage);
     later.record.flush
         && later.record.storage != Storage::File
@@ -180,7 +180,7 @@ fn flushes(later: &Ack, earlier: &Ack) -> bool {
 }
 
 /// Checks that the `settled` records, which survived earlier rounds, are still present.
-pub fn check_settled(settled: &[Ack], live: &Contents) -> Vec<Violation> {
+pub fn check_earlier_records_present(settled: &[Ack], live: &Contents) -> Vec<Violation> {
     let missing = settled
         .iter()
         .filter(|ack| !live.ids.contains(&ack.record.id));

@@ -23,7 +23,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a waiting writer checks whether it should stop.
 const STOP_POLL: Duration = Duration::from_millis(100);
 
-/// The client of one run.
+/// The client that generates the load during one fault injection run.
 pub struct Client {
     shared: Arc<Shared>,
     writers: Vec<JoinHandle<()>>,
@@ -58,7 +58,7 @@ impl Client {
     }
 
     /// Starts one writer for each log and server.
-    pub fn start(&mut self, servers: [SocketAddr; 2], round: u64, directories: usize) {
+    pub fn start_writers(&mut self, servers: [SocketAddr; 2], round: u64, directories: usize) {
         for server in servers {
             for log in 0..LOGS {
                 let shared = self.shared.clone();
@@ -70,7 +70,7 @@ impl Client {
     }
 
     /// Stops the writers and waits for them.
-    pub fn stop(&mut self) {
+    pub fn stop_writers(&mut self) {
         self.shared.is_stopping.store(true, Relaxed);
         for writer in self.writers.drain(..) {
             writer.join().expect("a writer panicked");
@@ -80,7 +80,7 @@ impl Client {
 
     /// Returns how many records `node` has acknowledged that were sent after `since`.
     pub fn count_acks(&self, node: char, since: Duration) -> usize {
-        let acks = self.shared.acks();
+        let acks = self.shared.lock_acks();
         acks.iter()
             .filter(|ack| ack.instance.node == node && ack.sent > since)
             .count()
@@ -88,11 +88,11 @@ impl Client {
 
     /// Removes and returns the acknowledgements received so far.
     pub fn take_acks(&self) -> Vec<Ack> {
-        std::mem::take(&mut self.shared.acks())
+        std::mem::take(&mut self.shared.lock_acks())
     }
 
     /// Writes one flushed record through `server`, and logs its acknowledgement.
-    pub fn commit(&self, server: SocketAddr, round: u64) -> io::Result<()> {
+    pub fn write_flushed_record(&self, server: SocketAddr, round: u64) -> io::Result<()> {
         let record = Record {
             id: self.shared.next_id.fetch_add(1, Relaxed),
             round,
@@ -100,17 +100,19 @@ impl Client {
             storage: Storage::File,
             flush: true,
         };
-        self.shared.write(&self.connect(server)?, record)
+        self.shared.write_record(&self.connect(server)?, record)
     }
 
     /// Creates the files of `round` and removes the rounds before `keep_from`.
-    pub fn prepare(&self, server: SocketAddr, round: u64, keep_from: u64) -> io::Result<()> {
+    pub fn prepare_round(&self, server: SocketAddr, round: u64, keep_from: u64) -> io::Result<()> {
         let request = Request::Prepare { round, keep_from };
-        self.shared.call(&self.connect(server)?, request).map(drop)
+        self.shared
+            .send_request(&self.connect(server)?, request)
+            .map(drop)
     }
 
     fn connect(&self, server: SocketAddr) -> io::Result<TcpStream> {
-        self.shared.network.inside(|| connect(server))?
+        self.shared.network.run_in_namespace(|| connect(server))?
     }
 }
 
@@ -121,7 +123,7 @@ impl Drop for Client {
 }
 
 impl Shared {
-    fn acks(&self) -> MutexGuard<'_, Vec<Ack>> {
+    fn lock_acks(&self) -> MutexGuard<'_, Vec<Ack>> {
         self.acks.lock().expect("no panic under this lock")
     }
 
@@ -138,7 +140,7 @@ impl Shared {
             let record = Record {
                 id,
                 round,
-                directory: rng.below(directories as u64) as usize,
+                directory: rng.random_below(directories as u64) as usize,
                 storage: if rng.one_in(6) {
                     Storage::File
                 } else {
@@ -148,15 +150,15 @@ impl Shared {
                 // and continue while a flush waits for an unreachable peer.
                 flush: log == 0 && rng.one_in(2),
             };
-            connection = self.write(&stream, record).is_ok().then_some(stream);
+            connection = self.write_record(&stream, record).is_ok().then_some(stream);
         }
     }
 
-    fn write(&self, stream: &TcpStream, record: Record) -> io::Result<()> {
+    fn write_record(&self, stream: &TcpStream, record: Record) -> io::Result<()> {
         let sent = self.started.elapsed();
-        let instance = self.call(stream, Request::Write(record))?;
+        let instance = self.send_request(stream, Request::Write(record))?;
         let received = self.started.elapsed();
-        self.acks().push(Ack {
+        self.lock_acks().push(Ack {
             record,
             instance,
             sent,
@@ -165,7 +167,7 @@ impl Shared {
         Ok(())
     }
 
-    fn call(&self, mut stream: &TcpStream, request: Request) -> io::Result<Instance> {
+    fn send_request(&self, mut stream: &TcpStream, request: Request) -> io::Result<Instance> {
         stream.write_all((serde_json::to_string(&request)? + "\n").as_bytes())?;
         let deadline = Instant::now() + RESPONSE_TIMEOUT;
         let (mut reader, mut line) = (BufReader::new(stream), Vec::new());

@@ -1,18 +1,18 @@
 //! Runs rounds against a [`Rig`] and checks each of them.
 
 use super::check::{
-    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability, check_settled,
-    check_single_primary,
+    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
+    check_earlier_records_present, check_single_primary,
 };
 use super::client::Client;
 use super::fault::Fault;
 use super::record::Contents;
-use super::rig::{Rig, poll};
+use super::rig::{Rig, poll_slowly};
 use super::schedule::{Event, Step, Transition, generate_round};
 use crate::cluster::{MODULE, PORT};
 use crate::engine::wait_for;
 use crate::lab::Lab;
-use crate::tree::{Ignore, differences};
+use crate::tree::{Ignore, list_tree_differences};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -38,7 +38,7 @@ pub struct Options {
     pub ack: AckMode,
     /// The mode whose guarantees are checked. It differs from `ack` only in negative controls.
     pub promised_ack: AckMode,
-    /// False only in negative controls.
+    /// Whether the cluster has a witness. False only in negative controls.
     pub has_witness: bool,
     pub directories: usize,
     /// The run ends with the round in which this many faults have been applied.
@@ -117,7 +117,7 @@ impl fmt::Display for Statistics {
 ///
 /// # Panics
 /// At the first round that violates a promise, with the variables that replay it.
-pub fn run(lab: &Arc<Lab>, options: Options) {
+pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     let mut driver = Driver::start(lab, options.clone());
     while driver.statistics.total_faults() < options.faults {
         let round = driver.round;
@@ -168,7 +168,7 @@ impl Driver {
             rig,
             settled: Vec::new(),
         };
-        if let Err(reason) = driver.settle(None, driver.round) {
+        if let Err(reason) = driver.commit_and_prepare_round(None, driver.round) {
             panic!("the first start failed: {reason}");
         }
         driver
@@ -179,10 +179,10 @@ impl Driver {
     pub fn run_round(&mut self, steps: &[Step]) -> Vec<Violation> {
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
-        let servers = [0, 1].map(|node| self.rig.site.node_socket(node));
+        let servers = [0, 1].map(|node| self.rig.site.application_address_on(node));
         let started_at = self.client.now();
         self.client
-            .start(servers, self.round, self.options.directories);
+            .start_writers(servers, self.round, self.options.directories);
         self.await_acks(
             self.rig.primary,
             started_at,
@@ -190,13 +190,14 @@ impl Driver {
             Duration::from_secs(20),
         );
 
-        let exposure = self.perform(steps);
+        let exposure = self.perform_steps(steps);
         // The load continues through the resync.
-        let recovered = self.recover();
-        self.client.stop();
-        let result = recovered.and_then(|()| self.settle(Some(self.round), self.round + 1));
+        let recovered = self.wait_for_recovery();
+        self.client.stop_writers();
+        let result = recovered
+            .and_then(|()| self.commit_and_prepare_round(Some(self.round), self.round + 1));
         let violations = match result {
-            Ok(()) => self.check(&exposure),
+            Ok(()) => self.check_round(&exposure),
             Err(reason) => vec![Violation::NotRecovered(reason)],
         };
         self.statistics.rounds += 1;
@@ -204,13 +205,13 @@ impl Driver {
         violations
     }
 
-    fn perform(&mut self, steps: &[Step]) -> Exposure {
+    fn perform_steps(&mut self, steps: &[Step]) -> Exposure {
         let mut exposure = Exposure::default();
         let mut active: Vec<Fault> = Vec::new();
         for &step in steps {
             match step {
                 Step::Inject(fault) => {
-                    if self.inject(fault, &mut exposure) {
+                    if self.inject_fault(fault, &mut exposure) {
                         let overlaps = active.iter().any(|other| other.is_lasting());
                         self.statistics.overlapping += u64::from(overlaps);
                         active.push(fault);
@@ -225,17 +226,18 @@ impl Driver {
                 Step::Swap => {
                     self.log(format_args!("swap"));
                     self.rig
-                        .operate(self.rig.primary, &["swap", MODULE, "--no-wait"]);
-                    exposure.add(Impact::Orderly, self.client.now(), false);
+                        .run_operator_command(self.rig.primary, &["swap", MODULE, "--no-wait"]);
+                    exposure.record_fault(Impact::Orderly, self.client.now(), false);
                 }
                 Step::Delay(duration) => std::thread::sleep(duration),
                 Step::Await(Event::Ack(role), timeout) => {
-                    self.await_acks(self.rig.node(role), self.client.now(), 1, timeout);
+                    self.await_acks(self.rig.node_with_role(role), self.client.now(), 1, timeout);
                 }
                 Step::Await(Event::Transition(transition), timeout) => {
                     wait_for(timeout, || {
                         std::thread::sleep(Duration::from_millis(10));
-                        (self.rig.status().transition() == Some(transition)).then_some(())
+                        (self.rig.query_status().current_transition() == Some(transition))
+                            .then_some(())
                     });
                 }
             }
@@ -244,8 +246,8 @@ impl Driver {
     }
 
     /// Injects `fault` and returns true if it applied.
-    fn inject(&mut self, fault: Fault, exposure: &mut Exposure) -> bool {
-        let status = self.rig.status();
+    fn inject_fault(&mut self, fault: Fault, exposure: &mut Exposure) -> bool {
+        let status = self.rig.query_status();
         self.log(format_args!("inject {fault:?} ({status})"));
         let mut excluded = self.options.excluded_kinds.iter();
         let impact = if excluded.any(|kind| kind == fault.kind()) {
@@ -259,9 +261,9 @@ impl Driver {
             return false;
         };
         let was_in_sync = status.synchronised_primary().is_some();
-        exposure.add(impact, self.client.now(), was_in_sync);
+        exposure.record_fault(impact, self.client.now(), was_in_sync);
         *self.statistics.faults.entry(fault.kind()).or_default() += 1;
-        if let Some(transition) = status.transition() {
+        if let Some(transition) = status.current_transition() {
             *self.statistics.during.entry(transition).or_default() += 1;
         }
         true
@@ -277,7 +279,7 @@ impl Driver {
 
     /// Returns the primary if the pair is in sync. Otherwise assists as an operator would.
     fn try_recover(&mut self) -> Option<usize> {
-        let status = self.rig.status();
+        let status = self.rig.query_status();
         let primary = status.synchronised_primary();
         let primary = primary.filter(|_| !self.rig.has_failed_disks());
         if primary.is_none() {
@@ -286,27 +288,29 @@ impl Driver {
         primary
     }
 
-    fn recover(&mut self) -> Result<(), String> {
-        poll(self.options.recovery_timeout, || self.try_recover())
+    fn wait_for_recovery(&mut self) -> Result<(), String> {
+        poll_slowly(self.options.recovery_timeout, || self.try_recover())
             .map(drop)
-            .ok_or_else(|| self.not_recovered("the pair is not in sync"))
+            .ok_or_else(|| self.describe_failed_recovery("the pair is not in sync"))
     }
 
     /// Commits a last record of the `finished` round through the virtual address, prepares round
     /// `next`, and flushes both nodes. A node may still be reacting to the last fault, so the
     /// whole sequence is repeated until it succeeds.
-    fn settle(&mut self, finished: Option<u64>, next: u64) -> Result<(), String> {
+    fn commit_and_prepare_round(&mut self, finished: Option<u64>, next: u64) -> Result<(), String> {
         let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
         let timeout = self.options.recovery_timeout;
         let mut attempt = || {
             let primary = self.try_recover().ok_or("the pair is not in sync")?;
             // Counted failures would delay the application's restarts in later rounds.
-            self.rig.operate(primary, &["reset", MODULE]);
+            self.rig.run_operator_command(primary, &["reset", MODULE]);
             finished
-                .map_or(Ok(()), |round| self.client.commit(service, round))
+                .map_or(Ok(()), |round| {
+                    self.client.write_flushed_record(service, round)
+                })
                 .and_then(|()| {
                     let keep_from = next.saturating_sub(RETAINED_ROUNDS);
-                    self.client.prepare(service, next, keep_from)
+                    self.client.prepare_round(service, next, keep_from)
                 })
                 .map_err(|err| format!("the service fails at the virtual address: {err}"))?;
             if !self.rig.flush_both_nodes(primary) {
@@ -315,24 +319,26 @@ impl Driver {
             Ok(primary)
         };
         let mut reason = String::new();
-        let primary = poll(timeout, || attempt().map_err(|err| reason = err).ok());
-        self.rig.primary = primary.ok_or_else(|| self.not_recovered(&reason))?;
+        let primary = poll_slowly(timeout, || attempt().map_err(|err| reason = err).ok());
+        self.rig.primary = primary.ok_or_else(|| self.describe_failed_recovery(&reason))?;
         Ok(())
     }
 
-    fn not_recovered(&self, reason: &str) -> String {
-        let status = self.rig.status();
+    fn describe_failed_recovery(&self, reason: &str) -> String {
+        let status = self.rig.query_status();
         let [a, b] = status.0.each_ref().map(|module| &module["reason"]);
         format!("{reason}: {status}; a: {a}; b: {b}")
     }
 
-    fn check(&mut self, exposure: &Exposure) -> Vec<Violation> {
+    fn check_round(&mut self, exposure: &Exposure) -> Vec<Violation> {
         let mode = self.options.promised_ack;
         let acks = self.client.take_acks();
-        let copies = [0, 1].map(|node| self.rig.conflict_copies(node)).concat();
+        let copies = [0, 1]
+            .map(|node| self.rig.list_conflict_copies(node))
+            .concat();
         let trees: Vec<_> = copies.iter().map(|copy| copy.join("tree")).collect();
         let survivors = Survivors {
-            live: Contents::read(&self.rig.replicas(self.rig.primary)),
+            live: Contents::read(&self.rig.replica_paths(self.rig.primary)),
             preserved: Contents::read(&trees),
         };
         self.settled
@@ -340,7 +346,10 @@ impl Driver {
 
         let mut violations = check_single_primary(mode, &acks);
         violations.extend(self.compare_trees());
-        violations.extend(check_settled(&self.settled, &survivors.live));
+        violations.extend(check_earlier_records_present(
+            &self.settled,
+            &survivors.live,
+        ));
         violations.extend(check_durability(mode, &acks, exposure, &survivors));
 
         let (present, missing): (Vec<Ack>, Vec<Ack>) = acks
@@ -368,10 +377,14 @@ impl Driver {
             ..Ignore::default()
         };
         let mut found = Vec::new();
-        let are_equal = poll(COMPARISON_TIMEOUT, || {
-            let pairs = self.rig.replicas(0).into_iter().zip(self.rig.replicas(1));
+        let are_equal = poll_slowly(COMPARISON_TIMEOUT, || {
+            let pairs = self
+                .rig
+                .replica_paths(0)
+                .into_iter()
+                .zip(self.rig.replica_paths(1));
             found = pairs
-                .flat_map(|(a, b)| differences(&a, &b, &ignore))
+                .flat_map(|(a, b)| list_tree_differences(&a, &b, &ignore))
                 .collect();
             if !found.is_empty() {
                 // Modification times reach the disks only with a flush.

@@ -2,7 +2,7 @@
 
 use super::check::Impact;
 use super::rig::{Rig, Traffic};
-use crate::hosts::kill;
+use crate::hosts::send_signal;
 use rustix::process::Signal;
 
 /// Names a node by the role that it had when the round began. A schedule therefore means the same
@@ -120,7 +120,7 @@ impl Fault {
     }
 
     /// Returns the node that must be running for the fault to be injected, if there is one.
-    pub fn target(self) -> Option<Role> {
+    pub fn target_node(self) -> Option<Role> {
         match self {
             Fault::Kill(process) | Fault::Pause(process) => match process {
                 Process::Daemon(role) | Process::Engine(role) => Some(role),
@@ -143,31 +143,36 @@ impl Fault {
     /// Injects the fault. Returns `None` if it does not apply in the current state, for example
     /// because the process is not running.
     pub fn inject(self, rig: &mut Rig) -> Option<Impact> {
-        if self.target().is_some_and(|role| !rig.is_up(rig.node(role))) {
+        if self
+            .target_node()
+            .is_some_and(|role| !rig.is_up(rig.node_with_role(role)))
+        {
             return None;
         }
         match self {
             Fault::Kill(process) => {
                 match process {
-                    Process::Daemon(role) => rig.kill_daemon(rig.node(role))?,
+                    Process::Daemon(role) => rig.kill_daemon(rig.node_with_role(role))?,
                     Process::Witness => rig.kill_witness()?,
-                    _ => kill(rig.find(process)?.1, Signal::KILL),
+                    _ => send_signal(rig.find_process(process)?.1, Signal::KILL),
                 }
                 Some(process.impact())
             }
-            Fault::Pause(process) => rig.pause(process).map(|()| process.impact()),
-            Fault::PauseHost(role) => rig.pause_host(rig.node(role)).map(|()| Impact::Abrupt),
+            Fault::Pause(process) => rig.pause_process(process).map(|()| process.impact()),
+            Fault::PauseHost(role) => rig
+                .pause_host(rig.node_with_role(role))
+                .map(|()| Impact::Abrupt),
             Fault::PowerCut(role) => {
-                rig.cut_power(&[rig.node(role)]);
+                rig.cut_power(&[rig.node_with_role(role)]);
                 Some(Impact::CacheLoss)
             }
             Fault::Blackout { .. } => (rig.is_up(0) && rig.is_up(1)).then(|| {
                 rig.cut_power(&[0, 1]);
                 Impact::DoubleCacheLoss
             }),
-            Fault::Reboot(role) => rig.shut_down(rig.node(role)),
+            Fault::Reboot(role) => rig.shut_down_node(rig.node_with_role(role)),
             Fault::Partition(partition) => {
-                rig.block(&partition.name(), &partition.traffic(rig));
+                rig.block_traffic(&partition.nft_table_name(), &partition.blocked_traffic(rig));
                 Some(match partition {
                     Partition::Witness(_) | Partition::Heartbeats => Impact::Harmless,
                     _ => Impact::Abrupt,
@@ -175,7 +180,9 @@ impl Fault {
             }
             Fault::DiskFull(disk) => rig.fill_disk(disk).map(|()| Impact::Abrupt),
             Fault::DiskShutdown(disk, _) => rig.shut_down_disk(disk).map(|()| Impact::CacheLoss),
-            Fault::DiskReadOnly(disk, _) => rig.make_read_only(disk).map(|()| Impact::CacheLoss),
+            Fault::DiskReadOnly(disk, _) => {
+                rig.make_disk_read_only(disk).map(|()| Impact::CacheLoss)
+            }
         }
     }
 
@@ -183,20 +190,20 @@ impl Fault {
     /// ends a pause.
     pub fn heal(self, rig: &mut Rig) {
         match self {
-            Fault::Kill(Process::Daemon(role)) => rig.start_daemon(rig.node(role)),
+            Fault::Kill(Process::Daemon(role)) => rig.start_daemon(rig.node_with_role(role)),
             Fault::Kill(Process::Witness) => rig.start_witness(),
             Fault::Kill(Process::Engine(_) | Process::Application) => {}
-            Fault::Pause(process) => rig.resume(process),
-            Fault::PauseHost(role) => rig.resume_host(rig.node(role)),
-            Fault::PowerCut(role) | Fault::Reboot(role) => rig.boot(rig.node(role)),
+            Fault::Pause(process) => rig.resume_process(process),
+            Fault::PauseHost(role) => rig.resume_host(rig.node_with_role(role)),
+            Fault::PowerCut(role) | Fault::Reboot(role) => rig.boot(rig.node_with_role(role)),
             Fault::Blackout { boots_first } => {
-                rig.boot(rig.node(boots_first));
-                rig.boot(rig.node(boots_first.peer()));
+                rig.boot(rig.node_with_role(boots_first));
+                rig.boot(rig.node_with_role(boots_first.peer()));
             }
-            Fault::Partition(partition) => rig.unblock(&partition.name()),
-            Fault::DiskFull(disk) => rig.free_disk(disk),
+            Fault::Partition(partition) => rig.unblock_traffic(&partition.nft_table_name()),
+            Fault::DiskFull(disk) => rig.free_disk_space(disk),
             Fault::DiskShutdown(disk, scope) | Fault::DiskReadOnly(disk, scope) => {
-                rig.remount_failed_disks(rig.node(disk.node), scope)
+                rig.remount_failed_disks(rig.node_with_role(disk.node), scope)
             }
         }
     }
@@ -213,20 +220,20 @@ impl Process {
 
 impl Partition {
     /// Returns a name that is unique among partitions and valid for an nftables table.
-    fn name(self) -> String {
+    fn nft_table_name(self) -> String {
         format!("cut_{self:?}").replace(['(', ')'], "_")
     }
 
-    fn traffic(self, rig: &Rig) -> Vec<Traffic> {
+    fn blocked_traffic(self, rig: &Rig) -> Vec<Traffic> {
         let peers = [Traffic::ToPeer { from: 0 }, Traffic::ToPeer { from: 1 }];
         let witness = |role| Traffic::Witness {
-            node: rig.node(role),
+            node: rig.node_with_role(role),
         };
         match self {
             Partition::Replication => vec![Traffic::PeerProtocol("tcp")],
             Partition::Heartbeats => vec![Traffic::PeerProtocol("udp")],
             Partition::Peers => peers.into(),
-            Partition::OneWay(role) => vec![peers[rig.node(role)]],
+            Partition::OneWay(role) => vec![peers[rig.node_with_role(role)]],
             Partition::Witness(role) => vec![witness(role)],
             Partition::Isolate(role) => [&peers[..], &[witness(role)]].concat(),
             Partition::Total => [peers, [Role::Primary, Role::Secondary].map(witness)].concat(),

@@ -30,14 +30,16 @@ impl LoopDisk {
         let image = File::from(memfd_create("disk", MemfdFlags::CLOEXEC).expect("create an image"));
         image.set_len(megabytes << 20).expect("size the image");
         let path = format!("/proc/{}/fd/{}", std::process::id(), image.as_raw_fd());
-        let device = run(Command::new("losetup").args(["--find", "--show", &path]));
+        let device = run_command(Command::new("losetup").args(["--find", "--show", &path]));
         let device = PathBuf::from(device.trim());
         let handle = File::open(&device).expect("open the loop device");
         // Detaching an open device only marks it for removal at the last close.
-        run(Command::new("losetup").arg("--detach").arg(&device));
-        run(Command::new("mkfs.ext4")
-            .args(["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro"])
-            .arg(&device));
+        run_command(Command::new("losetup").arg("--detach").arg(&device));
+        run_command(
+            Command::new("mkfs.ext4")
+                .args(["-q", "-F", "-b", "4096", "-m", "0", "-e", "remount-ro"])
+                .arg(&device),
+        );
         fs::create_dir_all(&mount_point).expect("create the mount point");
         LoopDisk {
             device,
@@ -60,12 +62,16 @@ impl LoopDisk {
             self.device.display()
         );
         host.run([Path::new("mount"), &self.device, &self.mount_point]);
-        self.free_space(host);
+        self.remove_filler(host);
     }
 
     /// Detaches every mount of the file system, including bind mounts.
     pub fn unmount(&self, host: &Host) {
-        let number = format!("{}:{}", major(self.number()), minor(self.number()));
+        let number = format!(
+            "{}:{}",
+            major(self.device_number()),
+            minor(self.device_number())
+        );
         let table = format!("/proc/{}/mountinfo", host.init_pid());
         loop {
             let mounts = fs::read_to_string(&table).expect("read the mount table");
@@ -103,9 +109,11 @@ impl LoopDisk {
     /// Shuts the file system down without flushing the journal. All further I/O fails with EIO,
     /// and unflushed changes are lost.
     pub fn shut_down(&self, host: &Host) {
-        run(Command::new("xfs_io")
-            .args(["-x", "-r", "-c", "shutdown", "/proc/self/fd/0"])
-            .stdin(self.open_root(host)));
+        run_command(
+            Command::new("xfs_io")
+                .args(["-x", "-r", "-c", "shutdown", "/proc/self/fd/0"])
+                .stdin(self.open_root(host)),
+        );
     }
 
     /// Reports an error to ext4, which aborts the journal and refuses further writes.
@@ -121,7 +129,7 @@ impl LoopDisk {
     pub fn fill(&self, host: &Host) {
         drop(self.open_root(host));
         // Creating the file fails only if the disk is full already.
-        let Ok(filler) = File::create(host.view(&self.mount_point).join(FILLER)) else {
+        let Ok(filler) = File::create(host.external_path(&self.mount_point).join(FILLER)) else {
             return;
         };
         let (mut offset, mut length) = (0, 16 << 20);
@@ -134,21 +142,21 @@ impl LoopDisk {
     }
 
     /// Undoes [`LoopDisk::fill`]. On a failed file system, the next mount does so instead.
-    pub fn free_space(&self, host: &Host) {
-        let _ = fs::remove_file(host.view(&self.mount_point).join(FILLER));
+    pub fn remove_filler(&self, host: &Host) {
+        let _ = fs::remove_file(host.external_path(&self.mount_point).join(FILLER));
     }
 
-    fn number(&self) -> u64 {
+    fn device_number(&self) -> u64 {
         self.handle.metadata().expect("stat the device").rdev()
     }
 
     /// Opens the root directory and verifies that it is on this loop device. A fault that reached
     /// the directory under the mount point would hit the machine's own file system.
     fn open_root(&self, host: &Host) -> File {
-        let root = File::open(host.view(&self.mount_point)).expect("open the mount point");
+        let root = File::open(host.external_path(&self.mount_point)).expect("open the mount point");
         assert_eq!(
             root.metadata().expect("stat the mount point").dev(),
-            self.number(),
+            self.device_number(),
             "{} is not mounted",
             self.device.display()
         );
@@ -156,7 +164,7 @@ impl LoopDisk {
     }
 }
 
-fn run(command: &mut Command) -> String {
+fn run_command(command: &mut Command) -> String {
     let output = command
         .output()
         .unwrap_or_else(|err| panic!("cannot start {command:?}: {err}"));

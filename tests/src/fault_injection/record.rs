@@ -65,7 +65,7 @@ pub fn round_directory(root: &Path, round: u64) -> PathBuf {
 }
 
 /// Returns the content of the record `id`.
-pub fn encode(id: u64) -> Vec<u8> {
+pub fn generate_record_content(id: u64) -> Vec<u8> {
     let mut rng = Rng::new(id);
     std::iter::once(id)
         .chain(std::iter::repeat_with(|| rng.next_u64()))
@@ -86,21 +86,28 @@ impl Contents {
     /// Reads all logs and record files below `roots`.
     pub fn read(roots: &[PathBuf]) -> Contents {
         let mut contents = Contents::default();
-        let rounds = roots.iter().flat_map(|root| list(root, "round-"));
-        for path in rounds.flat_map(|round| [list(&round, "log-"), list(&round, "file-")].concat())
-        {
+        let rounds = roots
+            .iter()
+            .flat_map(|root| list_entries_with_prefix(root, "round-"));
+        for path in rounds.flat_map(|round| {
+            [
+                list_entries_with_prefix(&round, "log-"),
+                list_entries_with_prefix(&round, "file-"),
+            ]
+            .concat()
+        }) {
             let bytes =
                 fs::read(&path).unwrap_or_else(|err| panic!("read {}: {err}", path.display()));
-            contents.add_file(&path, &bytes);
+            contents.add_records_from_file(&path, &bytes);
         }
         contents
     }
 
     /// Adds the records in `bytes`, the content of the file `path`.
-    pub fn add_file(&mut self, path: &Path, bytes: &[u8]) {
+    pub fn add_records_from_file(&mut self, path: &Path, bytes: &[u8]) {
         for (index, chunk) in bytes.chunks(RECORD_SIZE).enumerate() {
             let id = chunk.first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
-            if chunk == encode(id) {
+            if chunk == generate_record_content(id) {
                 self.ids.insert(id);
             } else if chunk.iter().any(|&byte| byte != 0) {
                 let offset = index * RECORD_SIZE;
@@ -111,7 +118,7 @@ impl Contents {
 }
 
 /// Returns the entries of `directory` whose names start with `prefix`; none if it is unreadable.
-pub(super) fn list(directory: &Path, prefix: &str) -> Vec<PathBuf> {
+pub(super) fn list_entries_with_prefix(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries
         .filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix))

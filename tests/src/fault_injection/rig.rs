@@ -7,11 +7,11 @@
 use super::check::{AckMode, Impact};
 use super::fault::{DataDisk, Process, Role, StopScope};
 use super::loop_disk::LoopDisk;
-use super::record::list;
+use super::record::list_entries_with_prefix;
 use super::schedule::Transition;
 use crate::cluster::{MODULE, Setup, Site};
 use crate::engine::wait_for;
-use crate::hosts::{Host, kill};
+use crate::hosts::{Host, send_signal};
 use crate::lab::Lab;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -51,7 +51,7 @@ impl Status {
     }
 
     /// Returns the transition that is in progress, if any.
-    pub fn transition(&self) -> Option<Transition> {
+    pub fn current_transition(&self) -> Option<Transition> {
         let node_transition = |module: &Value| match module["phase"].as_str()? {
             "HandStop" | "HandSeal" | "HandOffer" => Some(Transition::Handover),
             "Asking" | "Promoting" | "Starting" => Some(Transition::Takeover),
@@ -144,15 +144,16 @@ impl Rig {
                 WitnessState::Down
             },
         };
-        (0..2).for_each(|node| rig.start_system(node));
+        (0..2).for_each(|node| rig.mount_disks_and_start_daemon(node));
         rig.site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
-        // This is the default except with `ack = "async"`, where no takeover would happen.
+        // Enable automatic failover. It is on by default except with `ack = "async"`, where no
+        // takeover would happen otherwise.
         rig.site.nodes[0].run_cli(["failover", "on", MODULE]);
         rig
     }
 
     /// Returns the index of the node that had `role` when the round began.
-    pub fn node(&self, role: Role) -> usize {
+    pub fn node_with_role(&self, role: Role) -> usize {
         match role {
             Role::Primary => self.primary,
             Role::Secondary => 1 - self.primary,
@@ -164,7 +165,7 @@ impl Rig {
     }
 
     /// Queries both daemons.
-    pub fn status(&self) -> Status {
+    pub fn query_status(&self) -> Status {
         Status([0, 1].map(|node| {
             if !self.is_daemon_responsive(node) {
                 return Value::Null;
@@ -185,19 +186,19 @@ impl Rig {
     }
 
     /// Returns the node's replicated directories as they are on disk, bypassing the product.
-    pub fn replicas(&self, node: usize) -> Vec<PathBuf> {
+    pub fn replica_paths(&self, node: usize) -> Vec<PathBuf> {
         let host = &self.site.nodes[node].host;
         let disks = self.machines[node].data_disks.iter();
         disks
-            .map(|disk| host.view(&disk.mount_point().join("data")))
+            .map(|disk| host.external_path(&disk.mount_point().join("data")))
             .collect()
     }
 
     /// Returns the directories of the node's complete conflict copies (see `docs/formats.md`).
-    pub fn conflict_copies(&self, node: usize) -> Vec<PathBuf> {
-        self.replicas(node)
+    pub fn list_conflict_copies(&self, node: usize) -> Vec<PathBuf> {
+        self.replica_paths(node)
             .iter()
-            .flat_map(|replica| list(&replica.join(".understudy/kept"), ""))
+            .flat_map(|replica| list_entries_with_prefix(&replica.join(".understudy/kept"), ""))
             .filter(|copy| copy.join("manifest.json").exists())
             .collect()
     }
@@ -206,7 +207,7 @@ impl Rig {
     fn save_logs(&self, node: usize) {
         let node = &self.site.nodes[node];
         let saved = format!("{}-earlier-boots.log", node.name);
-        for log in list(&node.host.dir.join("run"), MODULE) {
+        for log in list_entries_with_prefix(&node.host.dir.join("run"), MODULE) {
             if log.extension().is_some_and(|extension| extension == "log") {
                 let mut options = File::options();
                 options.create(true).append(true);
@@ -219,13 +220,13 @@ impl Rig {
     }
 }
 
-/// Processes.
+/// Operations that kill, pause and restart processes.
 impl Rig {
     /// Returns the node and the PID of a process that runs on a node.
-    pub fn find(&self, process: Process) -> Option<(usize, i32)> {
+    pub fn find_process(&self, process: Process) -> Option<(usize, i32)> {
         let (nodes, argument) = match process {
-            Process::Daemon(role) => (vec![self.node(role)], " daemon "),
-            Process::Engine(role) => (vec![self.node(role)], " engine "),
+            Process::Daemon(role) => (vec![self.node_with_role(role)], " daemon "),
+            Process::Engine(role) => (vec![self.node_with_role(role)], " engine "),
             Process::Application => (vec![self.primary, 1 - self.primary], " records "),
             Process::Witness => return None,
         };
@@ -238,7 +239,7 @@ impl Rig {
     }
 
     pub fn kill_daemon(&mut self, node: usize) -> Option<()> {
-        // The parent of a paused daemon is stopped too, and would not collect it.
+        // The parent of a paused daemon is stopped too, and would not reap the killed daemon.
         self.is_daemon_responsive(node).then(|| {
             self.site.nodes[node].kill_daemon();
             self.machines[node].has_daemon = false;
@@ -265,21 +266,21 @@ impl Rig {
         self.witness = WitnessState::Running;
     }
 
-    pub fn pause(&mut self, process: Process) -> Option<()> {
+    pub fn pause_process(&mut self, process: Process) -> Option<()> {
         if process == Process::Witness {
             return (self.witness == WitnessState::Running).then(|| {
                 self.site.hub.inner.pause();
                 self.witness = WitnessState::Paused;
             });
         }
-        let (node, pid) = self.find(process)?;
+        let (node, pid) = self.find_process(process)?;
         self.machines[node].paused.is_none().then(|| {
-            kill(pid, Signal::STOP);
+            send_signal(pid, Signal::STOP);
             self.machines[node].paused = Some(Paused::Process(process));
         })
     }
 
-    pub fn resume(&mut self, process: Process) {
+    pub fn resume_process(&mut self, process: Process) {
         if process == Process::Witness {
             self.site.hub.inner.resume();
             self.witness = WitnessState::Running;
@@ -305,7 +306,7 @@ impl Rig {
     }
 }
 
-/// Power.
+/// Operations that cut the power, shut nodes down and boot them.
 impl Rig {
     /// Cuts the power of `nodes`. They are stopped and unplugged before their disks fail, so that
     /// no process can react to the errors.
@@ -331,11 +332,11 @@ impl Rig {
     /// Shuts the node down as its service manager would. If `understudy shutdown` does not
     /// succeed in time, the processes are killed. The disks are still flushed, but the product
     /// cannot distinguish that from a power cut, so it is reported as a cache loss.
-    pub fn shut_down(&mut self, node: usize) -> Option<Impact> {
+    pub fn shut_down_node(&mut self, node: usize) -> Option<Impact> {
         if !self.machines[node].has_daemon || self.machines[node].paused.is_some() {
             return None;
         }
-        let is_clean = self.operate(node, &["shutdown", "--timeout", COMMAND_TIMEOUT]);
+        let is_clean = self.run_operator_command(node, &["shutdown", "--timeout", COMMAND_TIMEOUT]);
         self.power_off(node);
         Some(if is_clean {
             Impact::Orderly
@@ -357,12 +358,12 @@ impl Rig {
     pub fn boot(&mut self, node: usize) {
         if !self.is_up(node) {
             self.site.boot(node);
-            self.start_system(node);
+            self.mount_disks_and_start_daemon(node);
         }
     }
 
     /// Gives a new host its boot ID, mounts its disks and starts its daemon.
-    fn start_system(&mut self, node: usize) {
+    fn mount_disks_and_start_daemon(&mut self, node: usize) {
         let host = &self.site.nodes[node].host;
         let boot_id = host.dir.join("boot_id");
         let random = fs::read("/proc/sys/kernel/random/uuid").expect("generate a boot ID");
@@ -378,14 +379,14 @@ impl Rig {
     }
 }
 
-/// Disks.
+/// Operations that fill, fail and repair disks.
 impl Rig {
     fn mount_data_disk(&self, node: usize, directory: usize) {
         let disk = &self.machines[node].data_disks[directory];
         let node = &self.site.nodes[node];
         disk.mount(&node.host);
         let source = disk.mount_point().join("data");
-        if fs::create_dir(node.host.view(&source)).is_ok() {
+        if fs::create_dir(node.host.external_path(&source)).is_ok() {
             node.host.run([Path::new("sync"), Path::new("-f"), &source]);
         }
         let target = &node.data[directory];
@@ -394,36 +395,36 @@ impl Rig {
     }
 
     /// Returns the node and the disk, if the disk is mounted and has not failed.
-    fn working_disk(&self, disk: DataDisk) -> Option<(usize, &LoopDisk)> {
-        let node = self.node(disk.node);
+    fn find_working_disk(&self, disk: DataDisk) -> Option<(usize, &LoopDisk)> {
+        let node = self.node_with_role(disk.node);
         let machine = &self.machines[node];
         (machine.is_up && !machine.failed_disks.contains(&disk.directory))
             .then(|| (node, &machine.data_disks[disk.directory]))
     }
 
     pub fn fill_disk(&self, disk: DataDisk) -> Option<()> {
-        let (node, device) = self.working_disk(disk)?;
+        let (node, device) = self.find_working_disk(disk)?;
         device.fill(&self.site.nodes[node].host);
         Some(())
     }
 
-    pub fn free_disk(&self, disk: DataDisk) {
-        if let Some((node, device)) = self.working_disk(disk) {
-            device.free_space(&self.site.nodes[node].host);
+    pub fn free_disk_space(&self, disk: DataDisk) {
+        if let Some((node, device)) = self.find_working_disk(disk) {
+            device.remove_filler(&self.site.nodes[node].host);
         }
     }
 
     pub fn shut_down_disk(&mut self, disk: DataDisk) -> Option<()> {
-        let (node, device) = self.working_disk(disk)?;
+        let (node, device) = self.find_working_disk(disk)?;
         let host = &self.site.nodes[node].host;
-        between_system_calls(host, || device.shut_down(host));
+        with_engines_paused(host, || device.shut_down(host));
         self.machines[node].failed_disks.push(disk.directory);
         Some(())
     }
 
-    pub fn make_read_only(&mut self, disk: DataDisk) -> Option<()> {
-        let (node, device) = self.working_disk(disk)?;
-        between_system_calls(&self.site.nodes[node].host, || device.make_read_only());
+    pub fn make_disk_read_only(&mut self, disk: DataDisk) -> Option<()> {
+        let (node, device) = self.find_working_disk(disk)?;
+        with_engines_paused(&self.site.nodes[node].host, || device.make_read_only());
         self.machines[node].failed_disks.push(disk.directory);
         Some(())
     }
@@ -451,28 +452,29 @@ impl Rig {
             StopScope::Cluster if is_peer_reachable => vec![verb, MODULE, "--no-wait"],
             _ => vec![verb, MODULE, "--node", name, "--no-wait"],
         };
-        self.operate(node, &command("stop"));
+        self.run_operator_command(node, &command("stop"));
         let is_stopped = || {
-            (self.status().0[node]["state"] == "STOP"
+            (self.query_status().0[node]["state"] == "STOP"
                 && self.site.nodes[node].engine_pid().is_none())
             .then_some(())
         };
-        if poll(Duration::from_secs(5), is_stopped).is_none() {
+        if poll_slowly(Duration::from_secs(5), is_stopped).is_none() {
             return;
         }
         for directory in std::mem::take(&mut self.machines[node].failed_disks) {
             self.machines[node].data_disks[directory].unmount(&self.site.nodes[node].host);
             self.mount_data_disk(node, directory);
         }
-        self.operate(node, &command("start"));
+        self.run_operator_command(node, &command("start"));
     }
 }
 
-/// The network. The rules are on the hub, so they outlast the reboot of a node.
+/// Operations that partition the network. The nftables rules are on the hub host, so they outlast
+/// the reboot of a node.
 impl Rig {
-    /// Drops `traffic` until [`Rig::unblock`] is called with the same `name`.
-    pub fn block(&mut self, name: &str, traffic: &[Traffic]) {
-        let address = |node: usize| self.site.node_socket(node).ip();
+    /// Drops `traffic` until [`Rig::unblock_traffic`] is called with the same `name`.
+    pub fn block_traffic(&mut self, name: &str, traffic: &[Traffic]) {
+        let address = |node: usize| self.site.application_address_on(node).ip();
         let [mut forward, mut input, mut output] = [const { String::new() }; 3];
         for &traffic in traffic {
             match traffic {
@@ -498,16 +500,16 @@ impl Rig {
         self.partitions += 1;
     }
 
-    pub fn unblock(&mut self, name: &str) {
+    pub fn unblock_traffic(&mut self, name: &str) {
         self.partitions -= 1;
         self.site.hub.run(["nft", "delete table bridge", name]);
     }
 }
 
-/// The operator.
+/// Operations that an operator would perform with the command line.
 impl Rig {
     /// Runs a command on a node and returns true if it succeeded. Failures are printed.
-    pub fn operate(&self, node: usize, arguments: &[&str]) -> bool {
+    pub fn run_operator_command(&self, node: usize, arguments: &[&str]) -> bool {
         let node = &self.site.nodes[node];
         let (code, output) = node.try_run_cli(arguments);
         if code != Some(0) {
@@ -526,10 +528,10 @@ impl Rig {
             if !self.machines[node].failed_disks.is_empty() {
                 self.remount_failed_disks(node, StopScope::Node);
             } else if module["state"] == "STOP" {
-                self.operate(node, &["reset", MODULE]);
-                self.operate(node, &["start", MODULE, "--node", name, "--no-wait"]);
+                self.run_operator_command(node, &["reset", MODULE]);
+                self.run_operator_command(node, &["start", MODULE, "--node", name, "--no-wait"]);
             } else if module["reason_code"] == "exhausted" {
-                self.operate(node, &["reset", MODULE]);
+                self.run_operator_command(node, &["reset", MODULE]);
             }
         }
     }
@@ -548,9 +550,9 @@ impl Rig {
     /// Removes all conflict copies, which would otherwise fill the disks.
     pub fn remove_conflict_copies(&self) {
         for node in 0..2 {
-            for copy in self.conflict_copies(node) {
+            for copy in self.list_conflict_copies(node) {
                 let id = copy.file_name().unwrap_or_default().to_string_lossy();
-                self.operate(node, &["kept", MODULE, "remove", &id]);
+                self.run_operator_command(node, &["kept", MODULE, "remove", &id]);
             }
         }
     }
@@ -560,7 +562,7 @@ impl Rig {
 ///
 /// On plain ext4, an `fdatasync` that overlaps a shutdown can return 0 although its data is lost.
 /// The product cannot detect that, and the checkers would blame it for the loss.
-fn between_system_calls(host: &Host, fail_disk: impl FnOnce()) {
+fn with_engines_paused(host: &Host, fail_disk: impl FnOnce()) {
     let is_stopped = |pid: i32| {
         let threads = fs::read_dir(format!("/proc/{pid}/task"))
             .into_iter()
@@ -579,16 +581,23 @@ fn between_system_calls(host: &Host, fail_disk: impl FnOnce()) {
         .filter(|(pid, command)| command.contains(" engine ") && !is_stopped(*pid))
         .map(|(pid, _)| pid)
         .collect();
-    engines.iter().for_each(|&pid| kill(pid, Signal::STOP));
+    engines
+        .iter()
+        .for_each(|&pid| send_signal(pid, Signal::STOP));
     wait_for(STATUS_TIMEOUT, || {
         engines.iter().all(|&pid| is_stopped(pid)).then_some(())
     });
     fail_disk();
-    engines.iter().for_each(|&pid| kill(pid, Signal::CONT));
+    engines
+        .iter()
+        .for_each(|&pid| send_signal(pid, Signal::CONT));
 }
 
 /// Like [`wait_for`], but at a rate that suits conditions which are expensive to evaluate.
-pub(super) fn poll<T>(timeout: Duration, mut condition: impl FnMut() -> Option<T>) -> Option<T> {
+pub(super) fn poll_slowly<T>(
+    timeout: Duration,
+    mut condition: impl FnMut() -> Option<T>,
+) -> Option<T> {
     wait_for(timeout, || {
         condition().or_else(|| {
             std::thread::sleep(Duration::from_millis(100));

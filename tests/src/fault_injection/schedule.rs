@@ -46,21 +46,21 @@ pub fn generate_round(seed: u64, number: u64, directories: usize) -> Vec<Step> {
         steps: Vec::new(),
         active: Vec::new(),
     };
-    generator.open();
-    generator.inject_any();
-    for _ in 0..generator.rng.below(4) + 1 {
-        generator.delay();
+    generator.add_opening_steps();
+    generator.inject_random_fault();
+    for _ in 0..generator.rng.random_below(4) + 1 {
+        generator.add_random_delay();
         if generator.rng.one_in(3) {
-            generator.heal_any();
-            generator.delay();
+            generator.heal_random_fault();
+            generator.add_random_delay();
         }
-        generator.inject_any();
+        generator.inject_random_fault();
     }
-    generator.delay();
+    generator.add_random_delay();
     while !generator.active.is_empty() {
-        generator.heal_any();
+        generator.heal_random_fault();
         if !generator.active.is_empty() && generator.rng.one_in(2) {
-            generator.delay();
+            generator.add_random_delay();
         }
     }
     generator.steps
@@ -75,12 +75,12 @@ struct Generator {
 
 impl Generator {
     /// Starts a transition in half of the rounds, so that the next fault falls into it.
-    fn open(&mut self) {
+    fn add_opening_steps(&mut self) {
         use Role::{Primary, Secondary};
-        let transition = match self.rng.below(6) {
+        let transition = match self.rng.random_below(6) {
             0 => {
                 self.steps.push(Step::Swap);
-                return self.jitter(150);
+                return self.add_short_random_delay(150);
             }
             1 => {
                 let fault = self.rng.pick(&[
@@ -89,7 +89,7 @@ impl Generator {
                     Fault::Kill(Process::Engine(Primary)),
                     Fault::Partition(Partition::Isolate(Primary)),
                 ]);
-                self.inject(fault);
+                self.inject_fault(fault);
                 Transition::Takeover
             }
             2 => {
@@ -99,14 +99,15 @@ impl Generator {
                     Fault::Reboot(Secondary),
                     Fault::Partition(Partition::Replication),
                 ]);
-                self.inject(fault);
+                self.inject_fault(fault);
                 // Long enough for the survivor to continue alone and to collect changes.
                 self.steps.push(Step::Delay(Duration::from_millis(2500)));
-                self.heal_any();
+                self.heal_random_fault();
                 Transition::Resync
             }
             3 => {
-                // Only the first fault of a round can be a cache loss that must lose nothing.
+                // A page cache loss is required to lose no data only if it is the first fault of a
+                // round, so inject one here.
                 let disk = self.pick_disk(Primary);
                 let scope = self.rng.pick(&[StopScope::Node, StopScope::Cluster]);
                 let fault = self.rng.pick(&[
@@ -114,10 +115,10 @@ impl Generator {
                     Fault::DiskShutdown(disk, scope),
                     Fault::DiskReadOnly(disk, scope),
                 ]);
-                self.inject(fault);
-                self.delay();
+                self.inject_fault(fault);
+                self.add_random_delay();
                 if self.rng.one_in(2) {
-                    self.heal_any();
+                    self.heal_random_fault();
                 }
                 return;
             }
@@ -125,46 +126,50 @@ impl Generator {
         };
         let event = Event::Transition(transition);
         self.steps.push(Step::Await(event, TRANSITION_TIMEOUT));
-        self.jitter(40);
+        self.add_short_random_delay(40);
     }
 
-    fn jitter(&mut self, max_millis: u64) {
-        let delay = Duration::from_millis(self.rng.below(max_millis));
+    fn add_short_random_delay(&mut self, max_millis: u64) {
+        let delay = Duration::from_millis(self.rng.random_below(max_millis));
         self.steps.push(Step::Delay(delay));
     }
 
     /// Adds a delay that is shorter than, close to, or longer than the detection times of the
     /// `lan` profile (1 s to degrade and 1.5 s to promote).
-    fn delay(&mut self) {
+    fn add_random_delay(&mut self) {
         let (min, max) = self
             .rng
             .pick(&[(0, 100), (100, 900), (900, 1700), (1700, 2500)]);
-        let millis = min + self.rng.below(max - min);
+        let millis = min + self.rng.random_below(max - min);
         self.steps.push(Step::Delay(Duration::from_millis(millis)));
     }
 
-    fn inject(&mut self, fault: Fault) {
+    fn inject_fault(&mut self, fault: Fault) {
         self.steps.push(Step::Inject(fault));
         self.active.push(fault);
     }
 
-    fn inject_any(&mut self) {
-        // This ends because more kinds of partition exist than a round has faults.
+    fn inject_random_fault(&mut self) {
+        // The loop terminates because there are more kinds of partition than a round has faults.
         loop {
             let fault = self.pick_fault();
-            if !self.active.iter().any(|&active| precludes(active, fault)) {
-                return self.inject(fault);
+            if !self
+                .active
+                .iter()
+                .any(|&active| fault_precludes(active, fault))
+            {
+                return self.inject_fault(fault);
             }
         }
     }
 
-    fn heal_any(&mut self) {
-        let index = self.rng.below(self.active.len() as u64) as usize;
+    fn heal_random_fault(&mut self) {
+        let index = self.rng.random_below(self.active.len() as u64) as usize;
         self.steps.push(Step::Heal(self.active.remove(index)));
     }
 
     fn pick_disk(&mut self, node: Role) -> DataDisk {
-        let directory = self.rng.below(self.directories as u64) as usize;
+        let directory = self.rng.random_below(self.directories as u64) as usize;
         DataDisk { node, directory }
     }
 
@@ -210,13 +215,13 @@ impl Generator {
 }
 
 /// Returns true if `next` cannot be injected while `active` lasts.
-fn precludes(active: Fault, next: Fault) -> bool {
+fn fault_precludes(active: Fault, next: Fault) -> bool {
     let needs_both_nodes = matches!(next, Fault::Blackout { .. });
     match active {
         Fault::PowerCut(role) | Fault::Reboot(role) => {
-            needs_both_nodes || next.target() == Some(role)
+            needs_both_nodes || next.target_node() == Some(role)
         }
-        Fault::Blackout { .. } => needs_both_nodes || next.target().is_some(),
+        Fault::Blackout { .. } => needs_both_nodes || next.target_node().is_some(),
         _ => active == next,
     }
 }

@@ -1,7 +1,8 @@
 //! The module's application. It stores the records that clients send and keeps no state in memory.
 
 use super::record::{
-    Instance, LOGS, Record, Request, Response, Storage, encode, list, round_directory,
+    Instance, LOGS, Record, Request, Response, Storage, generate_record_content,
+    list_entries_with_prefix, round_directory,
 };
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Serves clients at `address` until the process is terminated.
-pub fn serve(roots: &[&str], address: &str) {
+pub fn serve_clients(roots: &[&str], address: &str) {
     let node = std::env::var("UNDERSTUDY_NODE").unwrap_or_default();
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     let instance = Instance {
@@ -31,10 +32,10 @@ fn serve_client(mut stream: &TcpStream, roots: &[PathBuf], instance: Instance) -
     stream.set_nodelay(true)?;
     for line in BufReader::new(stream).lines() {
         let result = match serde_json::from_str(&line?)? {
-            Request::Write(record) => write(&roots[record.directory], &record),
+            Request::Write(record) => write_record(&roots[record.directory], &record),
             Request::Prepare { round, keep_from } => roots
                 .iter()
-                .try_for_each(|root| prepare(root, round, keep_from)),
+                .try_for_each(|root| prepare_round_directory(root, round, keep_from)),
         };
         let response: Response = result.map(|()| instance).map_err(|err| err.to_string());
         stream.write_all((serde_json::to_string(&response)? + "\n").as_bytes())?;
@@ -42,7 +43,7 @@ fn serve_client(mut stream: &TcpStream, roots: &[PathBuf], instance: Instance) -
     Ok(())
 }
 
-fn prepare(root: &Path, round: u64, keep_from: u64) -> io::Result<()> {
+fn prepare_round_directory(root: &Path, round: u64, keep_from: u64) -> io::Result<()> {
     let directory = round_directory(root, round);
     fs::create_dir_all(&directory)?;
     for log in 0..LOGS {
@@ -52,17 +53,18 @@ fn prepare(root: &Path, round: u64, keep_from: u64) -> io::Result<()> {
     let retained: Vec<_> = (keep_from..=round)
         .map(|round| round_directory(root, round))
         .collect();
-    list(root, "round-")
+    list_entries_with_prefix(root, "round-")
         .iter()
         .filter(|path| !retained.contains(path))
         .try_for_each(fs::remove_dir_all)
 }
 
-fn write(root: &Path, record: &Record) -> io::Result<()> {
-    // These changes are not acknowledged, so their failure must not affect the record.
-    let _ = churn(root, record.id);
+fn write_record(root: &Path, record: &Record) -> io::Result<()> {
+    // Changes to the scratch files are not acknowledged to the client, so their failure must not
+    // affect the record.
+    let _ = mutate_scratch_files(root, record.id);
     let directory = round_directory(root, record.round);
-    let content = encode(record.id);
+    let content = generate_record_content(record.id);
     match record.storage {
         Storage::Log(log) => {
             let path = directory.join(format!("log-{log}"));
@@ -90,17 +92,17 @@ fn write(root: &Path, record: &Record) -> io::Result<()> {
 
 /// Overwrites, truncates, renames, links or removes one of a few scratch files. Records are only
 /// ever added, so these operations give the resync and the tree comparison the remaining cases.
-fn churn(root: &Path, id: u64) -> io::Result<()> {
+fn mutate_scratch_files(root: &Path, id: u64) -> io::Result<()> {
     const BLOCK: u64 = 32 << 10;
     let mut rng = crate::rng::Rng::new(id);
-    let [path, other] = [(); 2].map(|()| root.join(format!("scratch-{}", rng.below(6))));
+    let [path, other] = [(); 2].map(|()| root.join(format!("scratch-{}", rng.random_below(6))));
     let open = || {
         let mut options = File::options();
         options.create(true).truncate(false).write(true).open(&path)
     };
-    match rng.below(32) {
-        0..6 => open()?.write_all_at(&vec![id as u8; BLOCK as usize], rng.below(4) * BLOCK),
-        6 => open()?.set_len(rng.below(4 * BLOCK)),
+    match rng.random_below(32) {
+        0..6 => open()?.write_all_at(&vec![id as u8; BLOCK as usize], rng.random_below(4) * BLOCK),
+        6 => open()?.set_len(rng.random_below(4 * BLOCK)),
         7 => fs::rename(&path, other),
         8 => fs::hard_link(&path, other),
         9 => fs::remove_file(&path),

@@ -1,12 +1,13 @@
-//! The workload of a history. It uses three parts of the tree:
+//! The workload of a history (a random sequence of changes and faults on a pair). It uses three
+//! parts of the tree:
 //!
-//! - `calm`: every change is also applied to a plain reference directory.
-//! - `durable`: versioned registers that are flushed.
+//! - `calm`: every change is also applied to an unreplicated reference directory.
+//! - `durable`: registers (files that hold a version number), which are flushed.
 //! - `storm`: several threads make concurrent random changes.
 
 use crate::rng::Rng;
 use crate::storm::{Actor, Shape, generate_tree, is_mount_error};
-use crate::tree::{Ignore, differences};
+use crate::tree::{Ignore, list_tree_differences};
 use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -40,7 +41,7 @@ pub struct Register {
 pub struct Workload {
     /// The current mount point of the replicated directory.
     root: PathBuf,
-    /// The plain reference directory.
+    /// The unreplicated reference directory, which receives the same changes as the `calm` tree.
     reference: PathBuf,
     /// The number of the current `calm` tree. A new tree is started when the outcome of the last
     /// change is unknown.
@@ -67,8 +68,8 @@ impl Workload {
     /// Continues with the directory mounted at `root`.
     pub fn set_root(&mut self, root: PathBuf) {
         if let Some([actor, reference]) = &mut self.actors {
-            actor.move_to(root.join(format!("calm{}", self.tree_number)));
-            reference.move_to(self.reference.join(format!("calm{}", self.tree_number)));
+            actor.switch_root(root.join(format!("calm{}", self.tree_number)));
+            reference.switch_root(self.reference.join(format!("calm{}", self.tree_number)));
         }
         self.root = root;
     }
@@ -84,7 +85,9 @@ impl Workload {
         let roots = [self.root.join(&name), self.reference.join(&name)];
         fs::create_dir_all(self.root.join("durable"))?;
         File::open(&self.root)?.sync_all()?;
-        roots.iter().try_for_each(|root| populate(root, seed))?;
+        roots
+            .iter()
+            .try_for_each(|root| populate_tree(root, seed))?;
         self.actors = Some(roots.map(|root| Actor::new(root, SHAPE, Rng::new(seed))));
         Ok(())
     }
@@ -106,19 +109,19 @@ impl Workload {
             let Some([actor, reference]) = &mut self.actors else {
                 continue;
             };
-            let (kind, on_mount) = actor.try_act();
+            let (kind, on_mount) = actor.try_random_change();
             if let Err(err) = on_mount.as_ref()
                 && is_mount_error(err)
             {
                 self.actors = None;
                 return on_mount;
             }
-            let (_, on_reference) = reference.try_act();
+            let (_, on_reference) = reference.try_random_change();
             // Compare only success and failure. The `model` tests check the exact error codes.
             if on_mount.is_ok() != on_reference.is_ok() {
                 let (path, diffs) = (
                     actor.last_path().display().to_string(),
-                    self.missing_acknowledged(&self.root),
+                    self.find_missing_acknowledged_changes(&self.root),
                 );
                 panic!(
                     "change {kind} at {path}: {on_mount:?} on the mount, {on_reference:?} on the \
@@ -131,10 +134,10 @@ impl Workload {
 
     /// Writes the next version of a register, in place or by rename, and usually flushes it.
     fn write_register(&mut self) -> io::Result<()> {
-        let n = self.rng.below(REGISTERS as u64) as usize;
+        let n = self.rng.random_below(REGISTERS as u64) as usize;
         let path = self.root.join(format!("durable/{n}"));
         let version = self.registers[n].last + 1;
-        let body = encode(n, version);
+        let body = encode_register(n, version);
         (self.registers[n].last, self.registers[n].highest_attempted) = (version, version);
         if self.rng.one_in(3) {
             let new = path.with_extension("new");
@@ -170,12 +173,12 @@ impl Workload {
     }
 
     /// Starts threads that make random changes in `storm`.
-    pub fn start_storm(&mut self, threads: u64) -> io::Result<()> {
+    pub fn start_concurrent_writers(&mut self, threads: u64) -> io::Result<()> {
         let stop = Arc::new(AtomicBool::new(false));
         let root = self.root.join("storm");
         if !root.join("big").exists() {
             let _ = fs::remove_dir_all(&root);
-            populate(&root, self.rng.next_u64())?;
+            populate_tree(&root, self.rng.next_u64())?;
         }
         let workers = (0..threads)
             .map(|_| {
@@ -185,7 +188,7 @@ impl Workload {
                 );
                 std::thread::spawn(move || {
                     while !stop.load(Relaxed) {
-                        if let (_, Err(err)) = actor.try_act()
+                        if let (_, Err(err)) = actor.try_random_change()
                             && is_mount_error(&err)
                         {
                             // The mount has disappeared, so this thread has nothing more to do.
@@ -201,14 +204,14 @@ impl Workload {
     }
 
     /// Closes all files in the mount, so that it can be unmounted.
-    pub fn close(&mut self) {
-        self.stop_storm();
+    pub fn close_all_files(&mut self) {
+        self.stop_concurrent_writers();
         self.set_root(self.root.clone());
     }
 
     /// Stops the storm threads. The engine must be running or dead, because a hung engine would
     /// block them.
-    pub fn stop_storm(&mut self) {
+    pub fn stop_concurrent_writers(&mut self) {
         if let Some((stop, workers)) = self.storm.take() {
             stop.store(true, Relaxed);
             for worker in workers {
@@ -218,7 +221,7 @@ impl Workload {
     }
 
     /// Describes the flushed register versions that are missing from the tree at `root`.
-    pub fn missing_flushed(&self, root: &Path) -> io::Result<Vec<String>> {
+    pub fn find_missing_flushed_versions(&self, root: &Path) -> io::Result<Vec<String>> {
         let mut missing = Vec::new();
         for (n, register) in self.registers.iter().enumerate() {
             let observed = read_register(root, n)?;
@@ -234,13 +237,14 @@ impl Workload {
         Ok(missing)
     }
 
-    /// Returns the current expectations, for a later call of [`Workload::missing_registers`].
-    pub fn registers(&self) -> Vec<Register> {
+    /// Returns the current expected versions, for a later call of
+    /// [`Workload::find_missing_register_versions`].
+    pub fn snapshot_registers(&self) -> Vec<Register> {
         self.registers.to_vec()
     }
 
     /// Describes the acknowledged versions of `registers` that are missing from the tree at `root`.
-    pub fn missing_registers(registers: &[Register], root: &Path) -> Vec<String> {
+    pub fn find_missing_register_versions(registers: &[Register], root: &Path) -> Vec<String> {
         let mut missing = Vec::new();
         for (n, register) in registers.iter().enumerate() {
             let observed =
@@ -258,15 +262,15 @@ impl Workload {
     }
 
     /// Describes the acknowledged changes that are missing from the tree at `root`.
-    pub fn missing_acknowledged(&self, root: &Path) -> Vec<String> {
-        let mut missing = Workload::missing_registers(&self.registers, root);
+    pub fn find_missing_acknowledged_changes(&self, root: &Path) -> Vec<String> {
+        let mut missing = Workload::find_missing_register_versions(&self.registers, root);
         if self.has_valid_reference() {
             let name = format!("calm{}", self.tree_number);
             let ignore = Ignore {
                 mtime: true,
                 holes: true,
             };
-            missing.extend(differences(
+            missing.extend(list_tree_differences(
                 &self.reference.join(&name),
                 &root.join(&name),
                 &ignore,
@@ -294,7 +298,7 @@ impl Workload {
 }
 
 /// Creates the initial content of a tree. Fails if the mount disappears meanwhile.
-fn populate(root: &Path, seed: u64) -> io::Result<()> {
+fn populate_tree(root: &Path, seed: u64) -> io::Result<()> {
     fs::create_dir(root)?;
     let grown = std::panic::catch_unwind(|| {
         generate_tree(root, SHAPE, seed);
@@ -310,7 +314,7 @@ fn populate(root: &Path, seed: u64) -> io::Result<()> {
     grown.map_err(|_| io::Error::from(io::ErrorKind::NotConnected))
 }
 
-fn encode(register: usize, version: u64) -> Vec<u8> {
+fn encode_register(register: usize, version: u64) -> Vec<u8> {
     let mut body = format!("register {register} version {version:020}\n").into_bytes();
     let unit = body.clone();
     while body.len() < REGISTER_SIZE {
@@ -328,15 +332,15 @@ fn read_register(root: &Path, register: usize) -> io::Result<Option<u64>> {
         Ok(body) if body.is_empty() => return Ok(Some(0)),
         read => read?,
     };
-    Ok(decode(register, &body))
+    Ok(decode_register(register, &body))
 }
 
-fn decode(register: usize, body: &[u8]) -> Option<u64> {
+fn decode_register(register: usize, body: &[u8]) -> Option<u64> {
     let version: u64 = std::str::from_utf8(body)
         .ok()?
         .split_whitespace()
         .nth(3)?
         .parse()
         .ok()?;
-    (encode(register, version) == body).then_some(version)
+    (encode_register(register, version) == body).then_some(version)
 }

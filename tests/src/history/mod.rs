@@ -35,12 +35,12 @@ pub fn history_count(base: u64) -> u64 {
 }
 
 /// Returns the time limit for `count` histories.
-pub fn time_limit(count: u64) -> Duration {
+pub fn time_limit_for_histories(count: u64) -> Duration {
     Duration::from_secs(60 + 60 * count)
 }
 
 /// Returns `count` consecutive seeds. To repeat a single history, use its seed as the first.
-pub fn seeds(label: &str, count: u64) -> impl Iterator<Item = u64> {
-    let first = rng::seed(label);
+pub fn consecutive_seeds(label: &str, count: u64) -> impl Iterator<Item = u64> {
+    let first = rng::choose_and_print_seed(label);
     (0..count).map(move |n| first.wrapping_add(n))
 }

@@ -1,7 +1,9 @@
 //! One of the two machines of a history, with its disk and engine.
 
 use crate::disk::{Disk, Image};
-use crate::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, command, wait_for};
+use crate::engine::{
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+};
 use crate::hosts::Host;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -53,13 +55,14 @@ impl Node {
     }
 
     /// Returns the path through which the test process reaches the replicated directory.
-    pub fn view(&self) -> PathBuf {
-        self.host.view(&self.dir)
+    pub fn replica_path(&self) -> PathBuf {
+        self.host.external_path(&self.dir)
     }
 
     fn engine_command(&self, verb: &str) -> EngineBuilder {
         let boot = format!("{}-boot-{}", self.host.name, self.boots);
-        // Alternating with each boot, so that histories cover both transports and mixed pairs.
+        // The transport alternates with each boot, so that the tests cover both transports and
+        // mixed pairs.
         let transport = if self.boots.is_multiple_of(2) {
             "plain"
         } else {
@@ -74,13 +77,13 @@ impl Node {
     }
 
     /// Returns the command that runs this node as the primary, replicating to `peer`.
-    pub fn mount(&self, peer: SocketAddr) -> EngineBuilder {
+    pub fn mount_command(&self, peer: SocketAddr) -> EngineBuilder {
         self.engine_command("mount")
             .args(["--to", &peer.to_string()])
     }
 
     /// Returns the command that runs this node as the secondary.
-    pub fn receive(&self) -> EngineBuilder {
+    pub fn receive_command(&self) -> EngineBuilder {
         self.engine_command("receive")
             .args(["--listen", &self.address.to_string()])
     }
@@ -102,7 +105,7 @@ impl Node {
 
     /// Performs the first half of a power cut. Freezes the engine, so that nothing more is
     /// acknowledged, and returns an image of the disk.
-    pub fn lose_power(&mut self) -> Image {
+    pub fn freeze_and_snapshot_disk(&mut self) -> Image {
         if let Some(engine) = &self.engine {
             engine.freeze();
         }
@@ -111,9 +114,9 @@ impl Node {
 
     /// Performs the second half of a power cut. Kills the engine and reboots from `image` with a
     /// new boot ID.
-    pub fn boot(&mut self, image: Image) {
+    pub fn boot_from_image(&mut self, image: Image) {
         self.kill();
-        self.disk.boot(&self.host, image);
+        self.disk.boot_from_image(&self.host, image);
         self.boots += 1;
         self.lost_power = true;
         if !self.flushed {
@@ -158,8 +161,8 @@ impl Node {
     }
 
     /// Runs `understudy sync` and returns the number of nodes that have flushed everything.
-    pub fn sync(&mut self) -> u64 {
-        let output = command(&self.host)
+    pub fn run_sync_command(&mut self) -> u64 {
+        let output = understudy_command(&self.host)
             .args(["sync", "pair", "--json", "--timeout", "60s"])
             .output()
             .expect("run nsenter");

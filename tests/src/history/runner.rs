@@ -11,8 +11,8 @@ use crate::hosts::Link;
 use crate::lab::Lab;
 use crate::pair::{PORT, create_key};
 use crate::rng::Rng;
-use crate::tree::{Ignore, differences};
-use recovery::last_state;
+use crate::tree::{Ignore, list_tree_differences};
+use recovery::last_reported_state;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,9 +52,12 @@ impl History {
     pub fn begin(lab: &Arc<Lab>, seed: u64, kind: &str, faults: Faults) -> History {
         eprintln!("history: seed {seed} on {kind}, {faults:?}");
         let mut rng = Rng::new(seed);
-        let hosts = ["a", "b"].map(|name| lab.host(name));
-        let link = lab.link(&hosts[0], &hosts[1]);
-        let addresses = [link.first_socket(PORT), link.second_socket(PORT)];
+        let hosts = ["a", "b"].map(|name| lab.start_host(name));
+        let link = lab.link_hosts(&hosts[0], &hosts[1]);
+        let addresses = [
+            link.first_host_socket_addr(PORT),
+            link.second_host_socket_addr(PORT),
+        ];
         let key = create_key(&lab.dir.join("pair.key"), 1);
         let mut nodes = Vec::new();
         for (host, address) in hosts.into_iter().zip(addresses) {
@@ -64,9 +67,10 @@ impl History {
         let nodes: [Node; 2] = nodes
             .try_into()
             .unwrap_or_else(|_| unreachable!("two nodes were created"));
-        // Use the same file system type for the reference, so that it returns the same errors.
+        // Use the same file system type for the reference directory, so that it returns the same
+        // errors as the mount.
         let host = &nodes[0].host;
-        let plain = host.view(&host.small_disk("plain", kind, DISK_MIB));
+        let plain = host.external_path(&host.create_small_disk("plain", kind, DISK_MIB));
         let workload = Workload::new(plain, Rng::new(rng.next_u64()));
         // Ignore holes. A resync compares bytes, so it keeps written zeros where the source has a
         // hole. `resync_holes` covers that case.
@@ -90,10 +94,10 @@ impl History {
             started_at: Instant::now(),
         };
         history.nodes[0].guarantee = Guarantee::All;
-        history.recover();
+        history.recover_until_in_sync();
         history.run_workload();
-        history.recover();
-        history.check_in_sync();
+        history.recover_until_in_sync();
+        history.assert_replicas_match();
         history
     }
 
@@ -124,14 +128,14 @@ impl History {
     /// trees.
     pub fn run_round(&mut self) {
         if self.rng.one_in(3) {
-            let _ = self.workload.start_storm(2);
+            let _ = self.workload.start_concurrent_writers(2);
         }
         self.run_workload();
-        for _ in 0..1 + self.rng.below(5) {
+        for _ in 0..1 + self.rng.random_below(5) {
             self.run_random_event();
         }
-        self.recover();
-        self.check_in_sync();
+        self.recover_until_in_sync();
+        self.assert_replicas_match();
     }
 
     /// Makes a random number of changes if the directory is mounted.
@@ -139,7 +143,7 @@ impl History {
         if !self.mounted {
             return;
         }
-        let count = 3 + self.rng.below(40);
+        let count = 3 + self.rng.random_below(40);
         self.log(&format!("{count} changes"));
         let result = self.workload.make_changes(count);
         self.nodes.iter_mut().for_each(|node| node.flushed = false);
@@ -162,7 +166,7 @@ impl History {
     fn on_primary_exit(&mut self) {
         let primary = self.primary;
         self.nodes[primary].kill();
-        self.workload.stop_storm();
+        self.workload.stop_concurrent_writers();
         self.crash_armed[primary] = false;
         (self.mounted, self.synced) = (false, false);
     }
@@ -201,7 +205,8 @@ impl History {
             self.nodes[secondary].guarantee = Guarantee::Unknown;
             if self.synced {
                 let alone = wait_for(DEFAULT_TIMEOUT, || {
-                    (last_state(&self.nodes[primary]).is_none_or(|(state, _)| state != "PRIM")
+                    (last_reported_state(&self.nodes[primary])
+                        .is_none_or(|(state, _)| state != "PRIM")
                         || !self.nodes[primary].is_up())
                     .then_some(())
                 });
@@ -219,16 +224,16 @@ impl History {
         self.detect_crashes();
         // Retry, because not every event is possible in every state.
         for _ in 0..6 {
-            if self.try_event() {
+            if self.try_random_event() {
                 return;
             }
         }
     }
 
-    fn try_event(&mut self) -> bool {
+    fn try_random_event(&mut self) -> bool {
         let (primary, secondary) = (self.primary, self.secondary());
         let secondary_running = self.nodes[secondary].engine.is_some();
-        match self.rng.below(16) {
+        match self.rng.random_below(16) {
             0..=1 if self.mounted => self.run_workload(),
             3 if self.mounted => {
                 self.log("kill the primary");
@@ -255,24 +260,24 @@ impl History {
                 self.on_secondary_lost();
             }
             8 if !self.linked => self.set_link(true),
-            9 | 10 if self.faults.power_cuts => self.power_cut(),
+            9 | 10 if self.faults.power_cuts => self.cut_power(),
             11 if self.mounted && !self.crash_armed[primary] => {
-                let both = self.nodes[primary].sync() == 2 && self.synced;
+                let both = self.nodes[primary].run_sync_command() == 2 && self.synced;
                 self.log("sync");
                 self.nodes[primary].flushed = true;
                 self.nodes[secondary].flushed = both;
             }
-            12 if !self.mounted => return self.start_alone(),
+            12 if !self.mounted => return self.start_primary_without_peer(),
             2 | 13 if !secondary_running => {
                 self.log("start the secondary");
                 self.start_secondary(None);
             }
             14 if self.faults.split_brain && self.synced && self.linked && self.mounted => {
-                self.run_split_brain()
+                self.cause_and_resolve_split_brain()
             }
             // Sleep for a random time, so that the next event can hit any stage of the work in
             // progress.
-            15 => std::thread::sleep(Duration::from_millis(self.rng.below(300))),
+            15 => std::thread::sleep(Duration::from_millis(self.rng.random_below(300))),
             _ => return false,
         }
         true
@@ -280,12 +285,12 @@ impl History {
 
     fn set_link(&mut self, up: bool) {
         self.linked = up;
-        self.nodes[0].host.set_link(self.link.first.0, up);
+        self.nodes[0].host.set_link_up(self.link.first.0, up);
     }
 
     fn stop_primary(&mut self) {
         self.log("stop the primary");
-        self.workload.close();
+        self.workload.close_all_files();
         let (primary, secondary) = (self.primary, self.secondary());
         self.nodes[primary]
             .engine
@@ -298,24 +303,24 @@ impl History {
     }
 
     /// Cuts the power of one node, or of both simultaneously.
-    fn power_cut(&mut self) {
+    fn cut_power(&mut self) {
         let victims: &[usize] = self.rng.pick(&[&[0][..], &[1], &[0, 1]]);
         self.log(&format!("power cut of {victims:?}"));
         let mounted = self.mounted;
         let images: Vec<_> = victims
             .iter()
-            .map(|n| self.nodes[*n].lose_power())
+            .map(|n| self.nodes[*n].freeze_and_snapshot_disk())
             .collect();
         for n in victims {
             self.nodes[*n].kill();
             self.crash_armed[*n] = false;
         }
         if victims.contains(&self.primary) {
-            self.workload.stop_storm();
+            self.workload.stop_concurrent_writers();
             (self.mounted, self.synced) = (false, false);
         }
         for (n, image) in victims.iter().zip(images) {
-            self.nodes[*n].boot(image);
+            self.nodes[*n].boot_from_image(image);
         }
         if victims.contains(&self.secondary()) && mounted {
             self.on_secondary_lost();
@@ -324,13 +329,13 @@ impl History {
 
     /// Configures the engine of node `n` with a random checkpoint interval and, if `points` is
     /// given, a random fail point.
-    fn with_faults(
+    fn configure_engine_faults(
         &mut self,
         n: usize,
         start: EngineBuilder,
         points: Option<&[(&str, u64)]>,
     ) -> EngineBuilder {
-        let start = match self.rng.below(3) {
+        let start = match self.rng.random_below(3) {
             0 => start.env("UNDERSTUDY_TEST_CHECKPOINT", "300ms"),
             1 => start.env("UNDERSTUDY_TEST_CHECKPOINT", "2s"),
             _ => start,
@@ -339,7 +344,7 @@ impl History {
         match points {
             Some(points) => {
                 let (name, max_hits) = self.rng.pick(points);
-                let fail = format!("{name}:{}", 1 + self.rng.below(max_hits));
+                let fail = format!("{name}:{}", 1 + self.rng.random_below(max_hits));
                 eprintln!("  {} will crash at {fail}", ["a", "b"][n]);
                 self.crash_armed[n] = true;
                 start.env("UNDERSTUDY_TEST_FAIL", &fail)
@@ -350,8 +355,8 @@ impl History {
 
     fn start_secondary(&mut self, points: Option<&[(&str, u64)]>) {
         let secondary = self.secondary();
-        let start = self.nodes[secondary].receive();
-        let start = self.with_faults(secondary, start, points);
+        let start = self.nodes[secondary].receive_command();
+        let start = self.configure_engine_faults(secondary, start, points);
         self.nodes[secondary].engine = Some(start.spawn());
         // A resync may start immediately.
         if self.mounted {
@@ -368,7 +373,7 @@ impl History {
     }
 
     /// Restarts the previous primary without its peer. Returns false if that is not allowed.
-    fn start_alone(&mut self) -> bool {
+    fn start_primary_without_peer(&mut self) -> bool {
         let (primary, secondary) = (self.primary, self.secondary());
         if self.nodes[primary].guarantee == Guarantee::Unknown
             || (
@@ -380,9 +385,9 @@ impl History {
         }
         self.log("start the primary alone");
         let start = self.nodes[primary]
-            .mount(self.nodes[secondary].address)
+            .mount_command(self.nodes[secondary].address)
             .args(["--alone"]);
-        let start = self.with_faults(primary, start, None);
+        let start = self.configure_engine_faults(primary, start, None);
         self.nodes[primary].engine = Some(start.spawn());
         let started = self.nodes[primary].wait_started();
         assert_eq!(
@@ -398,18 +403,21 @@ impl History {
     fn on_primary_ready(&mut self) {
         let (primary, secondary) = (self.primary, self.secondary());
         self.mounted = true;
-        let root = self.nodes[primary].view();
+        let root = self.nodes[primary].replica_path();
         self.workload.set_root(root.clone());
         if self.nodes[primary].guarantee == Guarantee::Flushed {
             let excused =
                 TOLERATE_PRIMARY_CACHE_LOSS && self.nodes[secondary].guarantee == Guarantee::All;
-            let checked = self.workload.missing_flushed(&root).and_then(|missing| {
-                assert!(
-                    missing.is_empty() || excused,
-                    "flushed data was lost: {missing:#?}"
-                );
-                self.workload.reset_baseline(&root)
-            });
+            let checked = self
+                .workload
+                .find_missing_flushed_versions(&root)
+                .and_then(|missing| {
+                    assert!(
+                        missing.is_empty() || excused,
+                        "flushed data was lost: {missing:#?}"
+                    );
+                    self.workload.reset_baseline(&root)
+                });
             if let Err(err) = checked {
                 assert!(self.crash_armed[primary], "the mount cannot be read: {err}");
                 self.nodes[secondary].guarantee = Guarantee::Unknown;
@@ -436,9 +444,9 @@ impl History {
     }
 
     /// Causes a split brain, and resolves it by discarding one node's changes.
-    fn run_split_brain(&mut self) {
+    fn cause_and_resolve_split_brain(&mut self) {
         self.log("split");
-        let registers = self.workload.registers();
+        let registers = self.workload.snapshot_registers();
         let has_reference = self.workload.has_valid_reference();
         self.set_link(false);
         self.on_secondary_lost();
@@ -452,7 +460,7 @@ impl History {
         self.crash_armed = [false; 2];
         self.primary = winner;
         let start = self.nodes[winner]
-            .mount(self.nodes[loser].address)
+            .mount_command(self.nodes[loser].address)
             .args(["--alone"]);
         self.nodes[winner].engine = Some(start.spawn());
         let started = self.nodes[winner].wait_started();
@@ -461,8 +469,8 @@ impl History {
             StartOutcome::Ready,
             "the partitioned secondary failed to start as primary"
         );
-        let root = self.nodes[winner].view();
-        let missing = Workload::missing_registers(&registers, &root);
+        let root = self.nodes[winner].replica_path();
+        let missing = Workload::find_missing_register_versions(&registers, &root);
         assert!(
             missing.is_empty() || !has_reference,
             "data acknowledged before the split was lost: {missing:#?}"
@@ -478,10 +486,10 @@ impl History {
 
         // The session is refused without `--discard-local`. With it, the loser's changes are
         // discarded.
-        self.nodes[loser].engine = Some(self.nodes[loser].receive().spawn());
+        self.nodes[loser].engine = Some(self.nodes[loser].receive_command().spawn());
         assert_eq!(self.nodes[loser].wait_started(), StartOutcome::Ready);
         self.set_link(true);
-        self.nodes[winner].engine().wait_since(
+        self.nodes[winner].engine().wait_for_event_since(
             0,
             "a refusal",
             DEFAULT_TIMEOUT,
@@ -490,7 +498,7 @@ impl History {
         self.nodes[loser].kill();
         self.nodes[loser].engine = Some(
             self.nodes[loser]
-                .receive()
+                .receive_command()
                 .args(["--discard-local"])
                 .spawn(),
         );
@@ -499,8 +507,8 @@ impl History {
     }
 
     /// Checks that both nodes of the in-sync pair have all acknowledged data.
-    fn check_in_sync(&mut self) {
-        self.workload.close();
+    fn assert_replicas_match(&mut self) {
+        self.workload.close_all_files();
         if !self.workload.has_valid_reference() {
             self.detect_crashes();
         }
@@ -516,19 +524,22 @@ impl History {
             self.crash_armed = [false; 2];
             (self.mounted, self.synced) = (false, false);
             let points = std::mem::take(&mut self.faults.fail_points);
-            self.recover();
+            self.recover_until_in_sync();
             self.faults.fail_points = points;
-            return self.check_in_sync();
+            return self.assert_replicas_match();
         }
-        self.nodes[primary].sync();
-        let (mount, replica) = (self.nodes[primary].view(), self.nodes[secondary].view());
-        let diffs = differences(&mount, &replica, &self.ignore);
+        self.nodes[primary].run_sync_command();
+        let (mount, replica) = (
+            self.nodes[primary].replica_path(),
+            self.nodes[secondary].replica_path(),
+        );
+        let diffs = list_tree_differences(&mount, &replica, &self.ignore);
         assert!(
             diffs.is_empty(),
             "mount and replica differ:\n{}",
             diffs.join("\n")
         );
-        let missing = self.workload.missing_acknowledged(&mount);
+        let missing = self.workload.find_missing_acknowledged_changes(&mount);
         assert!(
             missing.is_empty(),
             "acknowledged data was lost: {missing:#?}"
@@ -538,7 +549,7 @@ impl History {
 
     /// Stops both nodes cleanly, in random order, and compares their backing directories. `tamper`
     /// may modify the secondary's directory first.
-    pub fn finish(mut self, tamper: impl FnOnce(&std::path::Path)) {
+    pub fn stop_and_compare_replicas(mut self, tamper: impl FnOnce(&std::path::Path)) {
         let mut order = [self.primary, self.secondary()];
         if self.rng.one_in(2) {
             order.reverse();
@@ -550,16 +561,16 @@ impl History {
                 .expect("the engine is running")
                 .stop();
         }
-        let [a, b] = [self.primary, self.secondary()].map(|n| self.nodes[n].view());
+        let [a, b] = [self.primary, self.secondary()].map(|n| self.nodes[n].replica_path());
         tamper(&b);
-        let diffs = differences(&a, &b, &self.ignore);
+        let diffs = list_tree_differences(&a, &b, &self.ignore);
         assert!(
             diffs.is_empty(),
             "the backing directories differ:\n{}",
             diffs.join("\n")
         );
         for root in [a, b] {
-            let missing = self.workload.missing_acknowledged(&root);
+            let missing = self.workload.find_missing_acknowledged_changes(&root);
             assert!(
                 missing.is_empty(),
                 "acknowledged data was lost: {missing:#?}"

@@ -18,7 +18,7 @@ pub struct CheckResult {
 
 impl CheckResult {
     /// Panics if the check found any problem.
-    pub fn assert_clean(&self) {
+    pub fn assert_no_problems(&self) {
         let CheckResult {
             acknowledged,
             lost,
@@ -33,16 +33,16 @@ impl CheckResult {
 
 /// Checks a tree after the workload has ended. Every acknowledged operation must be present, and
 /// any further visible operations must have no gaps.
-pub fn check_final(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
-    let mut result = check_order(notes, seen, ReadMode::Static);
+pub fn check_final_state(history: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+    let mut result = check_prefix_consistency(history, seen, ReadMode::Static);
     for &(register, observed) in seen {
-        let ops = ops_of(notes, register);
+        let ops = operations_on_register(history, register);
         let last = ops
             .iter()
             .rposition(|op| op.acknowledged != u64::MAX)
             .map_or(0, |i| i + 1);
         result.acknowledged += last as u64;
-        if let Some((_, visible)) = visible_range(ops, observed)
+        if let Some((_, visible)) = possible_version_range(ops, observed)
             && visible < last
         {
             result.lost.push(format!(
@@ -57,9 +57,12 @@ pub fn check_final(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckRes
 ///
 /// The tree must show one point in the history, including everything up to the last flush. A flush
 /// covers the operations of all threads that were acknowledged before it was issued.
-pub fn check_write_behind(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
-    let mut result = check_order(notes, seen, ReadMode::Static);
-    let flush = notes
+pub fn check_state_after_early_acks(
+    history: &OpHistory,
+    seen: &[(Register, Observed)],
+) -> CheckResult {
+    let mut result = check_prefix_consistency(history, seen, ReadMode::Static);
+    let flush = history
         .values()
         .flatten()
         .filter(|op| op.flushed)
@@ -67,13 +70,13 @@ pub fn check_write_behind(notes: &OpHistory, seen: &[(Register, Observed)]) -> C
         .max()
         .unwrap_or(0);
     for &(register, observed) in seen {
-        let ops = ops_of(notes, register);
+        let ops = operations_on_register(history, register);
         let last = ops
             .iter()
             .rposition(|op| op.flushed || op.acknowledged < flush)
             .map_or(0, |i| i + 1);
         result.acknowledged += last as u64;
-        if let Some((_, visible)) = visible_range(ops, observed)
+        if let Some((_, visible)) = possible_version_range(ops, observed)
             && visible < last
         {
             result.lost.push(format!(
@@ -92,17 +95,17 @@ pub type Flushed = BTreeMap<Register, u64>;
 /// Checks a tree after a power cut of all nodes. Every flushed operation must be present. Unflushed
 /// operations may be present in any combination, and a name that was published without a flush may
 /// be torn.
-pub fn check_flushed(
-    notes: &OpHistory,
+pub fn check_flushed_operations_present(
+    history: &OpHistory,
     flushed: &Flushed,
     seen: &[(Register, Observed)],
 ) -> CheckResult {
     let mut result = CheckResult::default();
     for &(register, observed) in seen {
-        let ops = ops_of(notes, register);
+        let ops = operations_on_register(history, register);
         let last = flushed.get(&register).copied().unwrap_or(0) as usize;
         result.acknowledged += last as u64;
-        match (observed, visible_range(ops, observed)) {
+        match (observed, possible_version_range(ops, observed)) {
             (Observed::Torn, _) if matches!(register, Register::Name(..)) && ops.len() > last => {}
             (Observed::Torn, _) => result.violations.push(format!("{register:?} is torn")),
             (_, None) => result.violations.push(format!(
@@ -121,8 +124,8 @@ pub fn check_flushed(
 
 /// Checks a tree that was read one register at a time while it was changing. An operation that was
 /// observed must not depend on one that is missing in a later read.
-pub fn check_live(notes: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
-    check_order(notes, seen, ReadMode::Live)
+pub fn check_changing_tree(history: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+    check_prefix_consistency(history, seen, ReadMode::Live)
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -133,19 +136,20 @@ enum ReadMode {
     Live,
 }
 
-fn ops_of(notes: &OpHistory, register: Register) -> &[Op] {
-    notes.get(&register).map_or(&[], Vec::as_slice)
+fn operations_on_register(history: &OpHistory, register: Register) -> &[Op] {
+    history.get(&register).map_or(&[], Vec::as_slice)
 }
 
 /// Returns the range of versions that the register may be at, as (lowest, highest). It is a range
 /// because a name looks the same after every unlink. Returns `None` if the content was never
 /// written.
-fn visible_range(ops: &[Op], observed: Observed) -> Option<(usize, usize)> {
+fn possible_version_range(ops: &[Op], observed: Observed) -> Option<(usize, usize)> {
     match observed {
         Observed::Version(v) if v as usize <= ops.len() => Some((v as usize, v as usize)),
         Observed::Version(_) => None,
         Observed::Missing => {
-            // The name may also never have been published.
+            // A missing file may have been unlinked or may never have been published, so the range
+            // starts at version 0.
             let last = ops.iter().rposition(|op| op.removes).map_or(0, |i| i + 1);
             Some((0, last))
         }
@@ -154,25 +158,29 @@ fn visible_range(ops: &[Op], observed: Observed) -> Option<(usize, usize)> {
     }
 }
 
-fn check_order(notes: &OpHistory, seen: &[(Register, Observed)], mode: ReadMode) -> CheckResult {
+fn check_prefix_consistency(
+    history: &OpHistory,
+    seen: &[(Register, Observed)],
+    mode: ReadMode,
+) -> CheckResult {
     let mut result = CheckResult::default();
     let mut latest: Option<(u64, Register, usize)> = None;
     if mode == ReadMode::Static {
         latest = seen
             .iter()
-            .filter_map(|&(r, observed)| issued_of_visible(notes, r, observed))
+            .filter_map(|&(r, observed)| issue_time_of_visible_version(history, r, observed))
             .max();
     }
     for &(register, observed) in seen {
-        let ops = ops_of(notes, register);
+        let ops = operations_on_register(history, register);
         if observed == Observed::Torn {
-            check_torn(ops, register, mode, &mut result);
+            check_torn_register(ops, register, mode, &mut result);
             continue;
         }
         if mode == ReadMode::Live {
-            latest = latest.max(issued_of_visible(notes, register, observed));
+            latest = latest.max(issue_time_of_visible_version(history, register, observed));
         }
-        let Some((_, highest)) = visible_range(ops, observed) else {
+        let Some((_, highest)) = possible_version_range(ops, observed) else {
             result.violations.push(format!(
                 "{register:?} shows {observed:?}, which was never written"
             ));
@@ -195,20 +203,20 @@ fn check_order(notes: &OpHistory, seen: &[(Register, Observed)], mode: ReadMode)
 }
 
 /// Returns the issue time of the visible version, if that version is certain.
-fn issued_of_visible(
-    notes: &OpHistory,
+fn issue_time_of_visible_version(
+    history: &OpHistory,
     register: Register,
     observed: Observed,
 ) -> Option<(u64, Register, usize)> {
-    let (lowest, _) = visible_range(ops_of(notes, register), observed)?;
-    let op = ops_of(notes, register).get(lowest.checked_sub(1)?)?;
+    let (lowest, _) = possible_version_range(operations_on_register(history, register), observed)?;
+    let op = operations_on_register(history, register).get(lowest.checked_sub(1)?)?;
     Some((op.issued, register, lowest))
 }
 
 /// Checks whether a torn register is acceptable. While the tree is changing, a slot may be read in
 /// the middle of a write. Afterwards, only a slot with an unacknowledged write may be torn. A name
 /// must never be torn.
-fn check_torn(ops: &[Op], register: Register, mode: ReadMode, result: &mut CheckResult) {
+fn check_torn_register(ops: &[Op], register: Register, mode: ReadMode, result: &mut CheckResult) {
     let in_flight = ops.last().is_some_and(|op| op.acknowledged == u64::MAX);
     let in_place = matches!(register, Register::Slot(_, _));
     if !in_place || (mode == ReadMode::Static && !in_flight) {

@@ -1,5 +1,5 @@
-//! Controls for the ledger's checkers. They must pass on an intact tree and fail on each kind of
-//! loss.
+//! Negative controls for the ledger's checkers. The checkers must pass on an intact tree and fail
+//! on each kind of data loss.
 
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
@@ -16,39 +16,49 @@ const LIMIT: Duration = Duration::from_secs(20);
 
 /// Runs the workload on a plain directory. Returns the lab, the directory and the recorded
 /// operations.
-fn plain_run(name: &str) -> (Arc<Lab>, PathBuf, OpHistory) {
+fn run_on_unreplicated_directory(name: &str) -> (Arc<Lab>, PathBuf, OpHistory) {
     let lab = Lab::new(name);
     let root = lab.dir.join("plain");
     fs::create_dir(&root).unwrap();
-    let run = Workload::start(&root, THREADS, crate::rng::seed(name), false);
+    let run = Workload::start(
+        &root,
+        THREADS,
+        crate::rng::choose_and_print_seed(name),
+        false,
+    );
     run.wait_acknowledged(3000, LIMIT);
     (lab, root, run.stop())
 }
 
 #[test]
-fn plain_directory_passes_final_check() {
-    let (_lab, root, notes) = plain_run("ledger-plain");
-    let result = check_final(&notes, &read_all(&root, THREADS));
-    result.assert_clean();
+fn unreplicated_directory_passes_final_check() {
+    let (_lab, root, history) = run_on_unreplicated_directory("ledger-plain");
+    let result = check_final_state(&history, &read_all_registers(&root, THREADS));
+    result.assert_no_problems();
     assert!(result.acknowledged >= 3000, "{}", result.acknowledged);
 }
 
 #[test]
-fn plain_directory_passes_live_check() {
+fn unreplicated_directory_passes_check_while_changing() {
     let lab = Lab::new("ledger-live");
-    let run = Workload::start(&lab.dir, THREADS, crate::rng::seed("live"), false);
+    let run = Workload::start(
+        &lab.dir,
+        THREADS,
+        crate::rng::choose_and_print_seed("live"),
+        false,
+    );
     for n in 1..50 {
         run.wait_acknowledged(n * 50, LIMIT);
-        let seen = read_all(&lab.dir, THREADS);
-        check_live(&run.history(), &seen).assert_clean();
+        let seen = read_all_registers(&lab.dir, THREADS);
+        check_changing_tree(&run.history(), &seen).assert_no_problems();
     }
     run.stop();
 }
 
 fn assert_damage_detected(name: &str, damage: impl Fn(&Path, &OpHistory)) {
-    let (_lab, root, notes) = plain_run(name);
-    damage(&root, &notes);
-    let result = check_final(&notes, &read_all(&root, THREADS));
+    let (_lab, root, history) = run_on_unreplicated_directory(name);
+    damage(&root, &history);
+    let result = check_final_state(&history, &read_all_registers(&root, THREADS));
     assert!(
         !result.lost.is_empty() || !result.violations.is_empty(),
         "the damage was not detected"
@@ -65,7 +75,7 @@ fn overwrite_slot(root: &Path, register: Register, version: u64) {
         .open(state::register_path(root, register))
         .unwrap();
     file.write_all_at(
-        &state::encode(register, version, SLOT),
+        &state::encode_version(register, version, SLOT),
         (slot * SLOT) as u64,
     )
     .unwrap();
@@ -73,17 +83,17 @@ fn overwrite_slot(root: &Path, register: Register, version: u64) {
 
 #[test]
 fn stale_slot_is_detected() {
-    assert_damage_detected("ledger-slot", |root, notes| {
+    assert_damage_detected("ledger-slot", |root, history| {
         let register = Register::Slot(0, 3);
-        overwrite_slot(root, register, notes[&register].len() as u64 - 1);
+        overwrite_slot(root, register, history[&register].len() as u64 - 1);
     });
 }
 
 #[test]
 fn unwritten_slot_version_is_detected() {
-    assert_damage_detected("ledger-future", |root, notes| {
+    assert_damage_detected("ledger-future", |root, history| {
         let register = Register::Slot(0, 3);
-        overwrite_slot(root, register, notes[&register].len() as u64 + 1);
+        overwrite_slot(root, register, history[&register].len() as u64 + 1);
     });
 }
 
@@ -99,7 +109,7 @@ fn truncated_log_is_detected() {
 }
 
 #[test]
-fn lost_or_torn_name_is_detected() {
+fn lost_or_torn_published_file_is_detected() {
     let published = |root: &Path| {
         (0..NAMES)
             .map(|n| state::register_path(root, Register::Name(2, n)))
@@ -120,7 +130,7 @@ fn lost_or_torn_name_is_detected() {
 }
 
 #[test]
-fn prefix_gap_is_detected() {
+fn prefix_consistency_violation_is_detected() {
     // Slot B was written after slot A had been acknowledged, so B without A violates prefix
     // consistency.
     let (a, b) = (Register::Slot(0, 0), Register::Slot(1, 0));
@@ -130,15 +140,15 @@ fn prefix_gap_is_detected() {
         removes: false,
         flushed: false,
     };
-    let notes = OpHistory::from([(a, vec![acked_op(1), acked_op(3)]), (b, vec![acked_op(5)])]);
+    let history = OpHistory::from([(a, vec![acked_op(1), acked_op(3)]), (b, vec![acked_op(5)])]);
     let gap = [(a, Observed::Version(1)), (b, Observed::Version(1))];
     let prefix = [(a, Observed::Version(1)), (b, Observed::Version(0))];
     // A was read first, so it may have been updated by the time B was read.
-    assert!(check_live(&notes, &gap).violations.is_empty());
-    assert!(check_live(&notes, &prefix).violations.is_empty());
+    assert!(check_changing_tree(&history, &gap).violations.is_empty());
+    assert!(check_changing_tree(&history, &prefix).violations.is_empty());
     let gap = [(b, Observed::Version(1)), (a, Observed::Version(1))];
-    assert_eq!(check_live(&notes, &gap).violations.len(), 1);
-    assert_eq!(check_final(&notes, &gap).violations.len(), 1);
+    assert_eq!(check_changing_tree(&history, &gap).violations.len(), 1);
+    assert_eq!(check_final_state(&history, &gap).violations.len(), 1);
 }
 
 #[test]
@@ -150,13 +160,13 @@ fn only_unflushed_suffix_may_be_missing() {
         removes: false,
         flushed,
     };
-    let notes = OpHistory::from([
+    let history = OpHistory::from([
         (a, vec![acked_op(1, false), acked_op(7, false)]),
         (b, vec![acked_op(3, true), acked_op(5, false)]),
     ]);
     let check_versions = |first, second| {
-        check_write_behind(
-            &notes,
+        check_state_after_early_acks(
+            &history,
             &[
                 (a, Observed::Version(first)),
                 (b, Observed::Version(second)),
@@ -164,7 +174,7 @@ fn only_unflushed_suffix_may_be_missing() {
         )
     };
     for (first, second) in [(1, 1), (1, 2), (2, 2)] {
-        check_versions(first, second).assert_clean();
+        check_versions(first, second).assert_no_problems();
     }
     assert_eq!(
         check_versions(1, 0).lost.len(),

@@ -24,7 +24,7 @@ pub const RECORD_SIZE: usize = 96;
 pub const BODY_SIZE: usize = 9000;
 
 /// Returns all registers of `threads` threads, in a deterministic order.
-pub fn registers(threads: usize) -> Vec<Register> {
+pub fn all_registers(threads: usize) -> Vec<Register> {
     let of_thread = |thread| {
         let slots = (0..SLOTS).map(move |s| Register::Slot(thread, s));
         let names = (0..NAMES).map(move |n| Register::Name(thread, n));
@@ -43,8 +43,8 @@ pub fn register_path(root: &Path, register: Register) -> PathBuf {
 }
 
 /// Reads every register in the tree at `root`. The result is in the order of reading.
-pub fn read_all(root: &Path, threads: usize) -> Vec<(Register, Observed)> {
-    registers(threads)
+pub fn read_all_registers(root: &Path, threads: usize) -> Vec<(Register, Observed)> {
+    all_registers(threads)
         .into_iter()
         .map(|register| (register, read_register(root, register)))
         .collect()
@@ -55,7 +55,7 @@ pub fn read_register(root: &Path, register: Register) -> Observed {
     let read = match register {
         Register::Slot(_, s) => read_slot(&register_path(root, register), s, register),
         Register::Log(_) => read_log(&register_path(root, register), register),
-        Register::Name(_, _) => read_name(&register_path(root, register), register),
+        Register::Name(_, _) => read_published_file(&register_path(root, register), register),
     };
     read.unwrap_or_else(|err| match err.kind() {
         ErrorKind::NotFound => Observed::Missing,
@@ -72,7 +72,7 @@ fn read_slot(path: &Path, slot: usize, register: Register) -> std::io::Result<Ob
     if bytes.iter().all(|&b| b == 0) {
         return Ok(Observed::Version(0));
     }
-    Ok(decode(&bytes, register).map_or(Observed::Torn, Observed::Version))
+    Ok(decode_version(&bytes, register).map_or(Observed::Torn, Observed::Version))
 }
 
 /// Counts the complete records from the start of the log. A torn record at the end has not been
@@ -80,25 +80,25 @@ fn read_slot(path: &Path, slot: usize, register: Register) -> std::io::Result<Ob
 fn read_log(path: &Path, register: Register) -> std::io::Result<Observed> {
     let bytes = fs::read(path)?;
     for (i, record) in bytes.chunks(RECORD_SIZE).enumerate() {
-        if decode(record, register) != Some(i as u64 + 1) {
+        if decode_version(record, register) != Some(i as u64 + 1) {
             return Ok(Observed::Version(i as u64));
         }
     }
     Ok(Observed::Version((bytes.len() / RECORD_SIZE) as u64))
 }
 
-fn read_name(path: &Path, register: Register) -> std::io::Result<Observed> {
+fn read_published_file(path: &Path, register: Register) -> std::io::Result<Observed> {
     let mut bytes = Vec::with_capacity(BODY_SIZE);
     // Read through one descriptor, so that a concurrent rename cannot mix two versions.
     File::open(path)?.read_to_end(&mut bytes)?;
     let is_complete = bytes.len() == BODY_SIZE;
-    Ok(decode(&bytes, register)
+    Ok(decode_version(&bytes, register)
         .filter(|_| is_complete)
         .map_or(Observed::Torn, Observed::Version))
 }
 
 /// Encodes a version as `size` bytes that are unique to this register and version.
-pub fn encode(register: Register, version: u64, size: usize) -> Vec<u8> {
+pub fn encode_version(register: Register, version: u64, size: usize) -> Vec<u8> {
     let head = format!("{register:?}={version:020};");
     let mut bytes = head.clone().into_bytes();
     while bytes.len() < size {
@@ -108,9 +108,9 @@ pub fn encode(register: Register, version: u64, size: usize) -> Vec<u8> {
     bytes
 }
 
-fn decode(bytes: &[u8], register: Register) -> Option<u64> {
+fn decode_version(bytes: &[u8], register: Register) -> Option<u64> {
     let text = std::str::from_utf8(bytes).ok()?;
     let (_, rest) = text.split_once('=')?;
     let version = rest.get(..20)?.parse().ok()?;
-    (encode(register, version, bytes.len()) == bytes).then_some(version)
+    (encode_version(register, version, bytes.len()) == bytes).then_some(version)
 }

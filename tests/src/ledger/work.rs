@@ -1,6 +1,6 @@
 //! The ledger workload: threads that modify registers until they are stopped or an operation fails.
 
-use super::state::{BODY_SIZE, RECORD_SIZE, encode, register_path};
+use super::state::{BODY_SIZE, RECORD_SIZE, encode_version, register_path};
 use super::{NAMES, Op, Register, SLOT, SLOTS};
 use crate::rng::Rng;
 use std::collections::BTreeMap;
@@ -20,9 +20,9 @@ pub type OpHistory = BTreeMap<Register, Vec<Op>>;
 /// can be kept outside the machine that runs the workload.
 pub trait OpObserver: Send + Sync {
     /// Called before `version` of `register` is written.
-    fn issued(&self, register: Register, version: u64, removes: bool);
+    fn on_issued(&self, register: Register, version: u64, removes: bool);
     /// Called after the write was acknowledged. `flushed` is true if an fsync also completed.
-    fn acknowledged(&self, register: Register, version: u64, flushed: bool);
+    fn on_acknowledged(&self, register: Register, version: u64, flushed: bool);
 }
 
 /// A running ledger workload.
@@ -190,10 +190,10 @@ impl Worker {
             if self.shared.stop.load(Ordering::Relaxed) {
                 return Err(io::ErrorKind::Interrupted.into());
             }
-            match self.rng.below(8) {
+            match self.rng.random_below(8) {
                 0..=3 => self.write_slot(&slots)?,
-                4 | 5 => self.append(&log)?,
-                _ => self.publish_or_remove()?,
+                4 | 5 => self.append_to_log(&log)?,
+                _ => self.publish_or_remove_file()?,
             }
         }
     }
@@ -203,11 +203,14 @@ impl Worker {
     }
 
     fn write_slot(&mut self, slots: &File) -> io::Result<()> {
-        let slot = self.rng.below(SLOTS as u64) as usize;
+        let slot = self.rng.random_below(SLOTS as u64) as usize;
         let register = Register::Slot(self.thread_number, slot);
         let sync = self.should_sync();
-        self.record_op(register, false, |version| {
-            slots.write_all_at(&encode(register, version, SLOT), (slot * SLOT) as u64)?;
+        self.run_and_record_op(register, false, |version| {
+            slots.write_all_at(
+                &encode_version(register, version, SLOT),
+                (slot * SLOT) as u64,
+            )?;
             if sync {
                 slots.sync_data()?
             }
@@ -215,11 +218,11 @@ impl Worker {
         })
     }
 
-    fn append(&mut self, mut log: &File) -> io::Result<()> {
+    fn append_to_log(&mut self, mut log: &File) -> io::Result<()> {
         let register = Register::Log(self.thread_number);
         let sync = self.should_sync();
-        self.record_op(register, false, |version| {
-            log.write_all(&encode(register, version, RECORD_SIZE))?;
+        self.run_and_record_op(register, false, |version| {
+            log.write_all(&encode_version(register, version, RECORD_SIZE))?;
             if sync {
                 log.sync_all()?
             }
@@ -227,23 +230,27 @@ impl Worker {
         })
     }
 
-    fn publish_or_remove(&mut self) -> io::Result<()> {
-        let register = Register::Name(self.thread_number, self.rng.below(NAMES as u64) as usize);
+    fn publish_or_remove_file(&mut self) -> io::Result<()> {
+        let register = Register::Name(
+            self.thread_number,
+            self.rng.random_below(NAMES as u64) as usize,
+        );
         let name = register_path(&self.root, register);
         if self.rng.one_in(4) && name.exists() {
-            return self.record_op(register, true, |_| fs::remove_file(&name).map(|()| false));
+            return self
+                .run_and_record_op(register, true, |_| fs::remove_file(&name).map(|()| false));
         }
         let temporary = name.with_extension("tmp");
         // The content is acknowledged before the rename is issued, so a reader that sees the new
         // name must see all of the content.
         let version = self.next_version(register);
-        fs::write(&temporary, encode(register, version, BODY_SIZE))?;
+        fs::write(&temporary, encode_version(register, version, BODY_SIZE))?;
         let sync = self.should_sync();
         if sync {
             File::open(&temporary)?.sync_all()?;
         }
         let root = self.root.clone();
-        self.record_op(register, false, |_| {
+        self.run_and_record_op(register, false, |_| {
             fs::rename(&temporary, &name)?;
             if sync {
                 File::open(&root)?.sync_all()?;
@@ -259,7 +266,7 @@ impl Worker {
 
     /// Runs `operation`, which returns whether it flushed, and records when it was issued and
     /// acknowledged.
-    fn record_op(
+    fn run_and_record_op(
         &self,
         register: Register,
         removes: bool,
@@ -278,11 +285,11 @@ impl Worker {
             ops.len() as u64
         };
         if let Some(observer) = &self.shared.observer {
-            observer.issued(register, version, removes);
+            observer.on_issued(register, version, removes);
         }
         let flushed = operation(version)?;
         if let Some(observer) = &self.shared.observer {
-            observer.acknowledged(register, version, flushed);
+            observer.on_acknowledged(register, version, flushed);
         }
         let acknowledged = self.shared.logical_clock.fetch_add(1, Ordering::SeqCst);
         let mut history = self.shared.history.lock().expect("lock is not poisoned");

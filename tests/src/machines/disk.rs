@@ -38,7 +38,7 @@ struct State {
     /// Unflushed versions by sector, oldest first, each with its sequence number among all writes.
     cache: BTreeMap<u64, Vec<(u64, Sector)>>,
     writes: u64,
-    /// Flushes are acknowledged but not performed.
+    /// True if flushes are acknowledged but not performed.
     ignores_flushes: bool,
     /// The number of writes and flushes that the disk performs before it stalls; `None` for no
     /// limit.
@@ -83,13 +83,13 @@ impl Disk {
                 .is_some_and(|end| end <= self.size())
     }
 
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
+    fn lock_state(&self) -> std::sync::MutexGuard<'_, State> {
         self.state.lock().expect("lock is not poisoned")
     }
 
     /// Reads the latest data, whether or not it is durable. The range must be valid.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) {
-        let state = self.state();
+        let state = self.lock_state();
         for (n, chunk) in (offset / SECTOR_SIZE as u64..).zip(buffer.chunks_mut(SECTOR_SIZE)) {
             let newest = state
                 .cache
@@ -106,7 +106,7 @@ impl Disk {
     /// Writes to the cache, or directly to durable storage if `fua` (forced unit access) is set.
     /// The range must be valid.
     pub fn write(&self, offset: u64, bytes: &[u8], fua: bool) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.writes += 1;
         let number = state.writes;
         for (n, chunk) in (offset / SECTOR_SIZE as u64..).zip(bytes.chunks(SECTOR_SIZE)) {
@@ -126,7 +126,7 @@ impl Disk {
 
     /// Makes all previous writes durable, unless the disk ignores flushes.
     pub fn flush(&self) {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.flushes += 1;
         if !state.ignores_flushes {
             let cache = std::mem::take(&mut state.cache);
@@ -140,12 +140,12 @@ impl Disk {
 
     /// Sets whether flushes and FUA writes are acknowledged without making data durable.
     pub fn set_ignores_flushes(&self, ignores_flushes: bool) {
-        self.state().ignores_flushes = ignores_flushes;
+        self.lock_state().ignores_flushes = ignores_flushes;
     }
 
     /// Formats the I/O statistics.
     pub fn format_stats(&self) -> String {
-        let state = self.state();
+        let state = self.lock_state();
         format!(
             "{} writes, {} FUA sectors, {} flushes",
             state.writes, state.fua_sectors, state.flushes
@@ -155,18 +155,18 @@ impl Disk {
     /// Makes the disk stall after `count` more writes and flushes, until its machine is powered
     /// off. The stall is the effective moment of the power cut, whatever the machine is doing.
     pub fn stall_after(&self, count: u64) {
-        self.state().ops_until_stall = Some(count);
+        self.lock_state().ops_until_stall = Some(count);
     }
 
     /// Returns true if the disk has stalled.
     pub fn has_stalled(&self) -> bool {
-        self.state().ops_until_stall == Some(0)
+        self.lock_state().ops_until_stall == Some(0)
     }
 
     /// Accounts for one write or flush. Returns false if the disk has stalled and must not perform
     /// it.
     pub fn admit_operation(&self) -> bool {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         match &mut state.ops_until_stall {
             Some(0) => return false,
             Some(remaining) => *remaining -= 1,
@@ -177,7 +177,7 @@ impl Disk {
 
     /// Simulates a power cut. Returns the number of sectors that lost their latest write.
     pub fn cut_power(&self, loss: CacheLoss, rng: &mut Rng) -> usize {
-        let mut state = self.state();
+        let mut state = self.lock_state();
         state.ops_until_stall = None;
         let cache = std::mem::take(&mut state.cache);
         let cutoff = cache
@@ -185,7 +185,9 @@ impl Disk {
             .flatten()
             .map(|(number, _)| *number)
             .min()
-            .map_or(0, |first| first + rng.below(state.writes + 2 - first));
+            .map_or(0, |first| {
+                first + rng.random_below(state.writes + 2 - first)
+            });
         let mut lost = 0;
         for (n, mut versions) in cache {
             let surviving = match loss {
@@ -194,7 +196,7 @@ impl Disk {
                     .iter()
                     .take_while(|(number, _)| *number < cutoff)
                     .count(),
-                CacheLoss::KeepAnySubset => rng.below(versions.len() as u64 + 1) as usize,
+                CacheLoss::KeepAnySubset => rng.random_below(versions.len() as u64 + 1) as usize,
             };
             lost += usize::from(surviving < versions.len());
             versions.truncate(surviving);
@@ -208,7 +210,7 @@ impl Disk {
     pub fn save_image(&self, image: &Path) -> io::Result<()> {
         let file = File::create(image)?;
         file.set_len(self.size())?;
-        self.state()
+        self.lock_state()
             .durable
             .iter()
             .try_for_each(|(n, bytes)| file.write_all_at(bytes, n * SECTOR_SIZE as u64))
@@ -226,14 +228,14 @@ impl State {
 pub mod tests {
     use super::*;
 
-    pub fn blank(sectors: u64) -> Disk {
+    pub fn create_blank_disk(sectors: u64) -> Disk {
         Disk {
             sectors,
             state: Mutex::default(),
         }
     }
 
-    pub fn first_bytes(disk: &Disk) -> Vec<u8> {
+    pub fn read_first_byte_of_sectors(disk: &Disk) -> Vec<u8> {
         let mut bytes = vec![0; disk.size() as usize];
         disk.read(0, &mut bytes);
         bytes.chunks(SECTOR_SIZE).map(|sector| sector[0]).collect()
@@ -252,18 +254,18 @@ pub mod tests {
         ] {
             let mut seen = std::collections::BTreeSet::new();
             for seed in 0..200 {
-                let disk = blank(3);
+                let disk = create_blank_disk(3);
                 (0..3).for_each(|n| write(&disk, n, 1));
                 disk.flush();
                 (0..2).for_each(|n| write(&disk, n, 2));
                 disk.write(2 * SECTOR_SIZE as u64, &[3; SECTOR_SIZE], true);
                 assert_eq!(
-                    first_bytes(&disk),
+                    read_first_byte_of_sectors(&disk),
                     [2, 2, 3],
                     "unflushed writes must be readable"
                 );
                 disk.cut_power(loss, &mut Rng::new(seed));
-                seen.insert(first_bytes(&disk));
+                seen.insert(read_first_byte_of_sectors(&disk));
             }
             let all = |expected: &[[u8; 3]]| expected.iter().map(|bytes| bytes.to_vec()).collect();
             let expected: std::collections::BTreeSet<Vec<u8>> = match loss {
@@ -277,7 +279,7 @@ pub mod tests {
 
     #[test]
     fn disk_that_ignores_flushes_loses_writes() {
-        let disk = blank(2);
+        let disk = create_blank_disk(2);
         write(&disk, 0, 1);
         disk.flush();
         disk.set_ignores_flushes(true);
@@ -285,12 +287,12 @@ pub mod tests {
         disk.write(SECTOR_SIZE as u64, &[2; SECTOR_SIZE], true);
         disk.flush();
         assert_eq!(disk.cut_power(CacheLoss::KeepNone, &mut Rng::new(1)), 2);
-        assert_eq!(first_bytes(&disk), [1, 0]);
+        assert_eq!(read_first_byte_of_sectors(&disk), [1, 0]);
     }
 
     #[test]
     fn ranges_must_be_aligned_and_in_bounds() {
-        let disk = blank(2);
+        let disk = create_blank_disk(2);
         let size = SECTOR_SIZE as u64;
         let requests = [
             (0, SECTOR_SIZE),

@@ -10,7 +10,7 @@
 //! | `work LEDGER STAMP SEED` | starts the workload | lines for `record` |
 //! | `rest` | stops the workload | `rested` |
 
-use super::record::register_key;
+use super::record::format_register_key;
 use crate::ledger::{OpObserver, Register, Workload};
 use crate::rng::Rng;
 use crate::storm::{Actor, Shape, is_mount_error};
@@ -34,7 +34,7 @@ pub const THREADS: usize = 2;
 pub const COLD_FILES: u64 = 8;
 pub const BLOCKS_PER_FILE: u64 = 32;
 pub const BLOCK_SIZE: usize = 4096;
-/// The shape of the tree that the storm workload modifies.
+/// The shape of the tree that the storm workload (random file system operations) modifies.
 pub const SHAPE: Shape = Shape {
     outer: 2,
     inner: 2,
@@ -43,18 +43,18 @@ pub const SHAPE: Shape = Shape {
     allocate: false,
 };
 /// The pause between storm operations and between cold block writes, which leaves CPU time for the
-/// ledger.
+/// ledger workload.
 const PAUSE: Duration = Duration::from_millis(2);
 /// The prefix of the serial device's name. Its number depends on the guest's other devices.
 const PORT_PREFIX: &str = "vport";
 
 /// Returns the path of a cold file in the replicated directory.
-pub fn cold_path(root: &Path, file: u64) -> PathBuf {
+pub fn cold_file_path(root: &Path, file: u64) -> PathBuf {
     root.join(format!("cold/{file}"))
 }
 
 /// Returns the content of block `n` of a cold file at `version`.
-pub fn cold_block(file: u64, n: u64, version: u64) -> Vec<u8> {
+pub fn build_cold_block(file: u64, n: u64, version: u64) -> Vec<u8> {
     let unit = format!("{file}/{n} version {version:020} ");
     unit.bytes().cycle().take(BLOCK_SIZE).collect()
 }
@@ -76,28 +76,28 @@ impl SerialWriter {
 }
 
 impl OpObserver for SerialWriter {
-    fn issued(&self, register: Register, version: u64, removes: bool) {
+    fn on_issued(&self, register: Register, version: u64, removes: bool) {
         self.send_line(&format!(
             "i {} {version} {}",
-            register_key(register),
+            format_register_key(register),
             if removes { "removes" } else { "writes" }
         ));
     }
 
-    fn acknowledged(&self, register: Register, version: u64, flushed: bool) {
+    fn on_acknowledged(&self, register: Register, version: u64, flushed: bool) {
         self.send_line(&format!(
             "a {} {version} {}",
-            register_key(register),
+            format_register_key(register),
             if flushed { "flushed" } else { "memory" }
         ));
     }
 }
 
 /// Serves commands until the machine loses power.
-pub fn serve() {
+pub fn serve_commands() {
     let port = loop {
         // The device appears shortly after its driver is loaded.
-        match find_port() {
+        match open_serial_port() {
             Ok(port) => break port,
             Err(_) => std::thread::sleep(PAUSE),
         }
@@ -122,7 +122,7 @@ pub fn serve() {
     }
 }
 
-fn find_port() -> io::Result<File> {
+fn open_serial_port() -> io::Result<File> {
     for entry in fs::read_dir("/dev")? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(PORT_PREFIX) {
@@ -145,7 +145,9 @@ impl Agent {
             ["kill"] => self.stop_engine(Signal::KILL),
             ["stop"] => self.stop_engine(Signal::TERM),
             ["run", args @ ..] => {
-                let output = understudy_command(args).output().expect("run understudy");
+                let output = build_understudy_command(args)
+                    .output()
+                    .expect("run understudy");
                 let text = [output.stdout, output.stderr]
                     .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
                     .concat();
@@ -179,7 +181,7 @@ impl Agent {
     }
 
     fn start_engine(&mut self, args: &[&str]) {
-        let mut command = understudy_command(args);
+        let mut command = build_understudy_command(args);
         // Power cuts are more frequent than default checkpoints, so shorten the interval to let
         // some cuts hit one.
         //
@@ -212,7 +214,7 @@ impl Agent {
     }
 }
 
-fn understudy_command(args: &[&str]) -> Command {
+fn build_understudy_command(args: &[&str]) -> Command {
     let mut command = Command::new("/bin/understudy");
     command
         .args([
@@ -288,12 +290,15 @@ impl Application {
         let threads = vec![
             spawn_loop(
                 &stop,
-                Box::new(move || cold.write().expect("write a block of a cold file")),
+                Box::new(move || {
+                    cold.write_random_block()
+                        .expect("write a block of a cold file")
+                }),
             ),
             spawn_loop(
                 &stop,
                 Box::new(move || {
-                    if let (operation, Err(err)) = actor.try_act() {
+                    if let (operation, Err(err)) = actor.try_random_change() {
                         assert!(
                             !is_mount_error(&err),
                             "storm operation {operation} failed: {err}"
@@ -325,15 +330,21 @@ struct ColdWriter {
 }
 
 impl ColdWriter {
-    fn write(&mut self) -> io::Result<()> {
-        let (file, n) = (self.rng.below(COLD_FILES), self.rng.below(BLOCKS_PER_FILE));
+    fn write_random_block(&mut self) -> io::Result<()> {
+        let (file, n) = (
+            self.rng.random_below(COLD_FILES),
+            self.rng.random_below(BLOCKS_PER_FILE),
+        );
         self.stamp += 1;
         let (key, flush) = (format!("c {file} {n} {}", self.stamp), self.rng.one_in(3));
         self.serial.send_line(&format!("i {key} writes"));
         let handle = OpenOptions::new()
             .write(true)
-            .open(cold_path(Path::new(DATA_DIR), file))?;
-        handle.write_all_at(&cold_block(file, n, self.stamp), n * BLOCK_SIZE as u64)?;
+            .open(cold_file_path(Path::new(DATA_DIR), file))?;
+        handle.write_all_at(
+            &build_cold_block(file, n, self.stamp),
+            n * BLOCK_SIZE as u64,
+        )?;
         if flush {
             handle.sync_data()?;
         }

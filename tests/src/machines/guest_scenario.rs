@@ -8,7 +8,7 @@
 
 use super::initrd::{self, Content};
 use crate::engine::{DEFAULT_TIMEOUT, wait_for};
-use crate::lab::{Lab, hand, scenario, understudy};
+use crate::lab::{Lab, helper_binary, run_scenario, understudy_binary};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,15 +41,15 @@ const QEMU_ARGS: &str = "-M q35,hpet=off,smbus=off,sata=off,usb=off,memory-backe
 const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t no_timer_check \
      mitigations=off random.trust_cpu=on cryptomgr.notests init_on_alloc=0";
 
-/// Like [`scenario`], but runs in a guest. The calling test must do nothing else, because it is
+/// Like [`run_scenario`], but runs in a guest. The calling test must do nothing else, because it is
 /// executed again there.
-pub fn scenario_in_guest(
+pub fn run_scenario_in_guest(
     name: &str,
     limit: Duration,
     body: impl FnOnce(&Arc<Lab>) + Send + 'static,
 ) {
     if std::env::var_os("UNDERSTUDY_IN_GUEST").is_some() {
-        return scenario(name, limit, body);
+        return run_scenario(name, limit, body);
     }
     if !super::GUESTS.should_run() {
         return;
@@ -58,12 +58,12 @@ pub fn scenario_in_guest(
         .name()
         .expect("test threads are named after their test")
         .to_owned();
-    scenario(name, limit, move |lab| {
+    run_scenario(name, limit, move |lab| {
         let test_executable = std::env::current_exe().expect("find the test executable");
         let programs = [
             ("PROGRAM", test_executable),
-            ("UNDERSTUDY_BIN", understudy().to_owned()),
-            ("UNDERSTUDY_HAND", hand()),
+            ("UNDERSTUDY_BIN", understudy_binary().to_owned()),
+            ("UNDERSTUDY_HAND", helper_binary()),
         ]
         .map(|(name, path)| {
             format!(
@@ -76,7 +76,7 @@ pub fn scenario_in_guest(
             "{}export TEST={test}\n{disk}\n{INIT_SCRIPT}",
             programs.concat()
         );
-        let archive = initrd::build(
+        let archive = initrd::build_initramfs(
             &lab.dir,
             &Content {
                 init_script: &init_script,
@@ -87,7 +87,7 @@ pub fn scenario_in_guest(
         );
         let [socket, console, test_output] = ["files.sock", "console.log", "said"]
             .map(|name| lab.dir.join(name).display().to_string());
-        let host = lab.host("guest");
+        let host = lab.start_host("guest");
         host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
         let mut virtiofsd = host.command("/usr/lib/qemu/virtiofsd");
         virtiofsd.args([
@@ -100,7 +100,7 @@ pub fn scenario_in_guest(
         let mut qemu = host.command("qemu-system-x86_64");
         qemu.args(QEMU_ARGS.split_whitespace())
             .arg("-kernel")
-            .arg(initrd::kernel())
+            .arg(initrd::kernel_path())
             .arg("-initrd")
             .arg(archive)
             .args(["-append", KERNEL_CMDLINE]);

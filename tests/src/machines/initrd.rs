@@ -2,7 +2,7 @@
 //! programs to run.
 
 use super::archive::Archive;
-use crate::lab::{hand, understudy};
+use crate::lab::{helper_binary, understudy_binary};
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::BufWriter;
@@ -46,11 +46,11 @@ pub struct Content<'a> {
 }
 
 /// Returns the path of the guest kernel.
-pub fn kernel() -> PathBuf {
-    guest_file("kernel")
+pub fn kernel_path() -> PathBuf {
+    locate_guest_file("kernel")
 }
 
-fn guest_file(name: &str) -> PathBuf {
+fn locate_guest_file(name: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../target/tools/guest")
         .join(name);
@@ -64,8 +64,11 @@ fn guest_file(name: &str) -> PathBuf {
 /// Builds the initramfs for a machine of a pair in `dir`. It contains the binaries under test and
 /// `key`.
 pub fn build_for_pair(dir: &Path, key: &Path) -> PathBuf {
-    let programs = [("understudy", understudy().to_owned()), ("hand", hand())];
-    build(
+    let programs = [
+        ("understudy", understudy_binary().to_owned()),
+        ("hand", helper_binary()),
+    ];
+    build_initramfs(
         dir,
         &Content {
             init_script: PAIR_INIT_SCRIPT,
@@ -77,7 +80,7 @@ pub fn build_for_pair(dir: &Path, key: &Path) -> PathBuf {
 }
 
 /// Builds an initramfs in `dir` and returns its path.
-pub fn build(dir: &Path, content: &Content<'_>) -> PathBuf {
+pub fn build_initramfs(dir: &Path, content: &Content<'_>) -> PathBuf {
     let path = dir.join("initrd");
     let file = fs::File::create(&path).expect("create the archive");
     write_archive(BufWriter::new(file), dir, content)
@@ -98,13 +101,14 @@ fn write_archive(
         "init",
         format!("{INIT_PROLOGUE}{}", content.init_script).as_bytes(),
     )?;
-    archive.add_executable_file("bin/busybox", &guest_file("busybox"))?;
+    archive.add_executable_file("bin/busybox", &locate_guest_file("busybox"))?;
     archive.add_symlink("bin/sh", "busybox")?;
     if let Some(key) = content.key {
         archive.add_private_file(KEY_PATH.trim_start_matches('/'), key)?;
     }
     for (index, directory) in content.modules.iter().enumerate() {
-        let mut modules: Vec<_> = fs::read_dir(guest_file(directory))?.collect::<Result<_, _>>()?;
+        let mut modules: Vec<_> =
+            fs::read_dir(locate_guest_file(directory))?.collect::<Result<_, _>>()?;
         modules.sort_by_key(fs::DirEntry::file_name);
         for module in modules {
             archive.add_executable_file(
@@ -123,7 +127,7 @@ fn write_archive(
             .status()?;
         assert!(status.success(), "strip {}", binary.display());
         archive.add_executable_file(&format!("bin/{name}"), &stripped)?;
-        libraries.extend(shared_libraries(binary)?);
+        libraries.extend(list_shared_libraries(binary)?);
     }
     add_libraries(&mut archive, &libraries)?;
     archive.finish()
@@ -153,7 +157,7 @@ fn add_libraries(
 }
 
 /// Returns the absolute paths in the output of `ldd`: the shared libraries and the loader.
-fn shared_libraries(binary: &Path) -> std::io::Result<Vec<PathBuf>> {
+fn list_shared_libraries(binary: &Path) -> std::io::Result<Vec<PathBuf>> {
     let output = Command::new("ldd").arg(binary).output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     Ok(text

@@ -3,7 +3,7 @@
 use super::disk::{CacheLoss, Disk};
 use super::{initrd, nbd};
 use crate::engine::{DEFAULT_TIMEOUT as HOST_PATIENCE, OutputEvent, wait_for};
-use crate::hosts::{Host, kill, only_child};
+use crate::hosts::{Host, find_only_child_pid, send_signal};
 use crate::rng::Rng;
 use rustix::process::Signal;
 use std::fs;
@@ -107,7 +107,7 @@ impl Machine {
         let [disk, serial] = sockets.each_ref().map(|path| bind_listener(path));
         let mut command = self.host.command("qemu-system-x86_64");
         command
-            .args(self.qemu_args(&sockets))
+            .args(self.build_qemu_args(&sockets))
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         let log = fs::File::create(
@@ -122,7 +122,7 @@ impl Machine {
             // The connection ends with a power cut, so errors are expected.
             let _ = disk
                 .accept()
-                .and_then(|(stream, _)| nbd::serve(stream, &served_disk));
+                .and_then(|(stream, _)| nbd::serve_nbd(stream, &served_disk));
         });
         serial.set_nonblocking(true).expect("set a socket's mode");
         let connected = wait_for(HOST_PATIENCE, || {
@@ -136,13 +136,14 @@ impl Machine {
             panic!("{}: QEMU failed to start; see its log", self.name)
         };
         stream.set_nonblocking(false).expect("set a socket's mode");
-        let pid = wait_for(HOST_PATIENCE, || only_child(nsenter.id())).expect("nsenter forks");
+        let pid =
+            wait_for(HOST_PATIENCE, || find_only_child_pid(nsenter.id())).expect("nsenter forks");
         let output = Arc::new((Mutex::new(SerialOutput::default()), Condvar::new()));
         let log = self
             .host
             .dir
             .with_file_name(format!("{}-said.log", self.name));
-        let reader = spawn_reader(
+        let reader = spawn_serial_reader(
             stream.try_clone().expect("duplicate the socket"),
             output.clone(),
             self.line_handler.clone(),
@@ -159,7 +160,7 @@ impl Machine {
         });
     }
 
-    fn qemu_args(&self, sockets: &[PathBuf; 2]) -> Vec<String> {
+    fn build_qemu_args(&self, sockets: &[PathBuf; 2]) -> Vec<String> {
         let [disk, serial] = sockets.each_ref().map(|path| path.display().to_string());
         let [local, peer] = self
             .network
@@ -182,7 +183,7 @@ impl Machine {
             .collect();
         args.extend([
             "-kernel".into(),
-            initrd::kernel().display().to_string(),
+            initrd::kernel_path().display().to_string(),
             "-initrd".into(),
             self.initrd.display().to_string(),
         ]);
@@ -224,26 +225,26 @@ impl Machine {
         args
     }
 
-    fn running(&self) -> &Running {
+    fn expect_running(&self) -> &Running {
         self.running
             .as_ref()
             .unwrap_or_else(|| panic!("{} is off", self.name))
     }
 
     /// Cuts the power. Nothing is acknowledged after this call.
-    pub fn lose_power(&self) {
-        kill(self.running().pid, Signal::KILL);
+    pub fn cut_power(&self) {
+        send_signal(self.expect_running().pid, Signal::KILL);
     }
 
-    /// Completes a power cut after `lose_power`: receives all remaining output and applies the
-    /// cache loss to the disk. Returns the number of sectors lost.
+    /// Completes a power cut after [`Machine::cut_power`]: receives all remaining output and
+    /// applies the cache loss to the disk. Returns the number of sectors lost.
     pub fn finish_power_cut(&mut self, loss: CacheLoss, rng: &mut Rng) -> usize {
         let mut running = self
             .running
             .take()
             .unwrap_or_else(|| panic!("{} is off", self.name));
         // nsenter stops when its child stops, and must be resumed.
-        kill(running.nsenter.id() as i32, Signal::CONT);
+        send_signal(running.nsenter.id() as i32, Signal::CONT);
         running.nsenter.wait().expect("wait for a child");
         // Unblock the NBD server in case the machine lost power before it connected to its disk.
         let _ = UnixStream::connect(&running.sockets[0]);
@@ -260,12 +261,12 @@ impl Machine {
 
     /// Sends a command line to the guest agent.
     pub fn send_command(&self, line: &str) {
-        let result = (&self.running().serial).write_all(format!("{line}\n").as_bytes());
+        let result = (&self.expect_running().serial).write_all(format!("{line}\n").as_bytes());
         result.unwrap_or_else(|err| {
             panic!(
                 "{}: failed to send `{line}`: {err}; {}",
                 self.name,
-                self.recent_output()
+                self.format_recent_output()
             )
         });
     }
@@ -284,12 +285,12 @@ impl Machine {
     pub fn kill_engine(&self) {
         let mark = self.line_count();
         self.send_command("kill");
-        self.wait_line(mark, "ended");
+        self.wait_for_line(mark, "ended");
     }
 
     /// Returns the number of lines received so far, for use as the start of a later wait.
     pub fn line_count(&self) -> usize {
-        self.running()
+        self.expect_running()
             .output
             .0
             .lock()
@@ -299,22 +300,22 @@ impl Machine {
     }
 
     /// Waits until `matcher` returns a value for the lines from index `mark` on.
-    pub fn wait<T>(
+    pub fn wait_for_lines<T>(
         &self,
         description: &str,
         mark: usize,
         matcher: impl Fn(&[String]) -> Option<T>,
     ) -> T {
-        self.wait_output(description, |output| matcher(&output.lines[mark..]))
+        self.wait_for_output(description, |output| matcher(&output.lines[mark..]))
     }
 
     /// Waits for a line from index `mark` on that starts with `prefix`, and returns the rest of it.
-    pub fn wait_line(&self, mark: usize, prefix: &str) -> String {
+    pub fn wait_for_line(&self, mark: usize, prefix: &str) -> String {
         let rest = |line: &String| {
             line.strip_prefix(prefix)
                 .map(|rest| rest.trim_start().to_owned())
         };
-        self.wait(&format!("line `{prefix}`"), mark, |lines| {
+        self.wait_for_lines(&format!("line `{prefix}`"), mark, |lines| {
             lines.iter().find_map(rest)
         })
     }
@@ -322,11 +323,15 @@ impl Machine {
     /// Waits until `done` returns true. It is rechecked after every line, including lines that the
     /// line handler consumes.
     pub fn wait_until(&self, description: &str, done: impl Fn() -> bool) {
-        self.wait_output(description, |_| done().then_some(()));
+        self.wait_for_output(description, |_| done().then_some(()));
     }
 
-    fn wait_output<T>(&self, description: &str, matcher: impl Fn(&SerialOutput) -> Option<T>) -> T {
-        let (lock, changed) = &*self.running().output;
+    fn wait_for_output<T>(
+        &self,
+        description: &str,
+        matcher: impl Fn(&SerialOutput) -> Option<T>,
+    ) -> T {
+        let (lock, changed) = &*self.expect_running().output;
         let deadline = Instant::now() + GUEST_TIMEOUT;
         let mut output = lock.lock().expect("lock is not poisoned");
         loop {
@@ -356,7 +361,7 @@ impl Machine {
                 panic!(
                     "{}: failed to wait for {description} ({err}); {}",
                     self.name,
-                    self.recent_output()
+                    self.format_recent_output()
                 );
             }
             output = changed
@@ -368,20 +373,24 @@ impl Machine {
 
     /// Returns the lines received since the engine was last started: its events and its log.
     pub fn engine_output(&self) -> Vec<String> {
-        let running = self.running();
+        let running = self.expect_running();
         running.output.0.lock().expect("lock is not poisoned").lines[running.engine_start..]
             .to_vec()
     }
 
     /// Waits until `matcher` returns a value for the lines received since the engine was last
     /// started.
-    pub fn wait_engine<T>(&self, description: &str, matcher: impl Fn(&[String]) -> Option<T>) -> T {
-        self.wait(description, self.running().engine_start, matcher)
+    pub fn wait_for_engine_output<T>(
+        &self,
+        description: &str,
+        matcher: impl Fn(&[String]) -> Option<T>,
+    ) -> T {
+        self.wait_for_lines(description, self.expect_running().engine_start, matcher)
     }
 
-    fn recent_output(&self) -> String {
+    fn format_recent_output(&self) -> String {
         let output = self
-            .running()
+            .expect_running()
             .output
             .0
             .lock()
@@ -395,7 +404,7 @@ impl Machine {
 }
 
 /// Returns the latest state and data state in an engine's output.
-pub fn last_state(lines: &[String]) -> Option<(String, String)> {
+pub fn find_last_state(lines: &[String]) -> Option<(String, String)> {
     lines
         .iter()
         .rev()
@@ -407,7 +416,7 @@ pub fn last_state(lines: &[String]) -> Option<(String, String)> {
 }
 
 /// Returns the exit code in an engine's output, or `None` if it is still running.
-pub fn exit_code(lines: &[String]) -> Option<i32> {
+pub fn find_exit_code(lines: &[String]) -> Option<i32> {
     lines
         .iter()
         .find_map(|line| line.strip_prefix("ended ")?.parse().ok())
@@ -431,7 +440,7 @@ fn bind_listener(path: &Path) -> UnixListener {
     UnixListener::bind(path).unwrap_or_else(|err| panic!("{}: {err}", path.display()))
 }
 
-fn spawn_reader(
+fn spawn_serial_reader(
     stream: UnixStream,
     output: Arc<(Mutex<SerialOutput>, Condvar)>,
     line_handler: LineHandler,
@@ -456,7 +465,7 @@ fn spawn_reader(
             // Take the lock even for a consumed line, so that a waiter cannot miss the wakeup.
             let mut output = lock.lock().expect("lock is not poisoned");
             if !consumed {
-                // The copy is only for debugging.
+                // The log file is only for debugging, so errors are ignored.
                 let _ = writeln!(copy, "{line}");
                 output.lines.push(line);
             }

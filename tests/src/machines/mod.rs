@@ -22,9 +22,9 @@ mod record;
 mod resync_scope;
 
 pub use disk::{CacheLoss, Disk};
-pub use guest_scenario::scenario_in_guest;
-pub use nbd::serve;
-pub use power_cut_pair::{PowerCutKind, PowerCutPair, shuffled_kinds};
+pub use guest_scenario::run_scenario_in_guest;
+pub use nbd::serve_nbd;
+pub use power_cut_pair::{PowerCutKind, PowerCutPair, shuffle_power_cut_kinds};
 
 /// The tests that boot a guest in QEMU.
 pub const GUESTS: testbed::SlowSuite = testbed::SlowSuite {

@@ -37,8 +37,8 @@ const MAX_REQUEST_SIZE: u32 = 32 << 20;
 const MAX_OPTION_SIZE: u32 = 4096;
 
 /// Serves one connection until it closes. On return, all requests received have been processed.
-pub fn serve<S: Read + Write>(mut stream: S, disk: &Disk) -> io::Result<()> {
-    if !negotiate(&mut stream, disk)? {
+pub fn serve_nbd<S: Read + Write>(mut stream: S, disk: &Disk) -> io::Result<()> {
+    if !negotiate_export(&mut stream, disk)? {
         return Ok(());
     }
     let mut buffer = Vec::new();
@@ -139,7 +139,7 @@ fn handle_request(
 }
 
 /// Runs the handshake. Returns true if the client selected the export, and false if it aborted.
-fn negotiate(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> {
+fn negotiate_export(stream: &mut (impl Read + Write), disk: &Disk) -> io::Result<bool> {
     stream.write_all(
         &[
             &HELLO.to_be_bytes()[..],
@@ -240,7 +240,7 @@ fn read_u64(stream: &mut impl Read) -> io::Result<u64> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)] // A panic is how a test fails.
 mod tests {
-    use super::super::disk::tests::{blank, first_bytes};
+    use super::super::disk::tests::{create_blank_disk, read_first_byte_of_sectors};
     use super::*;
     use std::os::unix::net::UnixStream;
 
@@ -248,7 +248,7 @@ mod tests {
     fn connect(disk: &std::sync::Arc<Disk>) -> (UnixStream, u64) {
         let (mut client, server) = UnixStream::pair().unwrap();
         let disk = disk.clone();
-        std::thread::spawn(move || serve(server, &disk));
+        std::thread::spawn(move || serve_nbd(server, &disk));
         let mut hello = [0; 18];
         client.read_exact(&mut hello).unwrap();
         client.write_all(&3_u32.to_be_bytes()).unwrap();
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn client_can_read_write_and_flush() {
-        let disk = std::sync::Arc::new(blank(4));
+        let disk = std::sync::Arc::new(create_blank_disk(4));
         let (mut client, size) = connect(&disk);
         assert_eq!(size, 4 * SECTOR_SIZE as u64);
         let length = SECTOR_SIZE as u32;
@@ -357,6 +357,6 @@ mod tests {
             super::super::CacheLoss::KeepNone,
             &mut crate::rng::Rng::new(1),
         );
-        assert_eq!(first_bytes(&disk), [1, 3, 0, 0]);
+        assert_eq!(read_first_byte_of_sectors(&disk), [1, 3, 0, 0]);
     }
 }

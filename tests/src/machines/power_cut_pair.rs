@@ -3,7 +3,7 @@
 use super::disk::{CacheLoss, Disk};
 use super::guest_agent::{DATA_DIR, SHAPE};
 use super::initrd::{self, KEY_PATH};
-use super::machine::{Machine, MachineParts, exit_code, is_ready, last_state};
+use super::machine::{Machine, MachineParts, find_exit_code, find_last_state, is_ready};
 use super::record::{Durability, WriteRecord, create_cold_files};
 use super::resync_scope::{FullCompareReason, ResyncState};
 use crate::engine::wait_for;
@@ -11,7 +11,7 @@ use crate::lab::Lab;
 use crate::pair::{PORT, create_key};
 use crate::rng::Rng;
 use crate::storm::generate_tree;
-use crate::tree::{Ignore, differences};
+use crate::tree::{Ignore, list_tree_differences};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -31,19 +31,20 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Selects which machine loses power, and when.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerCutKind {
-    /// The secondary, while in sync.
+    /// The secondary loses power while the pair is in sync.
     Secondary,
-    /// The primary, while in sync. The secondary takes over.
+    /// The primary loses power while the pair is in sync. The secondary takes over.
     Primary,
-    /// Both at once, while in sync.
+    /// Both machines lose power at once while the pair is in sync.
     Both,
-    /// The secondary, and then the degraded primary.
+    /// The secondary loses power, and then the degraded primary does.
     SecondaryThenPrimary,
-    /// The secondary, and again during its resync.
+    /// The secondary loses power, and again during its resync.
     SecondaryInResync,
-    /// The secondary, and then the primary during the resync.
+    /// The secondary loses power, and then the primary does during the resync.
     PrimaryInResync,
-    /// The primary, and then both while the new primary resynchronises the old one.
+    /// The primary loses power, and then both machines do while the new primary resynchronises the
+    /// old one.
     BothInResync,
 }
 
@@ -62,12 +63,12 @@ const ROUND: [PowerCutKind; 10] = [
 ];
 
 /// Returns `count` kinds of power cut, shuffled in rounds of ten.
-pub fn shuffled_kinds(count: usize, rng: &mut Rng) -> Vec<PowerCutKind> {
+pub fn shuffle_power_cut_kinds(count: usize, rng: &mut Rng) -> Vec<PowerCutKind> {
     let mut kinds = Vec::new();
     while kinds.len() < count {
         let mut round = ROUND;
         for n in (1..round.len()).rev() {
-            round.swap(n, rng.below(n as u64 + 1) as usize);
+            round.swap(n, rng.random_below(n as u64 + 1) as usize);
         }
         kinds.extend(round);
     }
@@ -82,9 +83,9 @@ pub struct PowerCutPair {
     record: Arc<Mutex<WriteRecord>>,
     rng: Rng,
     ledger: u32,
-    /// This cycle has interrupted a resync or is about to.
+    /// True if this power cut cycle has interrupted a resync or is about to.
     cut_during_resync: bool,
-    /// The most recently started session must compare everything.
+    /// True if the most recently started session must compare everything.
     expects_full_compare: bool,
     dir: PathBuf,
     started: Instant,
@@ -111,7 +112,7 @@ impl PowerCutPair {
                         .is_some()
                 }),
             };
-            Machine::new(lab.host(name), parts)
+            Machine::new(lab.start_host(name), parts)
         });
         let rng = Rng::new(seed);
         let mut pair = PowerCutPair {
@@ -131,10 +132,10 @@ impl PowerCutPair {
         pair.start_primary(0, "");
         pair.assert_ready(0);
         pair.wait_in_sync();
-        // The first copy marks everything as dirty, and that stays on disk until a checkpoint or a
-        // clean shutdown.
+        // The initial sync marks everything as dirty, and that stays on disk until a checkpoint or
+        // a clean shutdown.
         pair.machines[0].send_command("stop");
-        pair.machines[0].wait_engine("the engine's exit", exit_code);
+        pair.machines[0].wait_for_engine_output("the engine's exit", find_exit_code);
         pair.start_primary(0, "");
         pair.assert_ready(0);
         pair.wait_in_sync();
@@ -142,7 +143,7 @@ impl PowerCutPair {
         pair
     }
 
-    fn secondary(&self) -> usize {
+    fn secondary_index(&self) -> usize {
         1 - self.primary
     }
 
@@ -154,7 +155,7 @@ impl PowerCutPair {
         );
     }
 
-    fn record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
+    fn lock_record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
         self.record.lock().expect("lock is not poisoned")
     }
 
@@ -164,49 +165,49 @@ impl PowerCutPair {
         self.log(&format!("{kind:?}"));
         (self.cut_during_resync, self.expects_full_compare) = (false, false);
         self.start_workload();
-        let before = 10 + self.rng.below(120);
-        self.wait_acknowledged(before);
+        let before = 10 + self.rng.random_below(120);
+        self.wait_for_acks(before);
         if self.rng.one_in(3) {
-            self.sync();
-            let more = self.rng.below(40);
-            self.wait_acknowledged(more);
+            self.flush_both_disks();
+            let more = self.rng.random_below(40);
+            self.wait_for_acks(more);
         }
         match kind {
-            PowerCutKind::Secondary => self.cut_secondary(),
-            PowerCutKind::Primary => self.cut_primary(),
+            PowerCutKind::Secondary => self.power_cycle_secondary(),
+            PowerCutKind::Primary => self.power_cycle_primary(),
             PowerCutKind::Both => {
                 self.cut_power(&[0, 1], &[0, 1]);
                 self.boot(&[0, 1]);
-                let primary = self.rng.below(2) as usize;
-                self.recover(primary);
+                let primary = self.rng.random_below(2) as usize;
+                self.recover_pair(primary);
             }
             PowerCutKind::SecondaryThenPrimary => {
-                self.cut_power(&[self.secondary()], &[self.secondary()]);
-                self.wait_alone();
-                self.wait_some_acks();
+                self.cut_power(&[self.secondary_index()], &[self.secondary_index()]);
+                self.wait_until_degraded();
+                self.wait_for_random_ack_count();
                 self.cut_power(&[self.primary], &[self.primary]);
                 self.boot(&[0, 1]);
-                self.recover(self.primary);
+                self.recover_pair(self.primary);
             }
             PowerCutKind::SecondaryInResync => {
-                self.cut_secondary();
+                self.power_cycle_secondary();
                 self.wait_resync_started();
-                self.cut_power(&[self.secondary()], &[]);
+                self.cut_power(&[self.secondary_index()], &[]);
                 self.restart_secondary();
             }
             PowerCutKind::PrimaryInResync => {
-                self.cut_secondary();
+                self.power_cycle_secondary();
                 self.wait_resync_started();
                 self.cut_power(&[self.primary], &[self.primary]);
                 self.boot(&[self.primary]);
-                self.recover(self.primary);
+                self.recover_pair(self.primary);
             }
             PowerCutKind::BothInResync => {
-                self.cut_primary();
+                self.power_cycle_primary();
                 self.wait_resync_started();
                 self.cut_power(&[0, 1], &[self.primary]);
                 self.boot(&[0, 1]);
-                self.recover(self.primary);
+                self.recover_pair(self.primary);
             }
         }
         self.wait_in_sync();
@@ -217,7 +218,7 @@ impl PowerCutPair {
             }
             _ => Durability::Flushed,
         };
-        let missing = self.quiesce_and_check(required);
+        let missing = self.quiesce_and_find_missing(required);
         assert!(
             missing.is_empty(),
             "after {kind:?}, {required:?} writes are missing:\n{}",
@@ -227,32 +228,32 @@ impl PowerCutPair {
 
     /// The negative control: cuts the power of both machines while their disks ignore flushes.
     /// Returns the number of flushed versions and the writes that are missing.
-    pub fn cut_with_ignored_flushes(&mut self) -> (usize, Vec<String>) {
-        self.sync();
+    pub fn cut_power_with_ignored_flushes(&mut self) -> (usize, Vec<String>) {
+        self.flush_both_disks();
         self.machines
             .iter()
             .for_each(|machine| machine.disk.set_ignores_flushes(true));
         self.start_workload();
-        self.wait_acknowledged(120);
-        self.machines.iter().for_each(Machine::lose_power);
+        self.wait_for_acks(120);
+        self.machines.iter().for_each(Machine::cut_power);
         for machine in &mut self.machines {
             machine.finish_power_cut(CacheLoss::KeepNone, &mut self.rng);
             machine.disk.set_ignores_flushes(false);
         }
-        let flushed = self.record().flushed_count();
+        let flushed = self.lock_record().flushed_count();
         self.boot(&[0, 1]);
-        self.recover(self.primary);
+        self.recover_pair(self.primary);
         self.wait_in_sync();
-        (flushed, self.quiesce_and_check(Durability::Flushed))
+        (flushed, self.quiesce_and_find_missing(Durability::Flushed))
     }
 
     /// Stops both engines in random order and compares the disks a final time.
-    pub fn finish(mut self) {
+    pub fn stop_and_compare_disks(mut self) {
         let mut order = [0, 1];
-        order.rotate_left(self.rng.below(2) as usize);
+        order.rotate_left(self.rng.random_below(2) as usize);
         for n in order {
             self.machines[n].send_command("stop");
-            let code = self.machines[n].wait_engine("the engine's exit", exit_code);
+            let code = self.machines[n].wait_for_engine_output("the engine's exit", find_exit_code);
             assert_eq!(code, 0, "{} did not stop cleanly", self.machines[n].name);
         }
         let missing = self.compare_disks(Durability::Acknowledged);
@@ -263,33 +264,33 @@ impl PowerCutPair {
         );
     }
 
-    fn cut_secondary(&mut self) {
-        let secondary = self.secondary();
+    fn power_cycle_secondary(&mut self) {
+        let secondary = self.secondary_index();
         self.cut_power(&[secondary], &[secondary]);
         self.restart_secondary();
     }
 
     /// Cuts the primary's power, promotes the secondary, and brings the old primary back.
-    fn cut_primary(&mut self) {
+    fn power_cycle_primary(&mut self) {
         self.cut_power(&[self.primary], &[self.primary]);
-        self.primary = self.secondary();
+        self.primary = self.secondary_index();
         // Kill the engine: without a cluster, the state after a clean stop would be unpredictable.
         self.machines[self.primary].kill_engine();
         self.start_primary(self.primary, " --alone");
         self.assert_ready(self.primary);
         self.log("the secondary is now primary");
         self.start_workload();
-        self.wait_some_acks();
+        self.wait_for_random_ack_count();
         self.restart_secondary();
     }
 
     /// Boots the machine that is not primary and starts it as the secondary.
     fn restart_secondary(&mut self) {
-        let secondary = self.secondary();
+        let secondary = self.secondary_index();
         self.boot(&[secondary]);
         // The rebooted machine resets the old connection, which it does not recognise.
-        self.wait_alone();
-        self.wait_some_acks();
+        self.wait_until_degraded();
+        self.wait_for_random_ack_count();
         self.predict_resync_scope();
         self.start_secondary(secondary);
     }
@@ -297,7 +298,7 @@ impl PowerCutPair {
     /// Predicts the scope of the next resync from the disks. If a session was interrupted as it
     /// began, its number may be on only one disk.
     fn predict_resync_scope(&mut self) {
-        let [a, b] = [0, 1].map(|n| self.with_disk(n, |_, root| ResyncState::read(root)));
+        let [a, b] = [0, 1].map(|n| self.with_mounted_disk(n, |_, root| ResyncState::read(root)));
         let reason = a.full_compare_reason(&b);
         let allowed = reason.is_none()
             || reason == Some(FullCompareReason::SessionMismatch) && self.cut_during_resync;
@@ -312,13 +313,14 @@ impl PowerCutPair {
     fn wait_resync_started(&mut self) {
         self.cut_during_resync = true;
         let begun = |lines: &[String]| {
-            last_state(lines)
+            find_last_state(lines)
                 .is_some_and(|(state, _)| state == "SECOND")
                 .then_some(())
         };
-        self.machines[self.secondary()].wait_engine("the start of a resync", begun);
-        let more = self.rng.below(12);
-        self.wait_acknowledged(more);
+        self.machines[self.secondary_index()]
+            .wait_for_engine_output("the start of a resync", begun);
+        let more = self.rng.random_below(12);
+        self.wait_for_acks(more);
     }
 
     /// Cuts the power of `targets`. Then checks that the disks of `up_to_date`, which were in sync
@@ -328,7 +330,7 @@ impl PowerCutPair {
         // instead, so that the cut can fall between a write and its flush.
         let (first, count) = (
             self.rng.pick(targets),
-            self.rng.below(MAX_WRITES_BEFORE_CUT),
+            self.rng.random_below(MAX_WRITES_BEFORE_CUT),
         );
         self.machines[first].disk.stall_after(count);
         let stopped = wait_for(IDLE_TIMEOUT, || {
@@ -337,7 +339,7 @@ impl PowerCutPair {
         if stopped.is_none() {
             self.log("the disk was idle; cutting the power anyway");
         }
-        targets.iter().for_each(|&n| self.machines[n].lose_power());
+        targets.iter().for_each(|&n| self.machines[n].cut_power());
         for &n in targets {
             let loss = self.rng.pick(&[
                 CacheLoss::KeepNone,
@@ -352,8 +354,8 @@ impl PowerCutPair {
             ));
         }
         for &n in up_to_date {
-            let missing = self.with_disk(n, |record, root| {
-                record.find_missing(root, Durability::Flushed)
+            let missing = self.with_mounted_disk(n, |record, root| {
+                record.find_missing_writes(root, Durability::Flushed)
             });
             assert!(
                 missing.is_empty(),
@@ -368,7 +370,7 @@ impl PowerCutPair {
         targets.iter().for_each(|&n| self.machines[n].power_on());
         targets
             .iter()
-            .for_each(|&n| drop(self.machines[n].wait_line(0, "up")));
+            .for_each(|&n| drop(self.machines[n].wait_for_line(0, "up")));
     }
 
     fn start_secondary(&mut self, n: usize) {
@@ -391,7 +393,7 @@ impl PowerCutPair {
 
     fn assert_ready(&self, n: usize) {
         assert_eq!(
-            self.wait_started(n),
+            self.wait_until_ready_or_exited(n),
             None,
             "{} failed to start: {:#?}",
             self.machines[n].name,
@@ -400,26 +402,26 @@ impl PowerCutPair {
     }
 
     /// Waits until an engine is ready. Returns its exit code if it exited instead.
-    fn wait_started(&self, n: usize) -> Option<i32> {
-        self.machines[n].wait_engine("`ready`", |lines| {
-            let exited = exit_code(lines).map(Some);
+    fn wait_until_ready_or_exited(&self, n: usize) -> Option<i32> {
+        self.machines[n].wait_for_engine_output("`ready`", |lines| {
+            let exited = find_exit_code(lines).map(Some);
             exited.or_else(|| is_ready(lines).then_some(None))
         })
     }
 
     /// Recovers when both machines are up and neither is primary. `primary` takes the role, unless
     /// it lost power while the other machine has all writes.
-    fn recover(&mut self, primary: usize) {
+    fn recover_pair(&mut self, primary: usize) {
         self.primary = primary;
         self.predict_resync_scope();
-        let secondary = self.secondary();
-        if exit_code(&self.machines[secondary].engine_output()).is_some()
-            || !has_engine(&self.machines[secondary])
+        let secondary = self.secondary_index();
+        if find_exit_code(&self.machines[secondary].engine_output()).is_some()
+            || !has_engine_output(&self.machines[secondary])
         {
             self.start_secondary(secondary);
         }
         self.start_primary(primary, "");
-        if let Some(code) = self.wait_started(primary) {
+        if let Some(code) = self.wait_until_ready_or_exited(primary) {
             let output = self.machines[primary].engine_output();
             let reason = output
                 .iter()
@@ -439,22 +441,23 @@ impl PowerCutPair {
     }
 
     fn wait_in_sync(&self) {
-        for (n, expected) in [(self.secondary(), "SECOND"), (self.primary, "PRIM")] {
+        for (n, expected) in [(self.secondary_index(), "SECOND"), (self.primary, "PRIM")] {
             let is_expected = |lines: &[String]| {
-                last_state(lines)
+                find_last_state(lines)
                     .is_some_and(|(state, data)| state == expected && data == "uptodate")
             };
-            self.machines[n].wait_engine(expected, |lines| is_expected(lines).then_some(()));
+            self.machines[n]
+                .wait_for_engine_output(expected, |lines| is_expected(lines).then_some(()));
         }
     }
 
-    fn wait_alone(&self) {
+    fn wait_until_degraded(&self) {
         let alone = |lines: &[String]| {
-            last_state(lines)
+            find_last_state(lines)
                 .is_some_and(|(state, _)| state == "ALONE")
                 .then_some(())
         };
-        self.machines[self.primary].wait_engine("ALONE", alone);
+        self.machines[self.primary].wait_for_engine_output("ALONE", alone);
     }
 
     /// Asserts, from the primary's status and log, that the last resync compared everything if and
@@ -479,32 +482,32 @@ impl PowerCutPair {
     fn start_workload(&mut self) {
         self.ledger += 1;
         let stamp = {
-            let mut record = self.record();
+            let mut record = self.lock_record();
             record.begin_ledger(self.ledger);
-            record.highest_stamp()
+            record.highest_cold_version()
         };
         let line = format!("work {} {stamp} {}", self.ledger, self.rng.next_u64());
         self.machines[self.primary].send_command(&line);
     }
 
-    fn wait_some_acks(&mut self) {
-        let more = 1 + self.rng.below(60);
-        self.wait_acknowledged(more);
+    fn wait_for_random_ack_count(&mut self) {
+        let more = 1 + self.rng.random_below(60);
+        self.wait_for_acks(more);
     }
 
     /// Waits for `more` further acknowledgements.
-    fn wait_acknowledged(&self, more: u64) {
-        let expected = self.record().acknowledged() + more;
-        let done = || self.record().acknowledged() >= expected;
+    fn wait_for_acks(&self, more: u64) {
+        let expected = self.lock_record().acknowledged_count() + more;
+        let done = || self.lock_record().acknowledged_count() >= expected;
         self.machines[self.primary].wait_until(&format!("{more} acknowledgements"), done);
     }
 
     /// Flushes everything to both disks.
-    fn sync(&self) {
+    fn flush_both_disks(&self) {
         let primary = &self.machines[self.primary];
         let mark = primary.line_count();
         primary.send_command("run sync pair --json --timeout 170s");
-        let ran = primary.wait_line(mark, "ran");
+        let ran = primary.wait_for_line(mark, "ran");
         assert!(
             ran.starts_with("0 ") && ran.contains("\"synced\":true"),
             "sync: {ran}"
@@ -513,14 +516,14 @@ impl PowerCutPair {
 
     /// Stops the workload, flushes everything and inspects the disks. Returns the required writes
     /// that are missing.
-    fn quiesce_and_check(&mut self, required: Durability) -> Vec<String> {
+    fn quiesce_and_find_missing(&mut self, required: Durability) -> Vec<String> {
         let primary = &self.machines[self.primary];
         let mark = primary.line_count();
         primary.send_command("rest");
-        primary.wait_line(mark, "rested");
-        self.sync();
+        primary.wait_for_line(mark, "rested");
+        self.flush_both_disks();
         let missing = self.compare_disks(required);
-        let acknowledged = self.record().acknowledged();
+        let acknowledged = self.lock_record().acknowledged_count();
         self.log(&format!(
             "disks are equal; {acknowledged} writes acknowledged so far"
         ));
@@ -530,31 +533,31 @@ impl PowerCutPair {
     /// Asserts that the durable content of both disks is equal, and returns the required writes
     /// that are missing.
     fn compare_disks(&mut self, required: Durability) -> Vec<String> {
-        let [a, b] = [0, 1].map(|n| self.mount_copy(n));
+        let [a, b] = [0, 1].map(|n| self.mount_disk_image(n));
         let ignore = Ignore {
             mtime: false,
             holes: true,
         };
-        let found = differences(&self.data_dir(0, &a), &self.data_dir(1, &b), &ignore);
+        let found = list_tree_differences(&self.data_dir(0, &a), &self.data_dir(1, &b), &ignore);
         assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
         let root = self.data_dir(0, &a);
-        let missing = self.record().find_missing(&root, required);
-        self.record().set_baseline(&root);
+        let missing = self.lock_record().find_missing_writes(&root, required);
+        self.lock_record().set_baseline(&root);
         [(0, a), (1, b)]
             .into_iter()
             .for_each(|(n, mount_point)| self.unmount(n, &mount_point));
         missing
     }
 
-    fn with_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
-        let mount_point = self.mount_copy(n);
-        let result = inspect(&self.record(), &self.data_dir(n, &mount_point));
+    fn with_mounted_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
+        let mount_point = self.mount_disk_image(n);
+        let result = inspect(&self.lock_record(), &self.data_dir(n, &mount_point));
         self.unmount(n, &mount_point);
         result
     }
 
     /// Saves the durable content of a disk to an image and mounts it with the host's kernel.
-    fn mount_copy(&self, n: usize) -> PathBuf {
+    fn mount_disk_image(&self, n: usize) -> PathBuf {
         let mount_point = self.dir.join(format!("look{n}"));
         fs::create_dir_all(&mount_point).expect("create a mount point");
         let image = mount_point.with_extension("img");
@@ -573,7 +576,7 @@ impl PowerCutPair {
     }
 
     fn data_dir(&self, n: usize, mount_point: &Path) -> PathBuf {
-        self.machines[n].host.view(mount_point).join(
+        self.machines[n].host.external_path(mount_point).join(
             Path::new(DATA_DIR)
                 .file_name()
                 .expect("the path has a file name"),
@@ -588,7 +591,7 @@ impl PowerCutPair {
     }
 }
 
-fn has_engine(machine: &Machine) -> bool {
+fn has_engine_output(machine: &Machine) -> bool {
     machine
         .engine_output()
         .iter()

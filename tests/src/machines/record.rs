@@ -6,9 +6,12 @@
 //! registers of the current ledger. `c FILE BLOCK` is a block of a cold file; these files exist
 //! before the first start and are occasionally modified in place.
 
-use super::guest_agent::{BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, cold_block, cold_path};
+use super::guest_agent::{
+    BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, build_cold_block, cold_file_path,
+};
 use crate::ledger::{
-    Flushed, Observed, Op, OpHistory, Register, SLOTS, check_final, check_flushed, read_all,
+    Flushed, Observed, Op, OpHistory, Register, SLOTS, check_final_state,
+    check_flushed_operations_present, read_all_registers,
 };
 use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt;
@@ -24,7 +27,7 @@ pub enum Durability {
 }
 
 /// Formats a register as a key of the line protocol.
-pub fn register_key(register: Register) -> String {
+pub fn format_register_key(register: Register) -> String {
     match register {
         Register::Slot(thread, n) => format!("s {thread} {n}"),
         Register::Log(thread) => format!("l {thread} 0"),
@@ -66,12 +69,12 @@ impl WriteRecord {
     }
 
     /// Returns the number of operations acknowledged so far.
-    pub fn acknowledged(&self) -> u64 {
+    pub fn acknowledged_count(&self) -> u64 {
         self.acknowledged
     }
 
     /// Returns the highest version issued for any cold block.
-    pub fn highest_stamp(&self) -> u64 {
+    pub fn highest_cold_version(&self) -> u64 {
         self.cold
             .values()
             .map(|block| block.issued)
@@ -120,7 +123,7 @@ impl WriteRecord {
             .get_mut(version as usize - 1)?
             .acknowledged = self.logical_clock;
         if flag == "flushed" {
-            ledger.flush(register, version);
+            ledger.record_flush(register, version);
         }
         Some(())
     }
@@ -141,10 +144,10 @@ impl WriteRecord {
     }
 
     /// Returns one line for each required write that is missing from the tree at `root`.
-    pub fn find_missing(&self, root: &Path, required: Durability) -> Vec<String> {
-        let mut missing = self.find_missing_cold(root, required);
+    pub fn find_missing_writes(&self, root: &Path, required: Durability) -> Vec<String> {
+        let mut missing = self.find_missing_cold_writes(root, required);
         for (number, ledger) in &self.ledgers {
-            let observed = read_all(&root.join(format!("ledger{number}")), THREADS);
+            let observed = read_all_registers(&root.join(format!("ledger{number}")), THREADS);
             if let Some(final_state) = &ledger.final_state {
                 let changed = final_state
                     .iter()
@@ -156,8 +159,10 @@ impl WriteRecord {
                 continue;
             }
             let result = match required {
-                Durability::Acknowledged => check_final(&ledger.history, &observed),
-                Durability::Flushed => check_flushed(&ledger.history, &ledger.flushed, &observed),
+                Durability::Acknowledged => check_final_state(&ledger.history, &observed),
+                Durability::Flushed => {
+                    check_flushed_operations_present(&ledger.history, &ledger.flushed, &observed)
+                }
             };
             missing.extend(
                 result
@@ -170,7 +175,7 @@ impl WriteRecord {
         missing
     }
 
-    fn find_missing_cold(&self, root: &Path, required: Durability) -> Vec<String> {
+    fn find_missing_cold_writes(&self, root: &Path, required: Durability) -> Vec<String> {
         let mut missing = Vec::new();
         for (&(file, n), block) in &self.cold {
             let min_version = if required == Durability::Acknowledged {
@@ -178,7 +183,7 @@ impl WriteRecord {
             } else {
                 block.flushed
             };
-            let observed = read_cold(root, file, n);
+            let observed = read_cold_block_version(root, file, n);
             if !observed.is_some_and(|version| (min_version..=block.issued).contains(&version)) {
                 missing.push(format!(
                     "block {n} of cold file {file} is at {observed:?}, {required:?} \
@@ -205,12 +210,12 @@ impl WriteRecord {
     /// that later checks require.
     pub fn set_baseline(&mut self, root: &Path) {
         for (number, ledger) in &mut self.ledgers {
-            ledger
-                .final_state
-                .get_or_insert_with(|| read_all(&root.join(format!("ledger{number}")), THREADS));
+            ledger.final_state.get_or_insert_with(|| {
+                read_all_registers(&root.join(format!("ledger{number}")), THREADS)
+            });
         }
         for (&(file, n), block) in &mut self.cold {
-            let version = read_cold(root, file, n).unwrap_or(0);
+            let version = read_cold_block_version(root, file, n).unwrap_or(0);
             (block.acknowledged, block.flushed) = (version, version);
         }
     }
@@ -219,7 +224,7 @@ impl WriteRecord {
 impl LedgerRecord {
     /// Records a flush. Flushing a slot file covers all of its slots, because each thread has only
     /// one operation in flight.
-    fn flush(&mut self, register: Register, version: u64) {
+    fn record_flush(&mut self, register: Register, version: u64) {
         self.flushed.insert(register, version);
         let Register::Slot(thread, _) = register else {
             return;
@@ -234,9 +239,9 @@ impl LedgerRecord {
 }
 
 /// Reads the version of a cold block. Returns `None` if the block is torn or unreadable.
-fn read_cold(root: &Path, file: u64, n: u64) -> Option<u64> {
+fn read_cold_block_version(root: &Path, file: u64, n: u64) -> Option<u64> {
     let mut bytes = vec![0; BLOCK_SIZE];
-    std::fs::File::open(cold_path(root, file))
+    std::fs::File::open(cold_file_path(root, file))
         .ok()?
         .read_exact_at(&mut bytes, n * BLOCK_SIZE as u64)
         .ok()?;
@@ -246,7 +251,7 @@ fn read_cold(root: &Path, file: u64, n: u64) -> Option<u64> {
         .nth(2)?
         .parse()
         .ok()?;
-    (cold_block(file, n, version) == bytes).then_some(version)
+    (build_cold_block(file, n, version) == bytes).then_some(version)
 }
 
 /// Creates the cold files in `root`, at version 0.
@@ -254,8 +259,8 @@ pub fn create_cold_files(root: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(root.join("cold"))?;
     (0..COLD_FILES).try_for_each(|file| {
         let content: Vec<u8> = (0..BLOCKS_PER_FILE)
-            .flat_map(|n| cold_block(file, n, 0))
+            .flat_map(|n| build_cold_block(file, n, 0))
             .collect();
-        std::fs::write(cold_path(root, file), content)
+        std::fs::write(cold_file_path(root, file), content)
     })
 }

@@ -16,7 +16,7 @@ const PAGE: usize = 4096;
 
 /// Reads operations from standard input until it ends, and writes the reply to each on standard
 /// output.
-pub fn serve() {
+pub fn serve_operations() {
     let mut actor = Actor::default();
     let mut out = std::io::stdout().lock();
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -24,7 +24,7 @@ pub fn serve() {
         let result = actor.execute(&op).map_err(Errno::raw_os_error);
         let stat_after = op.path().map_or_else(String::new, |path| {
             match fs::statat(CWD, path, AtFlags::SYMLINK_NOFOLLOW) {
-                Ok(stat) => describe(&stat),
+                Ok(stat) => describe_stat(&stat),
                 Err(e) => format!("errno {}", e.raw_os_error()),
             }
         });
@@ -46,20 +46,20 @@ type OpResult = Result<String, Errno>;
 impl Actor {
     fn execute(&mut self, op: &Op) -> OpResult {
         match op {
-            Op::Enter { dir } => empty_result(rustix::process::chdir(dir.as_str())),
+            Op::Enter { dir } => to_op_result(rustix::process::chdir(dir.as_str())),
             Op::Umask { mode } => Ok(format!(
                 "{:o}",
                 rustix::process::umask(Mode::from_raw_mode(*mode))
             )),
             Op::StatFs => fs::statvfs(".").map(|s| format!("{} {}", s.f_bsize, s.f_namemax)),
-            Op::Open { .. } | Op::Close { .. } => self.open_close(op),
+            Op::Open { .. } | Op::Close { .. } => self.execute_open_or_close(op),
             Op::LinkOpen {
                 slot,
                 to,
                 through_proc,
             } => {
-                let fd = self.fd(*slot)?;
-                empty_result(if *through_proc {
+                let fd = self.slot_descriptor(*slot)?;
+                to_op_result(if *through_proc {
                     let from = format!("/proc/self/fd/{}", fd.as_raw_fd());
                     fs::linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)
                 } else {
@@ -75,7 +75,7 @@ impl Actor {
         }
     }
 
-    fn open_close(&mut self, op: &Op) -> OpResult {
+    fn execute_open_or_close(&mut self, op: &Op) -> OpResult {
         match op {
             Op::Open {
                 slot,
@@ -98,7 +98,7 @@ impl Actor {
         Ok(String::new())
     }
 
-    fn fd(&self, slot: u8) -> Result<&OwnedFd, Errno> {
+    fn slot_descriptor(&self, slot: u8) -> Result<&OwnedFd, Errno> {
         self.open.get(&slot).map(|(fd, _)| fd).ok_or(Errno::BADF)
     }
 
@@ -121,15 +121,20 @@ impl Actor {
                 byte,
             } => {
                 let (offset, length) = self.align_if_direct(slot, offset, length);
-                with_buffer(length, byte, |bytes| {
-                    io::pwrite(self.fd(slot)?, bytes, offset)
+                with_aligned_buffer(length, byte, |bytes| {
+                    io::pwrite(self.slot_descriptor(slot)?, bytes, offset)
                 })
                 .map(|n| n.to_string())
             }
             Op::Append { slot, length, byte } => {
                 let (_, length) = self.align_if_direct(slot, 0, length);
-                let n = with_buffer(length, byte, |bytes| io::write(self.fd(slot)?, bytes))?;
-                Ok(format!("{n} to {:?}", fs::tell(self.fd(slot)?)))
+                let n = with_aligned_buffer(length, byte, |bytes| {
+                    io::write(self.slot_descriptor(slot)?, bytes)
+                })?;
+                Ok(format!(
+                    "{n} to {:?}",
+                    fs::tell(self.slot_descriptor(slot)?)
+                ))
             }
             Op::Read {
                 slot,
@@ -137,14 +142,15 @@ impl Actor {
                 length,
             } => {
                 let (offset, length) = self.align_if_direct(slot, offset, length);
-                with_buffer(length, 0, |bytes| {
-                    io::pread(self.fd(slot)?, &mut *bytes, offset).map(|n| digest(&bytes[..n]))
+                with_aligned_buffer(length, 0, |bytes| {
+                    io::pread(self.slot_descriptor(slot)?, &mut *bytes, offset)
+                        .map(|n| format_digest(&bytes[..n]))
                 })
             }
             Op::Seek { slot, offset, hole } => {
                 // A directory has no holes. Its offsets are cookies specific to the file system,
                 // and on a FUSE mount the kernel handles the call itself (docs/semantics.md).
-                if FileType::from_raw_mode(fs::fstat(self.fd(slot)?)?.st_mode)
+                if FileType::from_raw_mode(fs::fstat(self.slot_descriptor(slot)?)?.st_mode)
                     == FileType::Directory
                 {
                     return Err(Errno::ISDIR);
@@ -154,16 +160,18 @@ impl Actor {
                 } else {
                     SeekFrom::Data(offset)
                 };
-                fs::seek(self.fd(slot)?, to).map(|at| at.to_string())
+                fs::seek(self.slot_descriptor(slot)?, to).map(|at| at.to_string())
             }
-            Op::Resize { slot, size } => empty_result(fs::ftruncate(self.fd(slot)?, size)),
+            Op::Resize { slot, size } => {
+                to_op_result(fs::ftruncate(self.slot_descriptor(slot)?, size))
+            }
             Op::Allocate {
                 slot,
                 mode,
                 offset,
                 length,
-            } => empty_result(fs::fallocate(
-                self.fd(slot)?,
+            } => to_op_result(fs::fallocate(
+                self.slot_descriptor(slot)?,
                 FallocateFlags::from_bits_retain(mode),
                 offset,
                 length,
@@ -171,11 +179,11 @@ impl Actor {
             Op::Sync {
                 slot,
                 data_only: true,
-            } => empty_result(fs::fdatasync(self.fd(slot)?)),
+            } => to_op_result(fs::fdatasync(self.slot_descriptor(slot)?)),
             Op::Sync {
                 slot,
                 data_only: false,
-            } => empty_result(fs::fsync(self.fd(slot)?)),
+            } => to_op_result(fs::fsync(self.slot_descriptor(slot)?)),
             Op::CopyRange {
                 from,
                 to,
@@ -183,7 +191,7 @@ impl Actor {
                 mut to_offset,
                 length,
             } => {
-                let (from, to) = (self.fd(from)?, self.fd(to)?);
+                let (from, to) = (self.slot_descriptor(from)?, self.slot_descriptor(to)?);
                 // Direct I/O needs aligned ranges here too, and FUSE does not report how the files
                 // of a copy were opened.
                 if [from, to]
@@ -205,35 +213,40 @@ impl Actor {
                 slot,
                 exclusive,
                 unlock,
-            } => empty_result(fs::flock(self.fd(slot)?, lock_operation(exclusive, unlock))),
+            } => to_op_result(fs::flock(
+                self.slot_descriptor(slot)?,
+                to_flock_operation(exclusive, unlock),
+            )),
             Op::Lock {
                 slot,
                 exclusive,
                 unlock,
-            } => empty_result(fs::fcntl_lock(
-                self.fd(slot)?,
-                lock_operation(exclusive, unlock),
+            } => to_op_result(fs::fcntl_lock(
+                self.slot_descriptor(slot)?,
+                to_flock_operation(exclusive, unlock),
             )),
-            Op::StatOpen { slot } => fs::fstat(self.fd(slot)?).map(|stat| describe(&stat)),
+            Op::StatOpen { slot } => {
+                fs::fstat(self.slot_descriptor(slot)?).map(|stat| describe_stat(&stat))
+            }
             Op::Flags { slot, nodump } => {
-                let flags = fs::ioctl_getflags(self.fd(slot)?)?;
+                let flags = fs::ioctl_getflags(self.slot_descriptor(slot)?)?;
                 let flags = if nodump {
                     flags | IFlags::NODUMP
                 } else {
                     flags - IFlags::NODUMP
                 };
-                empty_result(fs::ioctl_setflags(self.fd(slot)?, flags))
+                to_op_result(fs::ioctl_setflags(self.slot_descriptor(slot)?, flags))
             }
             _ => unreachable!("dispatched by the caller"),
         }
     }
 }
 
-fn empty_result(result: Result<(), Errno>) -> OpResult {
+fn to_op_result(result: Result<(), Errno>) -> OpResult {
     result.map(|()| String::new())
 }
 
-fn lock_operation(exclusive: bool, unlock: bool) -> FlockOperation {
+fn to_flock_operation(exclusive: bool, unlock: bool) -> FlockOperation {
     match (unlock, exclusive) {
         (true, _) => FlockOperation::NonBlockingUnlock,
         (false, true) => FlockOperation::NonBlockingLockExclusive,
@@ -242,7 +255,7 @@ fn lock_operation(exclusive: bool, unlock: bool) -> FlockOperation {
 }
 
 /// Calls `act` with a page-aligned buffer filled with `byte`.
-fn with_buffer<T>(
+fn with_aligned_buffer<T>(
     length: usize,
     byte: u8,
     act: impl FnOnce(&mut [u8]) -> Result<T, Errno>,
@@ -253,14 +266,14 @@ fn with_buffer<T>(
 }
 
 /// Returns a short digest of `bytes` (FNV-1a).
-fn digest(bytes: &[u8]) -> String {
+fn format_digest(bytes: &[u8]) -> String {
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325_u64, |h, &b| {
         (h ^ u64::from(b)).wrapping_mul(0x100_0000_01b3)
     });
     format!("{} bytes {hash:016x}", bytes.len())
 }
 
-fn describe(stat: &Stat) -> String {
+fn describe_stat(stat: &Stat) -> String {
     let directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
     let size = if directory { 0 } else { stat.st_size };
     // Times taken from the clock differ between the two directories, so report only the small ones
@@ -278,7 +291,7 @@ fn describe(stat: &Stat) -> String {
 
 fn modify_path(op: &Op) -> OpResult {
     let nofollow = AtFlags::SYMLINK_NOFOLLOW;
-    empty_result(match op {
+    to_op_result(match op {
         Op::Truncate { path, size } => return truncate(path, *size),
         Op::Map {
             path,
@@ -375,7 +388,7 @@ fn truncate(path: &str, size: u64) -> OpResult {
         OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC,
         Mode::empty(),
     )?;
-    empty_result(fs::ftruncate(file, size))
+    to_op_result(fs::ftruncate(file, size))
 }
 
 fn write_through_mapping(path: &str, offset: u64, length: u64, byte: u8) -> OpResult {
@@ -408,9 +421,9 @@ fn inspect_path(op: &Op) -> OpResult {
             fs::readlinkat(CWD, path.as_str(), Vec::new()).map(|t| format!("{t:?}"))
         }
         Op::Stat { path } => {
-            fs::statat(CWD, path.as_str(), AtFlags::empty()).map(|stat| describe(&stat))
+            fs::statat(CWD, path.as_str(), AtFlags::empty()).map(|stat| describe_stat(&stat))
         }
-        Op::Access { path, mode } => empty_result(fs::accessat(
+        Op::Access { path, mode } => to_op_result(fs::accessat(
             CWD,
             path.as_str(),
             Access::from_bits_retain(*mode),

@@ -1,12 +1,12 @@
-//! Controls for the model test: two plain directories agree, and a file system with different
-//! behaviour is detected.
+//! Positive and negative controls for the model test: two ordinary directories agree, and a file
+//! system with different behaviour is detected.
 
 #![allow(clippy::unwrap_used)] // tests may panic on failure
 
-use super::{Launch, Side, assert_equivalent, describe_divergence, generate};
-use crate::lab::{Lab, hand};
-use crate::rng::{Rng, seed};
-use crate::tree::{Ignore, differences};
+use super::{Launch, Side, assert_equivalent, describe_divergence, generate_ops};
+use crate::lab::{Lab, helper_binary};
+use crate::rng::{Rng, choose_and_print_seed};
+use crate::tree::{Ignore, list_tree_differences};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -22,20 +22,20 @@ fn start_fresh_sides(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
     })
 }
 
-fn world_readable_helper(lab: &Lab) -> PathBuf {
+fn copy_helper_for_all_users(lab: &Lab) -> PathBuf {
     let copy = lab.dir.join("hand");
-    fs::copy(hand(), &copy).unwrap();
+    fs::copy(helper_binary(), &copy).unwrap();
     copy
 }
 
 #[test]
-fn two_plain_directories_agree() {
+fn two_ordinary_directories_behave_identically() {
     testbed::require_root();
     let lab = Lab::new("model-plain");
-    let hand = world_readable_helper(&lab);
+    let hand = copy_helper_for_all_users(&lab);
     let roots = [lab.dir.join("one"), lab.dir.join("two")];
     roots.iter().for_each(|root| fs::create_dir(root).unwrap());
-    let ops = generate(&mut Rng::new(seed("model")), 3000);
+    let ops = generate_ops(&mut Rng::new(choose_and_print_seed("model")), 3000);
     let mut n = 0;
     assert_equivalent(&ops, || {
         start_fresh_sides([&roots[0], &roots[1]], &hand, &mut n)
@@ -44,7 +44,10 @@ fn two_plain_directories_agree() {
         mtime: true,
         ..Ignore::default()
     };
-    assert_eq!(differences(&roots[0], &roots[1], &ignore), [""; 0]);
+    assert_eq!(
+        list_tree_differences(&roots[0], &roots[1], &ignore),
+        [""; 0]
+    );
     let names = fs::read_dir(roots[0].join("run1")).unwrap().count();
     assert!(names > 1, "the operations created no files");
 }
@@ -53,13 +56,13 @@ fn two_plain_directories_agree() {
 fn different_file_system_is_detected() {
     testbed::require_root();
     let lab = Lab::new("model-control");
-    let hand = world_readable_helper(&lab);
+    let hand = copy_helper_for_all_users(&lab);
     let plain = lab.dir.join("plain");
     fs::create_dir(&plain).unwrap();
     // tmpfs lacks some operations that ext4 supports, so the two must disagree.
     let memory = PathBuf::from(format!("/dev/shm/understudy-{}", std::process::id()));
     fs::create_dir_all(&memory).unwrap();
-    let ops = generate(&mut Rng::new(1), 3000);
+    let ops = generate_ops(&mut Rng::new(1), 3000);
     let mut n = 0;
     let found = describe_divergence(&ops, || start_fresh_sides([&plain, &memory], &hand, &mut n));
     fs::remove_dir_all(&memory).unwrap();

@@ -12,7 +12,7 @@ const TYPICAL_MAX_SIZE: u64 = 200_000;
 const DESCRIPTOR_SLOTS: u64 = 5;
 
 /// Returns a fixed setup followed by `count` random operations, each with the index of its user.
-pub fn generate(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
+pub fn generate_ops(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
     let mut ops = vec![
         (0, Op::Umask { mode: 0o022 }),
         (
@@ -54,11 +54,11 @@ pub fn generate(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
         ),
     ];
     ops.extend((0..count).map(|_| {
-        // Run at least half as root, so that not everything is denied.
+        // Run at least half of the operations as root, so that not everything is denied.
         let user = if rng.one_in(2) {
             0
         } else {
-            rng.below(USERS.len() as u64) as usize
+            rng.random_below(USERS.len() as u64) as usize
         };
         (user, random_op(rng))
     }));
@@ -67,7 +67,7 @@ pub fn generate(rng: &mut Rng, count: usize) -> Vec<(usize, Op)> {
 
 fn random_path(rng: &mut Rng) -> String {
     let name = rng.pick(&["a", "b", "c", "e"]);
-    match rng.below(10) {
+    match rng.random_below(10) {
         0..=2 => name.to_owned(),
         3 | 4 => format!("d/{name}"),
         5 | 6 => format!("g/{name}"),
@@ -80,11 +80,11 @@ fn random_path(rng: &mut Rng) -> String {
 }
 
 fn random_op(rng: &mut Rng) -> Op {
-    match rng.below(100) {
+    match rng.random_below(100) {
         0..=11 => random_open(rng),
         12..=14 => random_tmpfile(rng),
         15..=18 => Op::LinkOpen {
-            slot: rng.below(DESCRIPTOR_SLOTS) as u8,
+            slot: rng.random_below(DESCRIPTOR_SLOTS) as u8,
             to: random_path(rng),
             through_proc: rng.one_in(2),
         },
@@ -96,7 +96,7 @@ fn random_op(rng: &mut Rng) -> Op {
 }
 
 fn random_open(rng: &mut Rng) -> Op {
-    let slot = rng.below(DESCRIPTOR_SLOTS) as u8;
+    let slot = rng.random_below(DESCRIPTOR_SLOTS) as u8;
     if rng.one_in(5) {
         return Op::Close { slot };
     }
@@ -117,7 +117,7 @@ fn random_open(rng: &mut Rng) -> Op {
         }
     }
     if !flags.contains(OFlags::CREATE) {
-        // Its meaning is undefined without `O_CREAT`.
+        // The meaning of `O_EXCL` is undefined without `O_CREAT`.
         flags -= OFlags::EXCL;
     }
     Op::Open {
@@ -136,7 +136,7 @@ fn random_tmpfile(rng: &mut Rng) -> Op {
         OFlags::EXCL,
     ]);
     Op::Open {
-        slot: rng.below(DESCRIPTOR_SLOTS) as u8,
+        slot: rng.random_below(DESCRIPTOR_SLOTS) as u8,
         path: rng.pick(&[".", "d", "g", "g/a"]).into(),
         flags: (OFlags::TMPFILE | OFlags::RDWR | extra).bits(),
         mode: random_mode(rng),
@@ -150,20 +150,20 @@ fn random_mode(rng: &mut Rng) -> u32 {
 }
 
 fn random_descriptor_op(rng: &mut Rng) -> Op {
-    let slot = rng.below(DESCRIPTOR_SLOTS) as u8;
+    let slot = rng.random_below(DESCRIPTOR_SLOTS) as u8;
     let offset = if rng.one_in(2) {
-        rng.below(TYPICAL_MAX_SIZE / 4096) * 4096
+        rng.random_below(TYPICAL_MAX_SIZE / 4096) * 4096
     } else {
-        rng.below(TYPICAL_MAX_SIZE)
+        rng.random_below(TYPICAL_MAX_SIZE)
     };
     let length = if rng.one_in(2) {
-        4096 * (1 + rng.below(8))
+        4096 * (1 + rng.random_below(8))
     } else {
-        1 + rng.below(40_000)
+        1 + rng.random_below(40_000)
     } as usize;
-    let byte = 1 + rng.below(255) as u8;
+    let byte = 1 + rng.random_below(255) as u8;
     let (exclusive, unlock) = (rng.one_in(2), rng.one_in(2));
-    match rng.below(18) {
+    match rng.random_below(18) {
         0..=4 => Op::Write {
             slot,
             offset,
@@ -183,7 +183,7 @@ fn random_descriptor_op(rng: &mut Rng) -> Op {
         },
         11 => Op::Resize {
             slot,
-            size: rng.below(TYPICAL_MAX_SIZE),
+            size: rng.random_below(TYPICAL_MAX_SIZE),
         },
         12 => random_allocate(rng, slot, offset, length as u64),
         13 => Op::Sync {
@@ -192,9 +192,9 @@ fn random_descriptor_op(rng: &mut Rng) -> Op {
         },
         14 => Op::CopyRange {
             from: slot,
-            to: rng.below(DESCRIPTOR_SLOTS) as u8,
+            to: rng.random_below(DESCRIPTOR_SLOTS) as u8,
             from_offset: offset,
-            to_offset: rng.below(TYPICAL_MAX_SIZE),
+            to_offset: rng.random_below(TYPICAL_MAX_SIZE),
             length,
         },
         15 => Op::Flock {
@@ -237,7 +237,7 @@ fn random_allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
 
 fn random_namespace_op(rng: &mut Rng) -> Op {
     let (one, two) = (random_path(rng), random_path(rng));
-    match rng.below(16) {
+    match rng.random_below(16) {
         0..=3 => {
             let flags = rng.pick(&[
                 RenameFlags::empty(),
@@ -264,13 +264,13 @@ fn random_namespace_op(rng: &mut Rng) -> Op {
         12 => Op::Rmdir { path: one },
         13 => Op::Truncate {
             path: one,
-            size: rng.below(TYPICAL_MAX_SIZE),
+            size: rng.random_below(TYPICAL_MAX_SIZE),
         },
         14 => Op::Map {
             path: one,
-            offset: rng.below(16) * 4096,
-            length: 1 + rng.below(9000),
-            byte: 1 + rng.below(255) as u8,
+            offset: rng.random_below(16) * 4096,
+            length: 1 + rng.random_below(9000),
+            byte: 1 + rng.random_below(255) as u8,
         },
         _ => {
             let kind = rng.pick(&[
@@ -290,7 +290,7 @@ fn random_namespace_op(rng: &mut Rng) -> Op {
 
 fn random_attribute_op(rng: &mut Rng) -> Op {
     let path = random_path(rng);
-    match rng.below(12) {
+    match rng.random_below(12) {
         0..=2 => Op::Chmod {
             path,
             mode: random_mode(rng),
@@ -305,7 +305,10 @@ fn random_attribute_op(rng: &mut Rng) -> Op {
             }
         }
         5 => {
-            let at = Time::At(rng.below(1_000_000) as i64, rng.below(1_000_000_000) as i64);
+            let at = Time::At(
+                rng.random_below(1_000_000) as i64,
+                rng.random_below(1_000_000_000) as i64,
+            );
             Op::Times {
                 path,
                 modified: rng.pick(&[at, at, Time::Now, Time::Omit]),
@@ -318,7 +321,7 @@ fn random_attribute_op(rng: &mut Rng) -> Op {
                 XattrFlags::CREATE,
                 XattrFlags::REPLACE,
             ]);
-            let value = vec![rng.below(256) as u8; rng.pick(&[0, 1, 30, 300])];
+            let value = vec![rng.random_below(256) as u8; rng.pick(&[0, 1, 30, 300])];
             Op::SetXattr {
                 path,
                 name: random_xattr_name(rng),
@@ -358,7 +361,7 @@ fn random_xattr_name(rng: &mut Rng) -> String {
 
 /// Returns a random ACL in the kernel's format: version 2, then (tag, permissions, ID) entries.
 fn random_acl(rng: &mut Rng) -> Vec<u8> {
-    let mut permissions = || rng.below(8) as u16;
+    let mut permissions = || rng.random_below(8) as u16;
     let none = u32::MAX;
     let (user, group) = ((2, permissions(), 1001), (8, permissions(), 2000));
     let base = [
@@ -386,7 +389,7 @@ fn random_acl(rng: &mut Rng) -> Vec<u8> {
 
 fn random_query(rng: &mut Rng) -> Op {
     let path = random_path(rng);
-    match rng.below(8) {
+    match rng.random_below(8) {
         0 | 1 => Op::Stat { path },
         2 => Op::List {
             path: rng.pick(&["d", "g", "d/a", "."]).to_owned(),
@@ -399,7 +402,7 @@ fn random_query(rng: &mut Rng) -> Op {
         5 => Op::ReadLink { path },
         6 => Op::Access {
             path,
-            mode: rng.below(8) as u32,
+            mode: rng.random_below(8) as u32,
         },
         _ => Op::StatFs,
     }

@@ -4,7 +4,7 @@
 const MAX_ATTEMPTS: usize = 150;
 
 /// Returns a short subsequence of `ops` that still fails. The last operation is always kept.
-pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+pub fn shrink_failing_sequence<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
     let mut ops = ops.to_vec();
     let mut attempts = MAX_ATTEMPTS;
     let mut chunk = ops.len() / 2;
@@ -34,7 +34,7 @@ pub fn shrink<T: Clone>(ops: &[T], mut fails: impl FnMut(&[T]) -> bool) -> Vec<T
 #[test]
 fn shrinking_removes_irrelevant_operations() {
     let ops: Vec<u32> = (0..100).collect();
-    let short = shrink(&ops, |ops| {
+    let short = shrink_failing_sequence(&ops, |ops| {
         ops.contains(&17) && ops.contains(&60) && ops.last() == Some(&99)
     });
     assert_eq!(short, [17, 60, 99]);

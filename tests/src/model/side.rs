@@ -79,7 +79,7 @@ impl Side {
                 ops,
                 replies,
             };
-            let entered = actor.run(&Op::Enter { dir: dir.clone() });
+            let entered = actor.execute_op(&Op::Enter { dir: dir.clone() });
             assert!(
                 entered.result.is_ok(),
                 "user {} cannot enter {dir}: {entered:?}",
@@ -93,13 +93,13 @@ impl Side {
     }
 
     /// Executes one operation as the given user.
-    pub fn run(&mut self, user: usize, op: &Op) -> Reply {
-        self.actors[user].run(op)
+    pub fn execute_op(&mut self, user: usize, op: &Op) -> Reply {
+        self.actors[user].execute_op(op)
     }
 }
 
 impl Actor {
-    fn run(&mut self, op: &Op) -> Reply {
+    fn execute_op(&mut self, op: &Op) -> Reply {
         let line = serde_json::to_string(op).expect("an operation always encodes as JSON");
         let ops = self.ops.as_mut().expect("open until dropped");
         writeln!(ops, "{line}").unwrap_or_else(|e| panic!("the actor exited before {op:?}: {e}"));
@@ -113,7 +113,7 @@ impl Actor {
 
 impl Drop for Actor {
     fn drop(&mut self) {
-        // Closing its input makes it exit.
+        // Closing the actor's standard input makes it exit.
         drop(self.ops.take());
         let _ = self.child.wait();
     }

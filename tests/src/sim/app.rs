@@ -9,16 +9,16 @@ use cluster::failover::Event;
 
 impl World {
     pub(super) fn start_app(&mut self, node: usize) {
-        let delay = 20 + self.rng.below(60);
+        let delay = 20 + self.rng.random_below(60);
         let host = &mut self.hosts[node];
-        host.app.run = host.next_run();
+        host.app.run = host.next_run_id();
         host.app.state = AppState::Starting;
         let run = host.app.run;
         self.queue
             .push(self.now + delay, SimEvent::AppStarted { node, run });
     }
 
-    pub(super) fn app_started(&mut self, node: usize, run: u32) {
+    pub(super) fn handle_app_started(&mut self, node: usize, run: u32) {
         let app = &mut self.hosts[node].app;
         if app.run == run && app.state == AppState::Starting {
             app.state = AppState::Running;
@@ -28,7 +28,11 @@ impl World {
     }
 
     pub(super) fn stop_app(&mut self, node: usize, kill: bool) {
-        let delay = if kill { 5 } else { 10 + self.rng.below(50) };
+        let delay = if kill {
+            5
+        } else {
+            10 + self.rng.random_below(50)
+        };
         let host = &mut self.hosts[node];
         if kill {
             host.app.hangs = false;
@@ -37,7 +41,7 @@ impl World {
             AppState::Down => AppState::Down,
             _ => AppState::Stopping,
         };
-        host.app.run = host.next_run();
+        host.app.run = host.next_run_id();
         let run = host.app.run;
         self.queue
             .push(self.now + delay, SimEvent::AppStopped { node, run });
@@ -45,7 +49,7 @@ impl World {
 
     /// Completes a stop. A process that waits for a FUSE reply cannot exit until it gets the reply
     /// or the engine dies.
-    pub(super) fn app_stopped(&mut self, node: usize, run: u32) {
+    pub(super) fn handle_app_stopped(&mut self, node: usize, run: u32) {
         let host = &mut self.hosts[node];
         if host.app.run != run {
             return;
@@ -66,11 +70,11 @@ impl World {
     }
 
     /// Makes the application exit unexpectedly.
-    pub(super) fn app_fails(&mut self, node: usize) {
+    pub(super) fn crash_app(&mut self, node: usize) {
         let host = &mut self.hosts[node];
         if host.app.state == AppState::Running {
             host.app.state = AppState::Down;
-            host.app.run = host.next_run();
+            host.app.run = host.next_run_id();
             self.send_app_event(node, Event::AppFailed("exit 1".into()));
         }
     }

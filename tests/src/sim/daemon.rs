@@ -17,7 +17,8 @@ use cluster::quorum::{
 };
 use cluster::replica::Identity;
 use cluster::replica::{
-    Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role, relation,
+    Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role,
+    compare_histories,
 };
 use cluster::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -68,8 +69,8 @@ impl World {
         if !host.up || host.daemon.is_some() {
             return;
         }
-        let run = host.next_run();
-        let now = host.clock.moment(self.now);
+        let run = host.next_run_id();
+        let now = host.clock.local_time(self.now);
         // The epoch belongs to the machine, not to its disk, which may be rolled back. A reused
         // epoch would be treated as a replay.
         let epoch = u64::from(run);
@@ -126,7 +127,7 @@ impl World {
         let stopped =
             daemon.is_some_and(|daemon| daemon.controller.machine().phase() == Phase::Stopped);
         if stopped && self.hosts[node].disk.started {
-            self.drive(node, Input::Event(Event::Command(Command::Start)));
+            self.run_controller(node, Input::Event(Event::Command(Command::Start)));
         }
     }
 
@@ -138,14 +139,14 @@ impl World {
             engine.is_secondary() || engine.is_primary() && engine.accepts && !engine.fails_requests
         };
         let Some(engine) = host.engine.as_ref().filter(is_active) else {
-            self.drop_engine(node);
+            self.remove_engine(node);
             let host = &mut self.hosts[node];
             host.app.state = AppState::Down;
             host.app.run += 1;
             return;
         };
-        let (report, application) = (engine.report(), host.app.state == AppState::Running);
-        self.drive(node, Input::FoundRunning(report, application));
+        let (report, application) = (engine.status_report(), host.app.state == AppState::Running);
+        self.run_controller(node, Input::FoundRunning(report, application));
     }
 
     pub(super) fn daemon_tick(&mut self, node: usize, run: u32) {
@@ -154,7 +155,7 @@ impl World {
         let Some(daemon) = host.daemon.as_mut().filter(|daemon| daemon.run == run) else {
             return;
         };
-        let now = host.clock.moment(self.now);
+        let now = host.clock.local_time(self.now);
         let next = host.clock.to_sim_time(profile.heartbeat_interval);
         let (changes, _) = daemon.peer.tick(now);
         let steady = daemon.peer.is_stable(now);
@@ -172,10 +173,10 @@ impl World {
                     .next_heartbeat(Self::node_id(node), network as u8, version)
             });
             if let Some(heartbeat) = heartbeat {
-                self.send(node, 1 - node, network, Body::Heartbeat(heartbeat));
+                self.send_packet(node, 1 - node, network, Body::Heartbeat(heartbeat));
             }
             if needs_advertising {
-                self.send(
+                self.send_packet(
                     node,
                     1 - node,
                     network,
@@ -191,7 +192,7 @@ impl World {
             .push(self.now + next, SimEvent::DaemonTick { node, run });
         self.apply_peer_changes(node, changes);
         if changed {
-            self.drive(node, Input::Event(Event::Steady(steady)));
+            self.run_controller(node, Input::Event(Event::Steady(steady)));
         }
         let armed = |daemon: &Daemon| daemon.controller.lease().is_armed() == Some(true);
         let due = |daemon: &&Daemon| {
@@ -213,7 +214,7 @@ impl World {
                 ArbitrationEvent::Tick
             },
         );
-        self.drive(node, Input::Tick);
+        self.run_controller(node, Input::Tick);
     }
 
     fn apply_peer_changes(&mut self, node: usize, changes: Vec<PeerChange>) {
@@ -225,7 +226,7 @@ impl World {
                 PeerChange::Presence(presence)
                     if presence != Presence::Reachable || daemon.has_current_peer_state() =>
                 {
-                    self.drive(node, Input::Event(Event::Presence(presence)))
+                    self.run_controller(node, Input::Event(Event::Presence(presence)))
                 }
                 _ => {}
             }
@@ -239,18 +240,18 @@ impl World {
         if daemon.has_current_peer_state()
             && daemon.controller.machine().presence() != Presence::Reachable
         {
-            self.drive(node, Input::Event(Event::Presence(Presence::Reachable)));
+            self.run_controller(node, Input::Event(Event::Presence(Presence::Reachable)));
         }
     }
 
-    pub(super) fn daemon_receive(&mut self, node: usize, packet: Packet) {
-        let moment = self.hosts[node].clock.moment(self.now);
+    pub(super) fn deliver_to_daemon(&mut self, node: usize, packet: Packet) {
+        let moment = self.hosts[node].clock.local_time(self.now);
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
         match packet.body {
             Body::Heartbeat(heartbeat) => {
-                let changes = daemon.peer.receive(&heartbeat, moment);
+                let changes = daemon.peer.handle_heartbeat(&heartbeat, moment);
                 if heartbeat.epoch > daemon.peer_epoch {
                     // A new daemon has not received this node's state. `PeerChange::Restarted` is
                     // not enough, because it occurs only if the previous daemon was reachable.
@@ -266,14 +267,14 @@ impl World {
             } => {
                 if (epoch, version) > daemon.peer_version {
                     daemon.peer_version = (epoch, version);
-                    self.drive(node, Input::Event(Event::Peer((*facts).clone())));
+                    self.run_controller(node, Input::Event(Event::Peer((*facts).clone())));
                 }
                 let Some(daemon) = &mut self.hosts[node].daemon else {
                     return;
                 };
                 let by = daemon.epoch;
                 self.update_presence(node);
-                self.send(
+                self.send_packet(
                     node,
                     1 - node,
                     packet.network,
@@ -292,11 +293,11 @@ impl World {
             } => {
                 daemon.pending_consent =
                     Some((packet.network, requester, run, consent_request.next));
-                self.drive(node, Input::PeerRequest((*consent_request).clone()));
+                self.run_controller(node, Input::PeerRequest((*consent_request).clone()));
                 self.with_daemon(node, |daemon| daemon.pending_consent = None);
             }
             Body::Lease { session, message } => {
-                self.drive(node, Input::LeaseMessage(session, message))
+                self.run_controller(node, Input::LeaseMessage(session, message))
             }
             Body::ConsentResponse {
                 run,
@@ -319,12 +320,16 @@ impl World {
     }
 
     /// Changes the identity, if there is one. Returns false if the node lost power meanwhile.
-    pub(super) fn record(&mut self, node: usize, change: impl FnOnce(&mut Identity)) -> bool {
-        self.record_or_create(node, |identity| identity.as_mut().map_or((), change))
+    pub(super) fn update_identity(
+        &mut self,
+        node: usize,
+        change: impl FnOnce(&mut Identity),
+    ) -> bool {
+        self.update_or_create_identity(node, |identity| identity.as_mut().map_or((), change))
     }
 
-    /// Like [`World::record`], for changes that may create the identity.
-    pub(super) fn record_or_create(
+    /// Like [`World::update_identity`], for changes that may create the identity.
+    pub(super) fn update_or_create_identity(
         &mut self,
         node: usize,
         change: impl FnOnce(&mut Option<Identity>),
@@ -333,13 +338,13 @@ impl World {
         let (mut identity, current) = (host.disk.identity.clone(), host.disk.replica.current);
         let boot = host.boot_id();
         if let Some(loaded) = &mut identity {
-            loaded.state = loaded.state_in(&boot);
+            loaded.state = loaded.state_in_boot(&boot);
         }
         change(&mut identity);
         let die = host.crash_point.take();
         if die != Some(CrashPoint::Before) {
             host.disk.identity = identity;
-            host.summarize(self.config.durable);
+            host.refresh_replica_summary(self.config.durable);
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
@@ -353,33 +358,36 @@ impl World {
             return false;
         }
         self.log.detail(self.now, node_name(node), || {
-            format!("records {}", describe(&self.hosts[node].disk.replica))
+            format!(
+                "records {}",
+                describe_replica(&self.hosts[node].disk.replica)
+            )
         });
         true
     }
 
     pub(super) fn step_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
         let host = &mut self.hosts[node];
-        let now = host.clock.moment(self.now);
+        let now = host.clock.local_time(self.now);
         let Some(daemon) = &mut host.daemon else {
             return;
         };
         let Some(request) = &mut daemon.arbitration else {
             return;
         };
-        let (send, decision) = request.step(now, event);
+        let (send, decision) = request.handle_event(now, event);
         let (next, run) = (request.generation(), daemon.run);
         match decision {
             Some(LeadDecision::Granted { by, superseded }) => {
                 daemon.arbitration = None;
                 self.log.detail(self.now, node_name(node), || {
-                    format!("is granted {} by {by:?}", abbreviate(next))
+                    format!("is granted {} by {by:?}", abbreviate_generation(next))
                 });
-                self.drive(node, Input::Granted(superseded));
+                self.run_controller(node, Input::Granted(superseded));
             }
             Some(LeadDecision::Refused { reason }) => {
                 daemon.arbitration = None;
-                self.drive(node, Input::Event(Event::Refused(reason.into())));
+                self.run_controller(node, Input::Event(Event::Refused(reason.into())));
             }
             None => self.send_arbitration(node, Proc::Daemon, run, send),
         }
@@ -394,7 +402,7 @@ impl World {
     ) {
         for send in send {
             match send {
-                ArbitrationMessage::Peer(consent_request) => self.send_on_all(
+                ArbitrationMessage::Peer(consent_request) => self.send_on_all_networks(
                     node,
                     &Body::ConsentRequest {
                         requester,
@@ -402,7 +410,7 @@ impl World {
                         request: Rc::new(consent_request),
                     },
                 ),
-                ArbitrationMessage::Witness(request) => self.send(
+                ArbitrationMessage::Witness(request) => self.send_packet(
                     node,
                     QUORUM_HOST,
                     0,
@@ -413,7 +421,7 @@ impl World {
                     },
                 ),
                 ArbitrationMessage::Ping => {
-                    self.send(node, QUORUM_HOST, 0, Body::Ping { requester, run })
+                    self.send_packet(node, QUORUM_HOST, 0, Body::Ping { requester, run })
                 }
                 ArbitrationMessage::Fence(query) => self.poll_fence(node, requester, query),
             }
@@ -422,7 +430,7 @@ impl World {
 
     /// Passes `input` to the controller, applies its effects, and feeds back the resulting inputs
     /// until none remain.
-    pub(super) fn drive(&mut self, node: usize, input: Input) {
+    pub(super) fn run_controller(&mut self, node: usize, input: Input) {
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
@@ -433,7 +441,7 @@ impl World {
         let mut changed = false;
         loop {
             let host = &mut self.hosts[node];
-            let now = host.clock.moment(self.now);
+            let now = host.clock.local_time(self.now);
             let Some(daemon) = &mut host.daemon else {
                 return;
             };
@@ -445,7 +453,7 @@ impl World {
             changed |= !is_tick || !effects.is_empty();
             effects
                 .into_iter()
-                .for_each(|effect| self.perform(node, effect));
+                .for_each(|effect| self.perform_effect(node, effect));
         }
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
@@ -456,7 +464,7 @@ impl World {
         }
     }
 
-    fn stored(&self, node: usize) -> Stored {
+    fn read_stored_state(&self, node: usize) -> Stored {
         let disk = &self.hosts[node].disk;
         let session = disk
             .replica
@@ -471,7 +479,7 @@ impl World {
 
     /// Passes the disk state to the controller if it has changed.
     pub(super) fn sync_disk_state(&mut self, node: usize) {
-        let stored = self.stored(node);
+        let stored = self.read_stored_state(node);
         let Some(daemon) = self.hosts[node]
             .daemon
             .as_mut()
@@ -480,7 +488,7 @@ impl World {
             return;
         };
         daemon.stored = stored.clone();
-        self.drive(node, Input::Stored(stored));
+        self.run_controller(node, Input::Stored(stored));
     }
 
     fn log_step(&mut self, node: usize, step: &Step) {
@@ -514,10 +522,10 @@ impl World {
             version: daemon.version,
             facts: daemon.advertised.clone(),
         };
-        self.send_on_all(node, &body);
+        self.send_on_all_networks(node, &body);
     }
 
-    fn perform(&mut self, node: usize, effect: Effect) {
+    fn perform_effect(&mut self, node: usize, effect: Effect) {
         if !self.hosts[node].up {
             return;
         }
@@ -526,9 +534,9 @@ impl World {
             Effect::StartSecondary(keeping) => self.start_secondary(node, keeping),
             Effect::Promote(promotion) => self.promote(node, promotion),
             Effect::RequestEngineExit => self.send_leaving(node),
-            Effect::StopEngine => self.drop_engine(node),
-            Effect::Quiesce => self.quiesce(node),
-            Effect::KillEngine => self.engine_dies(node),
+            Effect::StopEngine => self.remove_engine(node),
+            Effect::Quiesce => self.quiesce_engine(node),
+            Effect::KillEngine => self.kill_engine(node),
             Effect::FenceEngine => self.with_engine(node, |engine| {
                 (engine.accepts, engine.fails_requests) = (false, true)
             }),
@@ -543,25 +551,28 @@ impl World {
             Effect::RecordConsent(next, response) => {
                 if self.record_consent(node, next) {
                     self.sync_disk_state(node);
-                    self.drive(node, Input::ConsentRecorded(response));
+                    self.run_controller(node, Input::ConsentRecorded(response));
                 }
             }
             Effect::Respond(response) => self.send_consent_response(node, response),
-            Effect::Record(change) => drop(self.record(node, |identity| change.apply(identity))),
+            Effect::Record(change) => {
+                self.update_identity(node, |identity| change.apply(identity));
+            }
             Effect::MoveLease(holder, session, then) => {
-                let forgets = self.bad.secondary_forgets_lease && holder == LeaseHolder::Peer;
-                if self.stored(node).session != Some(session) {
-                    return self.drive(node, Input::LeaseMoveFailed(session));
+                let forgets = self.defects.secondary_forgets_lease && holder == LeaseHolder::Peer;
+                if self.read_stored_state(node).session != Some(session) {
+                    return self.run_controller(node, Input::LeaseMoveFailed(session));
                 }
-                if forgets || self.record(node, |identity| identity.lease_holder = holder) {
+                if forgets || self.update_identity(node, |identity| identity.lease_holder = holder)
+                {
                     self.sync_disk_state(node);
                     then.into_iter()
-                        .for_each(|effect| self.perform(node, effect));
+                        .for_each(|effect| self.perform_effect(node, effect));
                 }
             }
-            Effect::OverrideWitness(generation) => self.apply_override(node, generation),
+            Effect::OverrideWitness(generation) => self.apply_accept_override(node, generation),
             Effect::SendLeaseMessage(session, message) => {
-                self.send_on_all(node, &Body::Lease { session, message })
+                self.send_on_all_networks(node, &Body::Lease { session, message })
             }
             Effect::QueryQuorum => self.query_quorum(node),
             Effect::SendToWitness(request) => self.query_witness(node, request),
@@ -580,7 +591,7 @@ impl World {
         let Some(run) = self.hosts[node].daemon.as_ref().map(|daemon| daemon.run) else {
             return;
         };
-        self.send(
+        self.send_packet(
             node,
             QUORUM_HOST,
             0,
@@ -593,7 +604,7 @@ impl World {
     }
 
     fn query_quorum(&mut self, node: usize) {
-        let now = self.hosts[node].clock.moment(self.now);
+        let now = self.hosts[node].clock.local_time(self.now);
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
@@ -602,7 +613,7 @@ impl World {
         match self.config.policy.kind {
             QuorumKind::None => {}
             QuorumKind::Witness => self.query_witness(node, WitnessRequest::Query),
-            QuorumKind::Tiebreaker => self.send(
+            QuorumKind::Tiebreaker => self.send_packet(
                 node,
                 QUORUM_HOST,
                 0,
@@ -616,7 +627,7 @@ impl World {
 
     /// Passes a response of the quorum to the controller. Its age is counted from the request.
     fn on_quorum_response(&mut self, node: usize, event: lease::LeaseEvent) {
-        let now = self.hosts[node].clock.moment(self.now);
+        let now = self.hosts[node].clock.local_time(self.now);
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
@@ -629,7 +640,7 @@ impl World {
         } else {
             Duration::ZERO
         };
-        self.drive(node, Input::Quorum(event, age));
+        self.run_controller(node, Input::Quorum(event, age));
     }
 
     fn with_daemon(&mut self, node: usize, change: impl FnOnce(&mut Daemon)) {
@@ -641,12 +652,12 @@ impl World {
     fn begin_arbitration(&mut self, node: usize, mut from: Candidate, late: bool) {
         let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.record(node, |identity| next = identity.record_intent(fresh)) {
+        if !self.update_identity(node, |identity| next = identity.record_intent(fresh)) {
             return;
         }
         let host = &mut self.hosts[node];
         from.replica = host.disk.replica.clone();
-        let (now, policy) = (host.clock.moment(self.now), &self.config.policy);
+        let (now, policy) = (host.clock.local_time(self.now), &self.config.policy);
         let request = LeadRequest::new(
             policy.kind,
             policy.profile,
@@ -655,7 +666,7 @@ impl World {
             late,
         );
         let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
-            daemon.controller.since_contact(now)
+            daemon.controller.time_since_peer_contact(now)
         });
         let request = self.with_fencing(node, request, since_contact);
         self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
@@ -663,8 +674,8 @@ impl World {
         self.step_arbitration(node, ArbitrationEvent::Tick);
     }
 
-    /// Records this node's consent. The engine must close its session first, so a paused engine
-    /// prevents it.
+    /// Records this node's consent to the peer's new generation. The engine must close its session
+    /// first, so a paused engine prevents the consent.
     fn record_consent(&mut self, node: usize, next: Generation) -> bool {
         let host = &self.hosts[node];
         let follows = host.engine.as_ref().is_some_and(Engine::is_secondary);
@@ -684,13 +695,17 @@ impl World {
         {
             return false;
         }
-        if !self.bad.consent_unrecorded && !self.record(node, |identity| identity.yield_to(next)) {
+        if !self.defects.consent_unrecorded
+            && !self.update_identity(node, |identity| identity.yield_to(next))
+        {
             return false;
         }
         if follows {
             self.end_session(node);
         }
-        self.primary(node).into_iter().for_each(Primary::give_up);
+        self.primary(node)
+            .into_iter()
+            .for_each(Primary::abandon_arbitration);
         true
     }
 
@@ -703,9 +718,12 @@ impl World {
             return;
         };
         self.log.detail(self.now, node_name(node), || {
-            format!("responds about {}: {response:?}", abbreviate(next))
+            format!(
+                "responds about {}: {response:?}",
+                abbreviate_generation(next)
+            )
         });
-        self.send(
+        self.send_packet(
             node,
             1 - node,
             network,
@@ -722,10 +740,10 @@ impl World {
     fn promote(&mut self, node: usize, promotion: Promotion) {
         let next = promotion.generation.unwrap_or_else(|| self.random_uuid());
         if promotion.accepted {
-            self.apply_override(node, next);
+            self.apply_accept_override(node, next);
         }
         let boot = self.hosts[node].boot_id();
-        let recorded = self.record_or_create(node, |identity| {
+        let recorded = self.update_or_create_identity(node, |identity| {
             let identity = identity.get_or_insert_with(|| Identity {
                 current: next,
                 ..Identity::create("simulated")
@@ -742,7 +760,7 @@ impl World {
 
     /// Applies an `--accept` override: data that is missing here is given up, and the witness is
     /// updated if it is reachable.
-    fn apply_override(&mut self, node: usize, next: Generation) {
+    fn apply_accept_override(&mut self, node: usize, next: Generation) {
         self.ledger
             .accept_loss(node, self.hosts[node].disk.data.applied);
         self.accepted = true;
@@ -754,13 +772,13 @@ impl World {
             let version = match self
                 .quorum_host
                 .witness
-                .handle(MODULE, &WitnessRequest::Query)
+                .handle_request(MODULE, &WitnessRequest::Query)
                 .0
             {
                 Reply::Known { record, .. } => record.map_or(0, |record| record.version),
                 _ => 0,
             };
-            self.quorum_host.witness.handle(
+            self.quorum_host.witness.handle_request(
                 MODULE,
                 &WitnessRequest::Force {
                     version,
@@ -772,7 +790,7 @@ impl World {
     }
 
     /// Returns both nodes' data as sets of operations.
-    pub(super) fn data(&self) -> [Data; 2] {
+    pub(super) fn data_of_both_nodes(&self) -> [Data; 2] {
         [self.hosts[0].disk.data, self.hosts[1].disk.data]
     }
 
@@ -781,19 +799,19 @@ impl World {
             &self.hosts[node].disk.replica,
             &self.hosts[1 - node].disk.replica,
         );
-        (relation(mine, theirs), mine.data)
+        (compare_histories(mine, theirs), mine.data)
     }
 }
 
 /// Abbreviates a generation to its first digits for log lines.
-pub(super) fn abbreviate(generation: Generation) -> String {
+pub(super) fn abbreviate_generation(generation: Generation) -> String {
     generation.simple().to_string()[..6].to_owned()
 }
 
-fn describe(replica: &Replica) -> String {
-    let current = replica.current.map_or("none".into(), abbreviate);
+fn describe_replica(replica: &Replica) -> String {
+    let current = replica.current.map_or("none".into(), abbreviate_generation);
     let intent = replica.intent.map_or(String::new(), |intent| {
-        format!(", intent {}", abbreviate(intent))
+        format!(", intent {}", abbreviate_generation(intent))
     });
     let flags = [
         (replica.alone, "alone"),

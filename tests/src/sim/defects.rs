@@ -13,7 +13,7 @@ pub struct Defects {
     /// With `ack = "fsync"`, the engine exits without draining the writes that it acknowledged
     /// early.
     pub exits_without_draining: bool,
-    /// A node gives its consent without recording it.
+    /// A node consents to the peer's new generation without recording the consent.
     pub consent_unrecorded: bool,
     /// The primary does not record that the secondary may have all acknowledged writes.
     pub mirroring_unrecorded: bool,
@@ -32,8 +32,8 @@ pub struct Defects {
 }
 
 impl Defects {
-    pub(super) fn rows(&self) -> Arc<[Row]> {
-        let rows = table::rows();
+    pub(super) fn build_failover_table(&self) -> Arc<[Row]> {
+        let rows = table::collect_all_rows();
         match self.table {
             Some(change) => change(rows).into(),
             None => rows.into(),

@@ -103,9 +103,9 @@ impl Engine {
         matches!(self.role, EngineRole::Secondary(_))
     }
 
-    pub fn in_sync(&self) -> bool {
+    pub fn is_in_sync(&self) -> bool {
         match &self.role {
-            EngineRole::Primary(primary) => primary.in_sync(),
+            EngineRole::Primary(primary) => primary.is_in_sync(),
             EngineRole::Secondary(secondary) => self.session != 0 && secondary.in_sync,
         }
     }
@@ -116,19 +116,19 @@ impl Engine {
     }
 
     /// Returns the engine's status report.
-    pub fn report(&self) -> EngineReport {
+    pub fn status_report(&self) -> EngineReport {
         let report = EngineReport {
             session: self.session != 0,
-            in_sync: self.in_sync(),
+            in_sync: self.is_in_sync(),
             ..EngineReport::default()
         };
         match &self.role {
-            EngineRole::Primary(primary) => primary.report(EngineReport {
+            EngineRole::Primary(primary) => primary.extend_status_report(EngineReport {
                 primary: true,
                 serving: self.up,
                 ..report
             }),
-            EngineRole::Secondary(secondary) => secondary.report(report),
+            EngineRole::Secondary(secondary) => secondary.extend_status_report(report),
         }
     }
 
@@ -157,10 +157,10 @@ impl World {
     }
 
     fn start_engine(&mut self, node: usize, role: EngineRole, after: u64) {
-        let now = self.hosts[node].clock.moment(self.now);
-        self.drop_engine(node);
+        let now = self.hosts[node].clock.local_time(self.now);
+        self.remove_engine(node);
         let host = &mut self.hosts[node];
-        let run = host.next_run();
+        let run = host.next_run_id();
         host.engine_run = run;
         host.engine = Some(Engine::new(run, role, now));
         self.queue
@@ -176,13 +176,13 @@ impl World {
     }
 
     pub(super) fn start_primary(&mut self, node: usize) {
-        let delay = 10 + self.rng.below(40);
+        let delay = 10 + self.rng.random_below(40);
         self.start_engine(node, EngineRole::Primary(Box::default()), delay);
     }
 
     /// Sends the engine's status report to its daemon.
     pub(super) fn report_to_daemon(&mut self, node: usize) {
-        let Some(report) = self.hosts[node].engine.as_ref().map(Engine::report) else {
+        let Some(report) = self.hosts[node].engine.as_ref().map(Engine::status_report) else {
             return;
         };
         self.send_to_daemon(node, Input::Engine(report));
@@ -201,8 +201,8 @@ impl World {
         );
     }
 
-    pub(super) fn engine_up(&mut self, node: usize, run: u32) {
-        let now = self.hosts[node].clock.moment(self.now);
+    pub(super) fn handle_engine_started(&mut self, node: usize, run: u32) {
+        let now = self.hosts[node].clock.local_time(self.now);
         let Some(engine) = self.engine(node).filter(|engine| engine.run == run) else {
             return;
         };
@@ -213,12 +213,12 @@ impl World {
     }
 
     /// Removes the engine, whatever ended it. The kernel closes its connection.
-    pub(super) fn drop_engine(&mut self, node: usize) {
+    pub(super) fn remove_engine(&mut self, node: usize) {
         if let Some(engine) = self.hosts[node].engine.take()
             && engine.session != 0
         {
-            let network = self.best_network();
-            self.send(
+            let network = self.first_working_network();
+            self.send_packet(
                 node,
                 1 - node,
                 network,
@@ -230,9 +230,9 @@ impl World {
     }
 
     /// Kills the engine, as with `kill -9`.
-    pub(super) fn engine_dies(&mut self, node: usize) {
+    pub(super) fn kill_engine(&mut self, node: usize) {
         if self.hosts[node].engine.is_some() {
-            self.drop_engine(node);
+            self.remove_engine(node);
             self.send_to_daemon(
                 node,
                 Input::EngineExited(Some((Cause::Failed, "killed".into()))),
@@ -250,13 +250,13 @@ impl World {
             secondary.in_sync = false;
         }
         if session != 0 {
-            let network = self.best_network();
-            self.send(node, 1 - node, network, Body::Closed { session });
+            let network = self.first_working_network();
+            self.send_packet(node, 1 - node, network, Body::Closed { session });
             self.report_to_daemon(node);
         }
     }
 
-    pub(super) fn quiesce(&mut self, node: usize) {
+    pub(super) fn quiesce_engine(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;
         };
@@ -264,8 +264,8 @@ impl World {
             self.end_session(node);
             self.hosts[node].engine = None;
             self.hosts[node].disk.data.flush();
-            self.record(node, |identity| {
-                identity.state = identity.state.flush_secondary()
+            self.update_identity(node, |identity| {
+                identity.state = identity.state.mark_secondary_flushed()
             });
         } else {
             self.quiesce_primary(node);
@@ -273,7 +273,7 @@ impl World {
     }
 
     pub(super) fn send_frame(&mut self, node: usize, frame: Frame) {
-        let network = self.best_network();
+        let network = self.first_working_network();
         let Some(engine) = self.engine(node) else {
             return;
         };
@@ -282,7 +282,7 @@ impl World {
         }
         engine.sent += 1;
         let (session, number) = (engine.session, engine.sent);
-        self.send(
+        self.send_packet(
             node,
             1 - node,
             network,
@@ -297,7 +297,7 @@ impl World {
     pub(super) fn engine_tick(&mut self, node: usize, run: u32) {
         let profile = self.config.policy.profile;
         let host = &mut self.hosts[node];
-        let now = host.clock.moment(self.now);
+        let now = host.clock.local_time(self.now);
         let next = host.clock.to_sim_time(profile.heartbeat_interval);
         let Some(engine) = host.engine.as_mut().filter(|engine| engine.run == run) else {
             return;
@@ -323,11 +323,11 @@ impl World {
         }
     }
 
-    pub(super) fn engine_receive(&mut self, node: usize, packet: Packet) {
+    pub(super) fn deliver_to_engine(&mut self, node: usize, packet: Packet) {
         let host = &mut self.hosts[node];
         let Some(engine) = host.engine.as_mut().filter(|engine| engine.up) else {
             if let Body::Stream { session, .. } = packet.body {
-                self.send(node, packet.from, packet.network, Body::Closed { session });
+                self.send_packet(node, packet.from, packet.network, Body::Closed { session });
             }
             return;
         };
@@ -353,12 +353,12 @@ impl World {
                 engine.expected += 1;
                 engine.silence = Duration::ZERO;
                 match engine.is_primary() {
-                    true => self.primary_receive(node, frame),
-                    false => self.secondary_receive(node, frame),
+                    true => self.handle_frame_on_primary(node, frame),
+                    false => self.handle_frame_on_secondary(node, frame),
                 }
             }
             Body::Stream { session, .. } if session != engine.session => {
-                self.send(node, packet.from, packet.network, Body::Closed { session });
+                self.send_packet(node, packet.from, packet.network, Body::Closed { session });
             }
             Body::ConsentResponse {
                 run: to,
@@ -379,9 +379,10 @@ impl World {
     }
 
     /// Issues one write of the application.
-    pub(super) fn write(&mut self, node: usize, run: u32) {
+    pub(super) fn issue_app_write(&mut self, node: usize, run: u32) {
         let fsync = self.config.durable || self.rng.one_in(3);
-        let next = self.now + self.config.write_every / 2 + self.rng.below(self.config.write_every);
+        let next =
+            self.now + self.config.write_every / 2 + self.rng.random_below(self.config.write_every);
         let host = &mut self.hosts[node];
         if host.app.run != run || host.app.state != AppState::Running {
             return;
@@ -408,20 +409,22 @@ impl World {
             host.disk.data.stable |= 1 << op;
         }
         self.ledger.record_applied(node, op);
-        self.submit(node, op, fsync);
+        self.submit_operation(node, op, fsync);
     }
 
     /// Acknowledges an operation to the application.
-    pub(super) fn acknowledge(&mut self, node: usize, op: u32, fsync: bool) {
+    pub(super) fn acknowledge_to_app(&mut self, node: usize, op: u32, fsync: bool) {
         if fsync {
             self.guarantee_early_acks(node, op);
         }
         let may_diverge = self.may_split_brain();
-        let data = self.data();
+        let data = self.data_of_both_nodes();
         self.log.detail(self.now, node_name(node), || {
             format!("acknowledges {op}{}", if fsync { " (fsync)" } else { "" })
         });
-        let broken = self.ledger.acknowledge(node, op, fsync, data, may_diverge);
+        let broken = self
+            .ledger
+            .record_acknowledgement(node, op, fsync, data, may_diverge);
         self.report_violation(node, broken);
     }
 

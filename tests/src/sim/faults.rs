@@ -20,7 +20,7 @@ impl World {
     pub(super) fn inject_fault(&mut self, index: usize) {
         let fault = self.faults[index].1;
         if !matches!(fault, Fault::Operator { .. } | Fault::StopAll) {
-            self.log.info(self.now, "fault", || describe(fault));
+            self.log.info(self.now, "fault", || describe_fault(fault));
         }
         self.last_fault_at = self.last_fault_at.max(self.now);
         match fault {
@@ -46,7 +46,7 @@ impl World {
             } => {
                 self.net.link_fault_id += 1;
                 let change = self.net.link_fault_id;
-                self.flap(change, times * 2, directions, period);
+                self.flap_links(change, times * 2, directions, period);
             }
             Fault::PacketFaults {
                 loss,
@@ -87,14 +87,14 @@ impl World {
             Fault::Kill {
                 node,
                 process: Proc::Engine,
-            } => self.engine_dies(node),
+            } => self.kill_engine(node),
             Fault::Kill {
                 node,
                 process: Proc::App,
             }
-            | Fault::AppFails { node } => self.app_fails(node),
+            | Fault::AppFails { node } => self.crash_app(node),
             Fault::KillDaemonAndEngine { node } => {
-                self.engine_dies(node);
+                self.kill_engine(node);
                 self.kill_daemon(node, true);
             }
             Fault::PowerOff {
@@ -213,7 +213,7 @@ impl World {
         }
     }
 
-    pub(super) fn flap(&mut self, change: u32, remaining: u32, mask: u8, period: Ms) {
+    pub(super) fn flap_links(&mut self, change: u32, remaining: u32, mask: u8, period: Ms) {
         if change != self.net.link_fault_id || remaining == 0 {
             return self.restore_links(change);
         }
@@ -250,7 +250,7 @@ fn describe_direction(directions: u8, forward: &str, backward: &str, both: &str)
     }
 }
 
-fn describe(fault: Fault) -> String {
+fn describe_fault(fault: Fault) -> String {
     match fault {
         Fault::Cut {
             networks,

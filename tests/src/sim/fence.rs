@@ -22,31 +22,31 @@ impl World {
         if !self.config.policy.arbitrates_by_fencing {
             return request;
         }
-        let delay = fence::delay_of(Self::node_id(node), Self::node_id(1 - node), DELAY);
+        let delay = fence::local_fence_delay(Self::node_id(node), Self::node_id(1 - node), DELAY);
         request.with_fencing(delay, since_contact)
     }
 
     pub(super) fn poll_fence(&mut self, node: usize, requester: Proc, mut query: FenceQuery) {
-        if self.bad.reuses_fence_result {
+        if self.defects.reuses_fence_result {
             query.since_contact = Duration::MAX;
         }
         let host = &self.hosts[node];
-        match fence::next_step(host.fence, query, host.clock.moment(self.now)) {
+        match fence::decide_fence_step(host.fence, query, host.clock.local_time(self.now)) {
             FenceStep::Fenced if requester == Proc::Daemon => {
                 self.step_arbitration(node, ArbitrationEvent::Fenced)
             }
             FenceStep::Fenced => self.step_engine_arbitration(node, ArbitrationEvent::Fenced),
-            FenceStep::Run => self.start_agent(node),
+            FenceStep::Run => self.start_fence_agent(node),
             FenceStep::Wait => {}
         }
     }
 
-    fn start_agent(&mut self, node: usize) {
+    fn start_fence_agent(&mut self, node: usize) {
         self.log.info(self.now, node_name(node), || {
             "starts the fence agent".into()
         });
         let host = &mut self.hosts[node];
-        let (started, boot) = (host.clock.moment(self.now), host.boot);
+        let (started, boot) = (host.clock.local_time(self.now), host.boot);
         host.fence = Some(Attempt {
             started,
             state: AttemptState::Running {
@@ -54,13 +54,13 @@ impl World {
             },
         });
         let succeeds = !self.rng.one_in(5);
-        let switched = self.now + self.agent_latency();
+        let switched = self.now + self.random_agent_latency();
         // A command that was sent takes effect even if its sender fails or loses power.
-        if (succeeds || self.rng.one_in(3)) && !self.bad.fence_agent_lies {
+        if (succeeds || self.rng.one_in(3)) && !self.defects.fence_agent_lies {
             self.queue
                 .push(switched, SimEvent::PowerSwitch { node: 1 - node });
         }
-        let exits = switched + self.agent_latency();
+        let exits = switched + self.random_agent_latency();
         self.queue.push(
             exits,
             SimEvent::AgentExits {
@@ -72,20 +72,20 @@ impl World {
         );
     }
 
-    fn agent_latency(&mut self) -> Ms {
+    fn random_agent_latency(&mut self) -> Ms {
         let max_latency = self.rng.pick(&[50, 50, 200, 900]);
-        1 + self.rng.below(max_latency)
+        1 + self.rng.random_below(max_latency)
     }
 
-    pub(super) fn switch_power(&mut self, node: usize) {
+    pub(super) fn power_cycle_node(&mut self, node: usize) {
         self.log
             .info(self.now, node_name(node), || "is fenced".into());
         self.power_off(node, true, false);
-        let boots_at = self.now + 20 + self.rng.below(1000);
+        let boots_at = self.now + 20 + self.rng.random_below(1000);
         self.queue.push(boots_at, SimEvent::Boot { node });
     }
 
-    pub(super) fn agent_exits(
+    pub(super) fn handle_fence_agent_exit(
         &mut self,
         node: usize,
         boot: u32,
@@ -96,7 +96,7 @@ impl World {
         if !host.up || host.boot != boot {
             return;
         }
-        let ended = host.clock.moment(self.now);
+        let ended = host.clock.local_time(self.now);
         let state = if succeeds {
             AttemptState::Succeeded
         } else {

@@ -9,7 +9,7 @@ use cluster::replica::Identity;
 use cluster::replica::Replica;
 use std::time::Duration;
 
-/// A set of operations, with one bit for each. A history never has more operations than fit.
+/// A set of operations, with one bit for each. A simulation run never has more operations than fit.
 pub(super) type Ops = u128;
 /// The maximum number of operations in a history.
 pub(super) const MAX_OPS: u32 = 120;
@@ -36,7 +36,7 @@ impl Clock {
         self.base + (now - self.since) * self.rate
     }
 
-    pub fn moment(&self, now: Ms) -> Moment {
+    pub fn local_time(&self, now: Ms) -> Moment {
         Duration::from_micros(self.micros(now))
     }
 
@@ -97,7 +97,7 @@ pub(super) struct App {
     pub hangs: bool,
 }
 
-/// The point at which the host loses power during its next state record.
+/// The point at which the host loses power during its next write of the replica's identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CrashPoint {
     /// Before the write, so the record is lost.
@@ -164,12 +164,12 @@ impl Host {
     }
 
     /// Derives the summary from the identity. `durable` is true for `ack = "disk"`.
-    pub fn summarize(&mut self, durable: bool) {
+    pub fn refresh_replica_summary(&mut self, durable: bool) {
         let summary = |identity| Replica::from_identity(identity, &self.boot_id(), durable);
         self.disk.replica = self.disk.identity.as_ref().map(summary).unwrap_or_default();
     }
 
-    pub fn next_run(&mut self) -> u32 {
+    pub fn next_run_id(&mut self) -> u32 {
         self.runs += 1;
         self.runs
     }

@@ -53,7 +53,7 @@ pub(super) struct Ledger {
 
 impl Ledger {
     /// Returns the operations that every history in which writes are acknowledged must contain.
-    pub fn required(&self) -> Ops {
+    pub fn required_operations(&self) -> Ops {
         self.acknowledged & !self.excused
     }
 
@@ -64,7 +64,7 @@ impl Ledger {
 
     /// Records that `op` was acknowledged to the application, and returns any violation.
     /// `may_diverge` is true if the nodes are partitioned and nothing prevents a split brain.
-    pub fn acknowledge(
+    pub fn record_acknowledgement(
         &mut self,
         node: usize,
         op: u32,
@@ -91,7 +91,7 @@ impl Ledger {
                 self.valid_copies[index] |= bit & present;
             }
         }
-        let missing = self.required() & !data[node].applied;
+        let missing = self.required_operations() & !data[node].applied;
         // A late acknowledgement is valid if the peer received the operation before it took over.
         let present = data[1 - node].applied & bit != 0;
         (missing != 0 && !present && !may_diverge).then_some((Rule::SplitBrain, missing))
@@ -105,7 +105,7 @@ impl Ledger {
         has: Ops,
         may_diverge: bool,
     ) -> Option<(Rule, Ops)> {
-        let missing = self.required() & !has;
+        let missing = self.required_operations() & !has;
         let torn = self.torn[node];
         self.is_current = [false; 2];
         self.is_current[node] = true;
@@ -147,7 +147,7 @@ impl Ledger {
         self.is_current[node] = false;
         self.valid_copies[node] = 0;
         self.torn[node] = true;
-        let discarded = self.required() & old & !new;
+        let discarded = self.required_operations() & old & !new;
         if saves_conflict_copy {
             self.in_conflict_copy |= discarded;
             self.excused |= discarded;
@@ -164,34 +164,34 @@ impl Ledger {
         self.abandoned[node] = false;
         self.applied_since_boot[node] = data[node].applied;
         self.valid_copies[node] = data[node].applied & self.acknowledged;
-        let missing = self.required() & !data[node].applied;
+        let missing = self.required_operations() & !data[node].applied;
         (missing != 0).then_some((Rule::NotEqual, missing))
     }
 
     /// Records a power cut. Only fsynced operations that are still on the disk remain valid.
-    pub fn power_cut(&mut self, node: usize, surviving: Ops) {
+    pub fn record_power_cut(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= self.fsynced & surviving;
         self.applied_since_boot[node] = 0;
-        self.excuse_destroyed();
+        self.excuse_destroyed_operations();
     }
 
     /// Records a rollback of the node's disk.
-    pub fn roll_back(&mut self, node: usize, surviving: Ops) {
+    pub fn record_disk_rollback(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= surviving;
-        self.excuse_destroyed();
+        self.excuse_destroyed_operations();
     }
 
-    fn excuse_destroyed(&mut self) {
+    fn excuse_destroyed_operations(&mut self) {
         self.excused |= self.acknowledged & !(self.valid_copies[0] | self.valid_copies[1]);
     }
 }
 
-/// Controls that show that each rule detects its violation.
+/// Negative controls, which show that each rule detects its violation.
 #[cfg(test)]
-mod controls {
+mod negative_controls {
     use super::*;
 
-    fn data(first: Ops, second: Ops) -> [Data; 2] {
+    fn flushed_data_of_both_nodes(first: Ops, second: Ops) -> [Data; 2] {
         [
             Data {
                 applied: first,
@@ -205,26 +205,35 @@ mod controls {
     }
 
     /// Returns a ledger in which node 0 is primary, node 1 is in sync, and both have operation 0.
-    fn pair() -> Ledger {
+    fn in_sync_ledger() -> Ledger {
         let mut ledger = Ledger::default();
         assert_eq!(ledger.begin_generation(0, 0, false), None);
-        assert_eq!(ledger.record_in_sync(1, data(0, 0)), None);
+        assert_eq!(
+            ledger.record_in_sync(1, flushed_data_of_both_nodes(0, 0)),
+            None
+        );
         for node in 0..2 {
             ledger.record_applied(node, 0);
         }
-        assert_eq!(ledger.acknowledge(0, 0, false, data(1, 1), false), None);
+        assert_eq!(
+            ledger.record_acknowledgement(0, 0, false, flushed_data_of_both_nodes(1, 1), false),
+            None
+        );
         ledger
     }
 
     #[test]
     fn stale_start_is_detected() {
-        assert_eq!(pair().begin_generation(1, 0, false), Some((Rule::Stale, 1)));
-        assert_eq!(pair().begin_generation(1, 1, false), None);
+        assert_eq!(
+            in_sync_ledger().begin_generation(1, 0, false),
+            Some((Rule::Stale, 1))
+        );
+        assert_eq!(in_sync_ledger().begin_generation(1, 1, false), None);
     }
 
     #[test]
     fn serving_inconsistent_copy_is_detected() {
-        let mut ledger = pair();
+        let mut ledger = in_sync_ledger();
         assert_eq!(ledger.begin_overwrite(1, 1, 1, false), None);
         assert_eq!(
             ledger.begin_generation(1, 1, false),
@@ -234,11 +243,14 @@ mod controls {
 
     #[test]
     fn split_brain_is_detected() {
-        let mut ledger = pair();
+        let mut ledger = in_sync_ledger();
         assert_eq!(ledger.begin_generation(1, 1, false), None);
-        assert_eq!(ledger.acknowledge(1, 1, false, data(1, 3), false), None);
         assert_eq!(
-            ledger.acknowledge(0, 2, false, data(5, 3), false),
+            ledger.record_acknowledgement(1, 1, false, flushed_data_of_both_nodes(1, 3), false),
+            None
+        );
+        assert_eq!(
+            ledger.record_acknowledgement(0, 2, false, flushed_data_of_both_nodes(5, 3), false),
             Some((Rule::SplitBrain, 2))
         );
     }
@@ -246,50 +258,59 @@ mod controls {
     #[test]
     fn overwrite_without_conflict_copy_is_detected() {
         assert_eq!(
-            pair().begin_overwrite(1, 1, 0, false),
+            in_sync_ledger().begin_overwrite(1, 1, 0, false),
             Some((Rule::NoConflictCopy, 1))
         );
-        let mut ledger = pair();
+        let mut ledger = in_sync_ledger();
         assert_eq!(ledger.begin_overwrite(1, 1, 0, true), None);
-        assert_eq!((ledger.in_conflict_copy, ledger.required()), (1, 0));
+        assert_eq!(
+            (ledger.in_conflict_copy, ledger.required_operations()),
+            (1, 0)
+        );
     }
 
     #[test]
     fn incomplete_in_sync_copy_is_detected() {
         assert_eq!(
-            pair().record_in_sync(1, data(1, 0)),
+            in_sync_ledger().record_in_sync(1, flushed_data_of_both_nodes(1, 0)),
             Some((Rule::NotEqual, 1))
         );
     }
 
     #[test]
     fn only_double_power_cut_excuses_unflushed_writes() {
-        let mut ledger = pair();
-        assert_eq!(ledger.acknowledge(0, 1, true, data(3, 3), false), None);
-        ledger.power_cut(0, 2);
-        assert_eq!(ledger.required(), 3);
-        ledger.power_cut(1, 2);
+        let mut ledger = in_sync_ledger();
         assert_eq!(
-            ledger.required(),
+            ledger.record_acknowledgement(0, 1, true, flushed_data_of_both_nodes(3, 3), false),
+            None
+        );
+        ledger.record_power_cut(0, 2);
+        assert_eq!(ledger.required_operations(), 3);
+        ledger.record_power_cut(1, 2);
+        assert_eq!(
+            ledger.required_operations(),
             2,
             "an fsynced operation must not be excused by a power cut"
         );
-        ledger.roll_back(0, 0);
+        ledger.record_disk_rollback(0, 0);
         assert_eq!(
-            ledger.required(),
+            ledger.required_operations(),
             2,
             "the other node still has the operation"
         );
-        ledger.roll_back(1, 0);
-        assert_eq!(ledger.required(), 0);
+        ledger.record_disk_rollback(1, 0);
+        assert_eq!(ledger.required_operations(), 0);
     }
 
     #[test]
     fn accept_override_excuses_peer_only_writes() {
-        let mut ledger = pair();
+        let mut ledger = in_sync_ledger();
         ledger.accept_loss(1, 0);
         assert_eq!(
-            (ledger.required(), ledger.begin_generation(1, 0, false)),
+            (
+                ledger.required_operations(),
+                ledger.begin_generation(1, 0, false)
+            ),
             (0, None)
         );
     }

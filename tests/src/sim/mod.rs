@@ -3,7 +3,7 @@
 //! `docs/simulation.md` describes what is modelled.
 //!
 //! - [`Plan`]: the faults and their times; [`Simulator`]: runs a plan and checks the result;
-//! - `world`, `queue`: virtual time; `net`, `host`, `third`: links and machines;
+//! - `world`, `queue`: virtual time; `net`, `host`, `quorum_host`: links and machines;
 //! - `daemon`: the shell around the decision code; `engine`: the modelled engine; `app`: the
 //!   application;
 //! - `ledger`, `operator`: the checkers; [`defects`]: deliberate defects that they must detect.

@@ -44,7 +44,7 @@ impl Net {
         }
     }
 
-    pub fn heal(&mut self) {
+    pub fn clear_all_faults(&mut self) {
         self.link_fault_id += 1;
         self.packet_fault_id += 1;
         (self.cut, self.quorum_cut) = ([0; NETWORKS], [0; 2]);
@@ -68,7 +68,7 @@ impl Net {
 
 impl World {
     /// Sends a packet. Faults are applied here and again on arrival.
-    pub(super) fn send(&mut self, from: usize, to: usize, network: usize, body: Body) {
+    pub(super) fn send_packet(&mut self, from: usize, to: usize, network: usize, body: Body) {
         if from < 2 && !self.hosts[from].up
             || !self.net.is_link_up(from, to, network) && !matches!(body, Body::Stream { .. })
         {
@@ -76,16 +76,19 @@ impl World {
         }
         let reliable = matches!(body, Body::Stream { .. });
         let mut copies = 1;
-        if !reliable && self.net.loss > 0 && self.rng.below(1000) < self.net.loss {
+        if !reliable && self.net.loss > 0 && self.rng.random_below(1000) < self.net.loss {
             return;
         }
-        if !reliable && self.net.duplication > 0 && self.rng.below(1000) < self.net.duplication {
+        if !reliable
+            && self.net.duplication > 0
+            && self.rng.random_below(1000) < self.net.duplication
+        {
             copies = 2;
         }
         for _ in 0..copies {
             let mut delay = 1 + (self.rng.next_u64() & 1);
             if self.net.max_delay > 0 && self.rng.one_in(4) {
-                delay += self.rng.below(self.net.max_delay);
+                delay += self.rng.random_below(self.net.max_delay);
             }
             let packet = Box::new(Packet {
                 from,
@@ -99,20 +102,20 @@ impl World {
 
     /// Sends a packet to the peer on every network, for messages that must arrive if any path
     /// works.
-    pub(super) fn send_on_all(&mut self, from: usize, body: &Body) {
+    pub(super) fn send_on_all_networks(&mut self, from: usize, body: &Body) {
         for network in 0..self.net.networks {
-            self.send(from, 1 - from, network, body.clone());
+            self.send_packet(from, 1 - from, network, body.clone());
         }
     }
 
     /// Returns the first network that works in both directions, which a new connection would use.
-    pub(super) fn best_network(&self) -> usize {
+    pub(super) fn first_working_network(&self) -> usize {
         (0..self.net.networks)
             .find(|&network| self.net.cut[network] == 0)
             .unwrap_or(0)
     }
 
-    pub(super) fn deliver(&mut self, packet: Box<Packet>) {
+    pub(super) fn deliver_packet(&mut self, packet: Box<Packet>) {
         let Packet {
             from, to, network, ..
         } = *packet;
@@ -147,8 +150,8 @@ impl World {
             return self.queue.push(until, SimEvent::Packet(packet));
         }
         match process {
-            0 => self.daemon_receive(to, *packet),
-            _ => self.engine_receive(to, *packet),
+            0 => self.deliver_to_daemon(to, *packet),
+            _ => self.deliver_to_engine(to, *packet),
         }
     }
 }

@@ -24,11 +24,11 @@ const OPERATOR_REASONS: [&str; 5] = [
 
 impl World {
     /// Repairs all links, machines and processes.
-    pub(super) fn repair(&mut self) {
+    pub(super) fn repair_all_faults(&mut self) {
         self.log.info(self.now, "repair", || {
             "all links, machines and processes are restored".into()
         });
-        self.net.heal();
+        self.net.clear_all_faults();
         self.quorum_host.up = true;
         self.last_fault_at = self.now;
         for node in 0..2 {
@@ -40,8 +40,10 @@ impl World {
             host.disk.started = true;
             let (up, boot) = (host.up, host.boot);
             if !up {
-                self.queue
-                    .push(self.now + 1 + self.rng.below(300), SimEvent::Boot { node });
+                self.queue.push(
+                    self.now + 1 + self.rng.random_below(300),
+                    SimEvent::Boot { node },
+                );
             } else if self.hosts[node].daemon.is_none() {
                 self.queue
                     .push(self.now + 1, SimEvent::DaemonStart { node, boot });
@@ -58,7 +60,7 @@ impl World {
             .chain([self.quorum_host.paused_until])
             .max()
             .unwrap_or(0);
-        self.run(self.now.max(paused));
+        self.run_until(self.now.max(paused));
         self.last_fault_at = self.now;
     }
 
@@ -75,14 +77,14 @@ impl World {
             if self.hosts[node].daemon.is_none() {
                 continue;
             }
-            self.drive(node, Input::Event(Event::ChecksPassed));
+            self.run_controller(node, Input::Event(Event::ChecksPassed));
             if !self.hosts[node].disk.failover {
                 self.issue_command(node, Command::Failover(true));
             }
             let exhausted = self.hosts[node]
                 .daemon
                 .as_ref()
-                .is_some_and(|daemon| daemon.controller.machine().view().is_exhausted());
+                .is_some_and(|daemon| daemon.controller.machine().view().has_exhausted_restarts());
             if exhausted {
                 self.issue_command(node, Command::Reset);
             }
@@ -102,7 +104,7 @@ impl World {
             let synced = self.hosts[1 - node]
                 .engine
                 .as_ref()
-                .is_some_and(|engine| engine.is_secondary() && engine.in_sync());
+                .is_some_and(|engine| engine.is_secondary() && engine.is_in_sync());
             let accepts = self.hosts[node]
                 .engine
                 .as_ref()
@@ -116,21 +118,23 @@ impl World {
                 && synced
                 && accepts
                 && armed
-                && self.primary(node).is_some_and(|primary| primary.in_sync())
+                && self
+                    .primary(node)
+                    .is_some_and(|primary| primary.is_in_sync())
         })
     }
 
     /// Runs until the cluster is ready and returns the time that it took. Returns `None` on a
     /// timeout or a violation. A need for `--accept` is a violation unless `allow_operator` is
     /// true.
-    pub(super) fn recover(&mut self, allow_operator: bool) -> Option<Ms> {
+    pub(super) fn run_until_recovered(&mut self, allow_operator: bool) -> Option<Ms> {
         let started = self.now;
         let mut stuck_polls = 0;
         while self.failure.is_none() && self.now < started + RECOVERY_TIMEOUT {
             if (self.now - started).is_multiple_of(5 * POLL_INTERVAL) {
                 self.issue_routine_commands();
             }
-            self.run(self.now + POLL_INTERVAL);
+            self.run_until(self.now + POLL_INTERVAL);
             if self.is_ready() {
                 self.check_final_state();
                 return Some(self.now - started);
@@ -140,7 +144,7 @@ impl World {
                 if stuck_polls > 20 {
                     if !allow_operator {
                         let state = self.describe_state();
-                        self.fail(
+                        self.record_failure(
                             Rule::NeedlessOperator,
                             format!("the cluster waits for an operator unnecessarily: {state}"),
                         );
@@ -155,7 +159,7 @@ impl World {
         }
         if self.failure.is_none() {
             let state = self.describe_state();
-            self.fail(
+            self.record_failure(
                 Rule::NotReady,
                 format!("not ready {RECOVERY_TIMEOUT} ms after the last repair: {state}"),
             );
@@ -180,7 +184,7 @@ impl World {
     /// Promotes the node with the best data, with the `--accept` override that it requires.
     fn promote_with_accept(&mut self, stuck: usize) {
         let data_score = |node: usize| {
-            (self.hosts[node].disk.data.applied & self.ledger.required()).count_ones()
+            (self.hosts[node].disk.data.applied & self.ledger.required_operations()).count_ones()
         };
         let serving = (0..2).find(|&node| self.phase(node).is_some_and(|phase| phase.is_primary()));
         let torn = |node: usize| self.ledger.torn[node];
@@ -199,21 +203,25 @@ impl World {
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
-        let accept = daemon.controller.machine().view().required_accept();
+        let accept = daemon
+            .controller
+            .machine()
+            .view()
+            .required_accept_override();
         self.issue_command(node, Command::Promote(accept));
     }
 
     fn check_final_state(&mut self) {
-        let data = self.data();
+        let data = self.data_of_both_nodes();
         for (node, data) in data.iter().enumerate() {
-            let missing = self.ledger.required() & !data.applied;
+            let missing = self.ledger.required_operations() & !data.applied;
             if missing != 0 {
                 self.report_violation(node, Some((Rule::Lost, missing)));
             }
         }
         let [first, second] = [&self.hosts[0].disk.replica, &self.hosts[1].disk.replica];
         if first.current != second.current {
-            self.fail(Rule::NotEqual, "in sync in different generations".into());
+            self.record_failure(Rule::NotEqual, "in sync in different generations".into());
         }
     }
 

@@ -18,7 +18,7 @@ pub enum Fault {
         networks: u8,
         /// A bit mask of the directions: 1 is towards the second node, and 2 towards the first.
         directions: u8,
-        /// The duration.
+        /// The duration of the network cut.
         length: Ms,
     },
     /// Nodes are cut off from the quorum host.
@@ -27,7 +27,7 @@ pub enum Fault {
         nodes: u8,
         /// A bit mask of the directions: 1 is towards the quorum host, and 2 is from it.
         directions: u8,
-        /// The duration.
+        /// The time for which the nodes are cut off.
         length: Ms,
     },
     /// All networks go down and up repeatedly.
@@ -47,7 +47,7 @@ pub enum Fault {
         duplication: u64,
         /// The maximum extra delay.
         max_delay: Ms,
-        /// The duration.
+        /// The duration of the packet faults.
         length: Ms,
     },
     /// A process or a whole machine is paused.
@@ -56,12 +56,12 @@ pub enum Fault {
         node: usize,
         /// The process, or `None` for the whole machine.
         process: Option<Proc>,
-        /// The duration.
+        /// The duration of the pause.
         length: Ms,
     },
     /// The witness is paused.
     PauseWitness {
-        /// The duration.
+        /// The duration of the pause.
         length: Ms,
     },
     /// A process is killed.
@@ -99,20 +99,20 @@ pub enum Fault {
         /// The affected node.
         node: usize,
     },
-    /// The machine loses power at its next state record.
+    /// The machine loses power at its next write of the replica's identity.
     CrashAtRecord {
         /// The affected node.
         node: usize,
-        /// True if the record reaches the disk first.
+        /// True if the identity write reaches the disk before the power is lost.
         after: bool,
         /// The time until the machine boots, in addition to a fixed second.
         downtime: Ms,
     },
     /// The quorum host is down.
     QuorumHostOff {
-        /// True if it loses its disk.
+        /// True if the quorum host loses its disk.
         blank: bool,
-        /// The duration.
+        /// The time for which the quorum host is down.
         length: Ms,
     },
     /// A clock changes its rate and jumps forward.
@@ -189,7 +189,7 @@ const fn ms(ms: u64) -> Duration {
 pub(super) const FAULT_WINDOW: Ms = 3500;
 
 impl Config {
-    pub fn short(kind: QuorumKind) -> Config {
+    pub fn with_short_timings(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(500),
             stop_timeout: ms(500),
@@ -205,7 +205,7 @@ impl Config {
     }
 
     /// Returns a configuration with the product's real timings, for transcripts.
-    pub fn lan(kind: QuorumKind) -> Config {
+    pub fn with_lan_timings(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(60_000),
             stop_timeout: ms(60_000),
@@ -226,7 +226,7 @@ impl Config {
 pub struct Plan {
     /// The seed from which the plan was generated. It also seeds all randomness during the history.
     pub seed: u64,
-    /// The cluster configuration, as an index into [`configs`].
+    /// The cluster configuration, as an index into [`build_cluster_configs`].
     pub(super) config: usize,
     /// The faults and their times, in order.
     pub faults: Vec<(Ms, Fault)>,
@@ -234,14 +234,14 @@ pub struct Plan {
 
 /// Returns the cluster configurations that plans choose from. Most use a witness, because it gives
 /// the strongest guarantees.
-pub(super) fn configs() -> Vec<Config> {
-    let witness = Config::short(QuorumKind::Witness);
+pub(super) fn build_cluster_configs() -> Vec<Config> {
+    let witness = Config::with_short_timings(QuorumKind::Witness);
     let failback = Policy {
         preferred: Some(NodeId(1)),
         failback: true,
         ..witness.policy
     };
-    let mut fencing = Config::short(QuorumKind::None);
+    let mut fencing = Config::with_short_timings(QuorumKind::None);
     fencing.policy.arbitrates_by_fencing = true;
     vec![
         witness,
@@ -257,10 +257,10 @@ pub(super) fn configs() -> Vec<Config> {
             policy: failback,
             ..witness
         },
-        Config::short(QuorumKind::None),
+        Config::with_short_timings(QuorumKind::None),
         Config {
             networks: 1,
-            ..Config::short(QuorumKind::Tiebreaker)
+            ..Config::with_short_timings(QuorumKind::Tiebreaker)
         },
         Config {
             write_behind: true,
@@ -268,7 +268,7 @@ pub(super) fn configs() -> Vec<Config> {
         },
         Config {
             write_behind: true,
-            ..Config::short(QuorumKind::None)
+            ..Config::with_short_timings(QuorumKind::None)
         },
         fencing,
         Config {
@@ -283,7 +283,7 @@ pub(super) fn configs() -> Vec<Config> {
     ]
 }
 
-/// The indexes in [`configs`] of the clusters that use fencing instead of a quorum.
+/// The indexes in [`build_cluster_configs`] of the clusters that use fencing instead of a quorum.
 const FENCING_CONFIGS: [usize; 3] = [8, 9, 10];
 
 impl Plan {
@@ -305,11 +305,11 @@ impl Plan {
         let partition = Fault::Cut {
             networks: 3,
             directions: 3,
-            length: 900 + rng.below(2500),
+            length: 900 + rng.random_below(2500),
         };
-        faults.push((rng.below(FAULT_WINDOW), partition));
+        faults.push((rng.random_below(FAULT_WINDOW), partition));
         faults.push((
-            FAULT_WINDOW + rng.below(FAULT_WINDOW),
+            FAULT_WINDOW + rng.random_below(FAULT_WINDOW),
             random_outage(&mut rng),
         ));
         faults.sort_by_key(|(at, _)| *at);
@@ -328,17 +328,17 @@ impl Plan {
             4 if seed % 2 == 1 => 7,
             config => config,
         };
-        let count = 1 + rng.below(7);
+        let count = 1 + rng.random_below(7);
         let mut faults: Vec<(Ms, Fault)> = (0..count)
-            .map(|_| (rng.below(FAULT_WINDOW), random_fault(&mut rng)))
+            .map(|_| (rng.random_below(FAULT_WINDOW), random_fault(&mut rng)))
             .collect();
         // Often add a second fault just after the first, when the cluster is most vulnerable.
         if rng.one_in(2) {
-            let near = faults[0].0 + rng.below(200);
+            let near = faults[0].0 + rng.random_below(200);
             faults.push((near, random_fault(&mut rng)));
         }
         if rng.one_in(8) {
-            let (at, length) = (rng.below(1000), 900 + rng.below(1500));
+            let (at, length) = (rng.random_below(1000), 900 + rng.random_below(1500));
             let blank = rng.one_in(3);
             let quorum_cut = Fault::CutQuorum {
                 nodes: 3,
@@ -349,7 +349,7 @@ impl Plan {
                 at,
                 rng.pick(&[quorum_cut, Fault::QuorumHostOff { blank, length }]),
             ));
-            faults.push((at + 800 + rng.below(1000), random_outage(&mut rng)));
+            faults.push((at + 800 + rng.random_below(1000), random_outage(&mut rng)));
         }
         faults.sort_by_key(|(at, _)| *at);
         Plan {
@@ -362,12 +362,12 @@ impl Plan {
 
 fn random_duration(rng: &mut Rng) -> Ms {
     let max_duration = rng.pick(&[60, 200, 450, 900, 1800, 3000]);
-    20 + rng.below(max_duration)
+    20 + rng.random_below(max_duration)
 }
 
 /// Returns a fault that separates the nodes for a long time.
 fn random_outage(rng: &mut Rng) -> Fault {
-    let (node, length) = (rng.below(2) as usize, 900 + rng.below(2000));
+    let (node, length) = (rng.random_below(2) as usize, 900 + rng.random_below(2000));
     rng.pick(&[
         Fault::Cut {
             networks: 3,
@@ -390,9 +390,9 @@ fn random_outage(rng: &mut Rng) -> Fault {
 }
 
 fn random_fault(rng: &mut Rng) -> Fault {
-    let node = rng.below(2) as usize;
+    let node = rng.random_below(2) as usize;
     let directions = rng.pick(&[1, 2, 3, 3, 3]);
-    match rng.below(32) {
+    match rng.random_below(32) {
         0..=3 => Fault::Cut {
             networks: rng.pick(&[1, 2, 3, 3, 3]),
             directions,
@@ -404,14 +404,14 @@ fn random_fault(rng: &mut Rng) -> Fault {
             length: random_duration(rng),
         },
         6 => Fault::Flap {
-            period: 30 + rng.below(700),
-            times: 2 + rng.below(8) as u32,
+            period: 30 + rng.random_below(700),
+            times: 2 + rng.random_below(8) as u32,
             directions,
         },
         7..=8 => Fault::PacketFaults {
-            loss: rng.below(600),
-            duplication: rng.below(300),
-            max_delay: 1 + rng.below(400),
+            loss: rng.random_below(600),
+            duplication: rng.random_below(300),
+            max_delay: 1 + rng.random_below(400),
             length: random_duration(rng),
         },
         9..=11 => {
@@ -463,7 +463,7 @@ fn random_fault(rng: &mut Rng) -> Fault {
         },
         25 => Fault::Clock {
             node,
-            rate: 700 + rng.below(700),
+            rate: 700 + rng.random_below(700),
             jump: rng.pick(&[0, 0, 100, 1000, 100_000]),
         },
         26 => rng.pick(&[Fault::AppFails { node }, Fault::AppHangs { node }]),
@@ -487,7 +487,7 @@ fn random_fault(rng: &mut Rng) -> Fault {
 }
 
 fn random_command(rng: &mut Rng) -> Command {
-    match rng.below(24) {
+    match rng.random_below(24) {
         0..=7 => Command::Swap,
         8..=11 => Command::Stop,
         12..=16 => Command::Start,

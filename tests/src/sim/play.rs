@@ -3,7 +3,7 @@
 use super::defects::Defects;
 use super::ledger::Rule;
 use super::log::Verbosity;
-use super::plan::{Config, FAULT_WINDOW, Fault, Plan, configs};
+use super::plan::{Config, FAULT_WINDOW, Fault, Plan, build_cluster_configs};
 use super::queue::{Ms, SimEvent};
 use super::world::{Failure, World};
 use crate::rng::Rng;
@@ -33,7 +33,7 @@ impl Simulator {
     /// Creates a simulator with the given deliberate defects, if any.
     pub fn new(bad: Defects) -> Simulator {
         Simulator {
-            initial_worlds: configs()
+            initial_worlds: build_cluster_configs()
                 .into_iter()
                 .map(|config| start_pair(config, bad, Verbosity::Off))
                 .collect(),
@@ -50,11 +50,11 @@ impl Simulator {
         world.schedule_faults(&plan.faults);
         let end = world.now
             + plan.faults.last().map_or(0, |(at, _)| *at)
-            + world.rng.below(FAULT_WINDOW / 4);
-        world.run(end);
-        world.repair();
+            + world.rng.random_below(FAULT_WINDOW / 4);
+        world.run_until(end);
+        world.repair_all_faults();
         world.wait_for_pauses();
-        let recovery = world.recover(may_need_operator(&plan.faults) || world.accepted);
+        let recovery = world.run_until_recovered(may_need_operator(&plan.faults) || world.accepted);
         let acknowledged = world.ledger.acknowledged.count_ones();
         Outcome {
             failure: world.failure,
@@ -65,7 +65,7 @@ impl Simulator {
     }
 
     /// Removes faults from the plan for as long as it still violates `rule`.
-    pub fn shrink(&self, plan: &Plan, rule: Rule) -> Plan {
+    pub fn shrink_plan(&self, plan: &Plan, rule: Rule) -> Plan {
         let mut plan = plan.clone();
         let violates = |plan: &Plan| {
             self.run_plan(plan, Verbosity::Off)
@@ -86,8 +86,8 @@ impl Simulator {
     }
 
     /// Returns a report on a failure, with the seed to reproduce it and the log of its shrunk plan.
-    pub fn explain(&self, plan: &Plan, failure: &Failure) -> String {
-        let short = self.shrink(plan, failure.rule);
+    pub fn explain_failure(&self, plan: &Plan, failure: &Failure) -> String {
+        let short = self.shrink_plan(plan, failure.rule);
         let replay = self.run_plan(&short, Verbosity::Detail);
         let text = replay
             .failure
@@ -132,9 +132,9 @@ pub(super) fn start_pair(config: Config, bad: Defects, verbosity: Verbosity) -> 
     world.set_verbosity(verbosity);
     for node in 0..2 {
         world.hosts[node].disk.started = true;
-        world.boot(node);
+        world.boot_node(node);
     }
-    world.run(300);
+    world.run_until(300);
     world.queue.push(
         world.now,
         SimEvent::Operator {
@@ -143,7 +143,7 @@ pub(super) fn start_pair(config: Config, bad: Defects, verbosity: Verbosity) -> 
         },
     );
     for _ in 0..200 {
-        world.run(world.now + 50);
+        world.run_until(world.now + 50);
         if world.is_ready() {
             return world;
         }

@@ -226,7 +226,7 @@ impl Queue {
     }
 
     /// Removes and returns the next event if it is due at or before `end`.
-    pub fn pop(&mut self, end: Ms) -> Option<(Ms, SimEvent)> {
+    pub fn pop_due(&mut self, end: Ms) -> Option<(Ms, SimEvent)> {
         if self.heap.peek()?.at > end {
             return None;
         }

@@ -43,9 +43,9 @@ impl World {
                 request,
             } => {
                 let claim = matches!(*request, WitnessRequest::Claim { .. });
-                let before =
-                    (claim && self.bad.witness_forgets).then(|| self.quorum_host.witness.clone());
-                let (reply, changed) = self.quorum_host.witness.handle(MODULE, &request);
+                let before = (claim && self.defects.witness_forgets)
+                    .then(|| self.quorum_host.witness.clone());
+                let (reply, changed) = self.quorum_host.witness.handle_request(MODULE, &request);
                 if changed {
                     self.log
                         .detail(self.now, "witness", || format!("records: {request:?}"));
@@ -53,7 +53,7 @@ impl World {
                 if let Some(before) = before.filter(|_| changed) {
                     self.quorum_host.witness = before;
                 }
-                self.send(
+                self.send_packet(
                     QUORUM_HOST,
                     from,
                     0,
@@ -65,7 +65,7 @@ impl World {
                 );
             }
             Body::Ping { requester, run } => {
-                self.send(QUORUM_HOST, from, 0, Body::Pong { requester, run })
+                self.send_packet(QUORUM_HOST, from, 0, Body::Pong { requester, run })
             }
             _ => {}
         }
@@ -73,6 +73,6 @@ impl World {
 
     /// Simulates the loss of the witness's disk, which starts a new incarnation.
     pub(super) fn wipe_witness(&mut self) {
-        self.quorum_host.witness = Witness::blank(self.random_uuid());
+        self.quorum_host.witness = Witness::without_records(self.random_uuid());
     }
 }

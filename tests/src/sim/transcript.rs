@@ -19,12 +19,12 @@ pub struct Transcript {
 impl Transcript {
     /// Starts with the `lan` profile.
     pub fn new(kind: QuorumKind) -> Transcript {
-        Transcript::with_config(Config::lan(kind))
+        Transcript::with_config(Config::with_lan_timings(kind))
     }
 
     /// Starts with node1 as the preferred node and failback enabled.
     pub fn with_failback(kind: QuorumKind) -> Transcript {
-        let mut config = Config::lan(kind);
+        let mut config = Config::with_lan_timings(kind);
         config.policy.preferred = Some(NodeId(1));
         config.policy.failback = true;
         Transcript::with_config(config)
@@ -32,7 +32,7 @@ impl Transcript {
 
     /// Starts with `max_restarts = 0`, so that the application is never restarted in place.
     pub fn without_restarts(kind: QuorumKind) -> Transcript {
-        let mut config = Config::lan(kind);
+        let mut config = Config::with_lan_timings(kind);
         config.policy.max_restarts = 0;
         Transcript::with_config(config)
     }
@@ -41,20 +41,24 @@ impl Transcript {
     /// chooses the initial copy.
     pub fn from_first_start(kind: QuorumKind) -> Transcript {
         Transcript {
-            world: start_pair(Config::lan(kind), Defects::default(), Verbosity::Summary),
+            world: start_pair(
+                Config::with_lan_timings(kind),
+                Defects::default(),
+                Verbosity::Summary,
+            ),
         }
     }
 
     fn with_config(config: Config) -> Transcript {
         let mut world = start_pair(config, Defects::default(), Verbosity::Off);
-        world.run(world.now + 500);
+        world.run_until(world.now + 500);
         world.set_verbosity(Verbosity::Summary);
         world.log.epoch = world.now;
         Transcript { world }
     }
 
     /// Injects a fault now.
-    pub fn inject(&mut self, fault: Fault) -> &mut Transcript {
+    pub fn inject_fault(&mut self, fault: Fault) -> &mut Transcript {
         self.world.faults.push((0, fault));
         self.world.inject_fault(self.world.faults.len() - 1);
         self
@@ -67,13 +71,13 @@ impl Transcript {
     }
 
     /// Advances the time by `length` milliseconds.
-    pub fn run(&mut self, length: Ms) -> &mut Transcript {
-        self.world.run(self.world.now + length);
+    pub fn advance_time(&mut self, length: Ms) -> &mut Transcript {
+        self.world.run_until(self.world.now + length);
         self
     }
 
     /// Returns the transcript, followed by the final state.
-    pub fn text(&self, title: &str) -> String {
+    pub fn render_text(&self, title: &str) -> String {
         let world = &self.world;
         let (acknowledged, missing) = (
             world.ledger.acknowledged.count_ones(),

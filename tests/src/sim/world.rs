@@ -1,5 +1,5 @@
-//! The simulated world: two nodes and a quorum host in simulated time. A seed and a plan fully
-//! determine a history.
+//! The simulated world: two nodes and a quorum host in simulated time. A random seed and a fault
+//! plan fully determine a simulation run.
 
 use super::defects::Defects;
 use super::host::{AppState, Host, MAX_OPS, Ops};
@@ -34,7 +34,7 @@ pub(super) struct World {
     pub rng: Rng,
     pub config: Config,
     pub rows: Arc<[Row]>,
-    pub bad: Defects,
+    pub defects: Defects,
     pub hosts: [Host; 2],
     pub quorum_host: QuorumHost,
     pub net: Net,
@@ -56,7 +56,7 @@ const BOOT_TIME: Ms = 80;
 const RESPAWN_DELAY: Ms = 120;
 
 impl World {
-    pub fn new(config: Config, bad: Defects, seed: u64) -> World {
+    pub fn new(config: Config, defects: Defects, seed: u64) -> World {
         let mut rng = Rng::new(seed);
         let incarnation = Uuid::from_u128(u128::from(rng.next_u64()));
         World {
@@ -65,13 +65,13 @@ impl World {
             rng,
             net: Net::new(config.networks),
             config,
-            rows: bad.rows(),
-            bad,
+            rows: defects.build_failover_table(),
+            defects,
             hosts: [Host::new(1_000_000), Host::new(77_000_000)],
             quorum_host: QuorumHost {
                 up: true,
                 paused_until: 0,
-                witness: Witness::blank(incarnation),
+                witness: Witness::without_records(incarnation),
             },
             ledger: Ledger::default(),
             log: Log::default(),
@@ -93,18 +93,18 @@ impl World {
     }
 
     /// Processes events up to time `until`, or until a guarantee is violated.
-    pub fn run(&mut self, until: Ms) {
+    pub fn run_until(&mut self, until: Ms) {
         while self.failure.is_none()
-            && let Some((at, event)) = self.queue.pop(until)
+            && let Some((at, event)) = self.queue.pop_due(until)
         {
             self.now = at;
-            self.dispatch(event);
+            self.dispatch_event(event);
         }
         self.now = self.now.max(until);
     }
 
-    fn dispatch(&mut self, event: SimEvent) {
-        if let Some((node, process)) = process_of(&event)
+    fn dispatch_event(&mut self, event: SimEvent) {
+        if let Some((node, process)) = target_process_of_event(&event)
             && self.now < self.hosts[node].paused_until[process]
         {
             return self
@@ -112,7 +112,7 @@ impl World {
                 .push(self.hosts[node].paused_until[process], event);
         }
         match event {
-            SimEvent::Packet(packet) => self.deliver(packet),
+            SimEvent::Packet(packet) => self.deliver_packet(packet),
             SimEvent::DaemonTick { node, run } => self.daemon_tick(node, run),
             SimEvent::Report {
                 node,
@@ -121,23 +121,23 @@ impl World {
                 input,
             } => self.deliver_report(node, from, run, *input),
             SimEvent::EngineTick { node, run } => self.engine_tick(node, run),
-            SimEvent::EngineUp { node, run } => self.engine_up(node, run),
-            SimEvent::Write { node, run } => self.write(node, run),
-            SimEvent::AppStarted { node, run } => self.app_started(node, run),
-            SimEvent::AppStopped { node, run } => self.app_stopped(node, run),
-            SimEvent::Boot { node } => self.boot(node),
+            SimEvent::EngineUp { node, run } => self.handle_engine_started(node, run),
+            SimEvent::Write { node, run } => self.issue_app_write(node, run),
+            SimEvent::AppStarted { node, run } => self.handle_app_started(node, run),
+            SimEvent::AppStopped { node, run } => self.handle_app_stopped(node, run),
+            SimEvent::Boot { node } => self.boot_node(node),
             SimEvent::DaemonStart { node, boot } => {
                 if self.hosts[node].boot == boot {
                     self.start_daemon(node);
                 }
             }
-            SimEvent::PowerSwitch { node } => self.switch_power(node),
+            SimEvent::PowerSwitch { node } => self.power_cycle_node(node),
             SimEvent::AgentExits {
                 node,
                 boot,
                 started,
                 succeeds,
-            } => self.agent_exits(node, boot, started, succeeds),
+            } => self.handle_fence_agent_exit(node, boot, started, succeeds),
             SimEvent::QuorumHostUp => {
                 self.log.info(self.now, "witness", || "is up again".into());
                 self.quorum_host.up = true;
@@ -148,15 +148,15 @@ impl World {
                 remaining,
                 mask,
                 period,
-            } => self.flap(change, remaining, mask, period),
+            } => self.flap_links(change, remaining, mask, period),
             SimEvent::EndPacketFaults { change } => self.end_packet_faults(change),
             SimEvent::Operator { node, command } => self.issue_command(node, command),
             SimEvent::Check { node, on_failure } => match on_failure {
-                Some(on_failure) => self.drive(
+                Some(on_failure) => self.run_controller(
                     node,
                     Input::Event(Event::CheckFailed("sql".into(), on_failure)),
                 ),
-                None => self.drive(node, Input::Event(Event::ChecksPassed)),
+                None => self.run_controller(node, Input::Event(Event::ChecksPassed)),
             },
             SimEvent::Fault { index } => self.inject_fault(index),
         }
@@ -171,7 +171,7 @@ impl World {
         // Ignore reports from a previous run of the process.
         if current == run {
             self.sync_disk_state(node);
-            self.drive(node, input);
+            self.run_controller(node, input);
         }
     }
 
@@ -190,7 +190,7 @@ impl World {
         self.log.info(self.now, "operator", || {
             format!("{command:?} on {}", node_name(node))
         });
-        self.drive(node, Input::Event(Event::Command(command)));
+        self.run_controller(node, Input::Event(Event::Command(command)));
         if let Some(refusal) = self.hosts[node]
             .daemon
             .as_mut()
@@ -202,14 +202,14 @@ impl World {
         }
     }
 
-    pub fn boot(&mut self, node: usize) {
+    pub fn boot_node(&mut self, node: usize) {
         let host = &mut self.hosts[node];
         if host.up {
             return;
         }
         host.up = true;
         host.boot += 1;
-        host.summarize(self.config.durable);
+        host.refresh_replica_summary(self.config.durable);
         let boot = host.boot;
         self.log.info(self.now, node_name(node), || "boots".into());
         self.queue
@@ -227,7 +227,7 @@ impl World {
         host.up = false;
         (host.daemon, host.engine) = (None, None);
         host.app.state = AppState::Down;
-        host.app.run = host.next_run();
+        host.app.run = host.next_run_id();
         host.paused_until = [0; 3];
         host.addresses = false;
         host.fence = None;
@@ -239,13 +239,13 @@ impl World {
         // A node cannot know whether anything was lost, so operations that were not fsynced no
         // longer count as valid copies.
         let surviving = data.applied;
-        self.ledger.power_cut(node, surviving);
+        self.ledger.record_power_cut(node, surviving);
         if roll_back && let Some((identity, session, data)) = self.hosts[node].snapshot.clone() {
             let host = &mut self.hosts[node];
             host.rolled_back = true;
             (host.disk.identity, host.disk.session, host.disk.data) = (identity, session, data);
-            host.summarize(self.config.durable);
-            self.ledger.roll_back(node, data.applied);
+            host.refresh_replica_summary(self.config.durable);
+            self.ledger.record_disk_rollback(node, data.applied);
         }
         self.last_fault_at = self.now;
     }
@@ -268,16 +268,16 @@ impl World {
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
         });
-        let has = self.hosts[node].disk.data.applied;
+        let applied_ops = self.hosts[node].disk.data.applied;
         let peer = &self.hosts[1 - node];
         let newer = peer.disk.replica.data == cluster::replica::DataState::Uptodate
             && peer.disk.started
             && !peer.disk.replica.rebooted;
         let alone = peer.daemon.is_none() || !newer || !self.net.is_connected();
         if std::mem::take(&mut self.hosts[node].rolled_back) && alone {
-            self.ledger.excuse_undetected_rollback(node, has);
+            self.ledger.excuse_undetected_rollback(node, applied_ops);
         }
-        let violation = self.ledger.begin_generation(node, has, may_diverge);
+        let violation = self.ledger.begin_generation(node, applied_ops, may_diverge);
         self.report_violation(node, violation);
     }
 
@@ -317,14 +317,14 @@ impl World {
                 Rule::NotEqual => "is in sync but lacks acknowledged operations",
                 _ => "has lost acknowledged operations",
             };
-            self.fail(
+            self.record_failure(
                 rule,
                 format!("{} {event}: {}", node_name(node), list.join(" ")),
             );
         }
     }
 
-    pub fn fail(&mut self, rule: Rule, text: String) {
+    pub fn record_failure(&mut self, rule: Rule, text: String) {
         if self.failure.is_none() {
             self.log.info(self.now, "CHECKER", || text.clone());
             self.failure = Some(Failure {
@@ -336,7 +336,7 @@ impl World {
     }
 }
 
-fn process_of(event: &SimEvent) -> Option<(usize, usize)> {
+fn target_process_of_event(event: &SimEvent) -> Option<(usize, usize)> {
     match *event {
         SimEvent::DaemonTick { node, .. }
         | SimEvent::Report { node, .. }

@@ -1,7 +1,7 @@
-//! One thread of a storm, which makes random changes.
+//! One thread of the stress workload (`Storm`), which makes random file system changes.
 
 use super::Shape;
-use crate::files::pattern;
+use crate::files::patterned_bytes;
 use crate::rng::Rng;
 use rustix::fs::{
     AtFlags, CWD, FallocateFlags, FileType, IFlags, Mode, OFlags, RenameFlags, Timespec,
@@ -14,7 +14,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-/// The errors that a plain directory never returns for these operations.
+/// The errors that an ordinary, unreplicated directory never returns for the workload's operations.
 const MOUNT_ERRORS: &[Errno] = &[
     Errno::IO,
     Errno::STALE,
@@ -24,15 +24,15 @@ const MOUNT_ERRORS: &[Errno] = &[
     Errno::BADF,
 ];
 
-/// Returns true for an error that a plain directory never returns, which means that the mount is
-/// gone or broken.
+/// Returns true for an error that an ordinary, unreplicated directory never returns, which means
+/// that the mount is gone or broken.
 pub fn is_mount_error(err: &io::Error) -> bool {
     err.raw_os_error()
         .is_some_and(|errno| MOUNT_ERRORS.contains(&Errno::from_raw_os_error(errno)))
 }
 
 /// Removes a tree in a deterministic order, and stops at the first error.
-fn remove_all(path: &Path) -> io::Result<()> {
+fn remove_tree_in_order(path: &Path) -> io::Result<()> {
     let mut names = fs::read_dir(path)?
         .map(|entry| Ok(entry?.file_name()))
         .collect::<io::Result<Vec<_>>>()?;
@@ -40,7 +40,7 @@ fn remove_all(path: &Path) -> io::Result<()> {
     for name in names {
         let path = path.join(name);
         if fs::symlink_metadata(&path)?.is_dir() {
-            remove_all(&path)?
+            remove_tree_in_order(&path)?
         } else {
             fs::remove_file(&path)?
         }
@@ -93,7 +93,7 @@ impl Actor {
             root,
             shape,
             rng,
-            data: pattern(256 * 1024),
+            data: patterned_bytes(256 * 1024),
             last_path: PathBuf::new(),
             held: None,
         }
@@ -118,20 +118,20 @@ impl Actor {
     }
 
     /// Attempts one change. Panics only on an error that indicates a broken mount.
-    pub(super) fn act(&mut self) {
-        let (kind, result) = self.try_act();
+    pub(super) fn make_random_change(&mut self) {
+        let (kind, result) = self.try_random_change();
         if let Err(err) = result {
             assert!(!is_mount_error(&err), "change {kind}: {err}");
         }
     }
 
     /// Attempts one change, and returns its kind and result.
-    pub fn try_act(&mut self) -> (u64, io::Result<()>) {
+    pub fn try_random_change(&mut self) -> (u64, io::Result<()>) {
         // Use a separate generator. The number of random choices depends on where a change fails,
         // which must not affect the next change.
         let mut after = self.rng.clone();
         self.rng = Rng::new(after.next_u64());
-        let kind = self.rng.below(24);
+        let kind = self.rng.random_below(24);
         let result = self.apply_change(kind);
         self.rng = after;
         (kind, result)
@@ -143,7 +143,7 @@ impl Actor {
     }
 
     /// Continues with the tree at `root`, and closes the held file.
-    pub fn move_to(&mut self, root: PathBuf) {
+    pub fn switch_root(&mut self, root: PathBuf) {
         self.root = root;
         self.held = None;
     }
@@ -163,25 +163,25 @@ impl Actor {
             5 | 6 => fs::remove_file(self.pick_file()),
             7 => self.remove_directory(),
             8 | 9 => fs::hard_link(self.pick_file(), self.pick_file()),
-            10 | 11 => self.create(),
+            10 | 11 => self.create_random_file(),
             12 => Ok(mkdirat(
                 CWD,
                 self.pick_path(),
-                Mode::from_raw_mode(0o700 + self.rng.below(64) as u32),
+                Mode::from_raw_mode(0o700 + self.rng.random_below(64) as u32),
             )?),
             13 => {
                 let file = self.pick_file();
-                open_for_writing(file)?.set_len(self.rng.below(200_000))
+                open_for_writing(file)?.set_len(self.rng.random_below(200_000))
             }
-            14 => self.change_layout(),
-            15 => self.write(),
+            14 => self.change_file_allocation(),
+            15 => self.write_random_range(),
             16 => self.change_big_file(),
             17 => self.change_attributes(),
             18 => self.change_xattr(),
             19 => self.change_acl(),
-            20 => self.change_flags(),
-            21 => self.create_special(),
-            22 => self.publish(),
+            20 => self.change_inode_flags(),
+            21 => self.create_special_file(),
+            22 => self.replace_file_by_rename(),
             _ => self.write_held_file(),
         }
     }
@@ -189,33 +189,39 @@ impl Actor {
     fn remove_directory(&mut self) -> io::Result<()> {
         let dir = self.pick_directory();
         if self.rng.one_in(30) {
-            return remove_all(&dir);
+            return remove_tree_in_order(&dir);
         }
         fs::remove_dir(dir)
     }
 
-    fn create(&mut self) -> io::Result<()> {
+    fn create_random_file(&mut self) -> io::Result<()> {
         let file = File::create_new(self.pick_file())?;
-        let size = self.rng.below(20_000) as usize;
-        file.write_all_at(&self.data[..size], self.rng.below(3) * 40_000)
+        let size = self.rng.random_below(20_000) as usize;
+        file.write_all_at(&self.data[..size], self.rng.random_below(3) * 40_000)
     }
 
-    fn write(&mut self) -> io::Result<()> {
+    fn write_random_range(&mut self) -> io::Result<()> {
         let path = self.pick_file();
         let file = open_for_writing(path)?;
-        let size = 1 + self.rng.below(100_000) as usize;
-        let from = self.rng.below((self.data.len() - size) as u64) as usize;
-        file.write_all_at(&self.data[from..from + size], self.rng.below(100_000))
+        let size = 1 + self.rng.random_below(100_000) as usize;
+        let from = self.rng.random_below((self.data.len() - size) as u64) as usize;
+        file.write_all_at(
+            &self.data[from..from + size],
+            self.rng.random_below(100_000),
+        )
     }
 
-    fn change_layout(&mut self) -> io::Result<()> {
+    fn change_file_allocation(&mut self) -> io::Result<()> {
         let path = if self.rng.one_in(4) {
             self.root.join("big")
         } else {
             self.pick_file()
         };
         let file = open_for_writing(path)?;
-        let (offset, length) = (self.rng.below(40) * 4096, (1 + self.rng.below(20)) * 4096);
+        let (offset, length) = (
+            self.rng.random_below(40) * 4096,
+            (1 + self.rng.random_below(20)) * 4096,
+        );
         let flags = if self.shape.allocate {
             self.rng.pick(&[
                 FallocateFlags::KEEP_SIZE,
@@ -232,9 +238,9 @@ impl Actor {
     fn change_big_file(&mut self) -> io::Result<()> {
         let file = open_for_writing(self.root.join("big"))?;
         let size = file.metadata()?.len().max(1 << 20);
-        let offset = self.rng.below(size);
+        let offset = self.rng.random_below(size);
         let aligned = offset & !0xfff;
-        match self.rng.below(40) {
+        match self.rng.random_below(40) {
             0 => file.set_len(offset),
             1 => file.set_len(self.shape.big),
             2..=9 => Ok(fallocate(
@@ -243,26 +249,29 @@ impl Actor {
                 aligned,
                 200_000,
             )?),
-            _ => file.write_all_at(&self.data[..1 + self.rng.below(200_000) as usize], offset),
+            _ => file.write_all_at(
+                &self.data[..1 + self.rng.random_below(200_000) as usize],
+                offset,
+            ),
         }
     }
 
     fn change_attributes(&mut self) -> io::Result<()> {
         let path = self.pick_path();
-        match self.rng.below(3) {
+        match self.rng.random_below(3) {
             0 => fs::set_permissions(
                 path,
-                PermissionsExt::from_mode(self.rng.below(0o10000) as u32),
+                PermissionsExt::from_mode(self.rng.random_below(0o10000) as u32),
             ),
             1 => lchown(
                 path,
-                Some(self.rng.below(5) as u32),
-                Some(self.rng.below(5) as u32),
+                Some(self.rng.random_below(5) as u32),
+                Some(self.rng.random_below(5) as u32),
             ),
             _ => {
                 let time = Timespec {
-                    tv_sec: self.rng.below(2_000_000_000) as i64,
-                    tv_nsec: self.rng.below(1_000_000_000) as i64,
+                    tv_sec: self.rng.random_below(2_000_000_000) as i64,
+                    tv_nsec: self.rng.random_below(1_000_000_000) as i64,
                 };
                 let times = Timestamps {
                     last_access: time,
@@ -274,11 +283,14 @@ impl Actor {
     }
 
     fn change_xattr(&mut self) -> io::Result<()> {
-        let (path, name) = (self.pick_path(), format!("user.x{}", self.rng.below(3)));
+        let (path, name) = (
+            self.pick_path(),
+            format!("user.x{}", self.rng.random_below(3)),
+        );
         if self.rng.one_in(3) {
             return Ok(lremovexattr(path, name)?);
         }
-        let size = self.rng.below(200) as usize;
+        let size = self.rng.random_below(200) as usize;
         Ok(lsetxattr(
             path,
             name,
@@ -296,7 +308,7 @@ impl Actor {
         if self.rng.one_in(3) {
             return Ok(lremovexattr(path, name)?);
         }
-        let user = self.rng.below(5) as u32;
+        let user = self.rng.random_below(5) as u32;
         // The entries for the owner, a named user, the group, the mask and others.
         let entries = [
             (0x01, 7, u32::MAX),
@@ -313,8 +325,9 @@ impl Actor {
         Ok(lsetxattr(path, name, &value, XattrFlags::empty())?)
     }
 
-    /// Toggles an inode flag, and usually restores the previous flags without the locking ones.
-    fn change_flags(&mut self) -> io::Result<()> {
+    /// Toggles an inode flag, and usually restores the previous flags, without immutable and
+    /// append-only.
+    fn change_inode_flags(&mut self) -> io::Result<()> {
         let path = self.pick_path();
         // Use `O_CLOEXEC`. An engine that is starting concurrently would otherwise inherit the
         // descriptor and keep the mount busy.
@@ -337,10 +350,10 @@ impl Actor {
         Ok(())
     }
 
-    fn create_special(&mut self) -> io::Result<()> {
+    fn create_special_file(&mut self) -> io::Result<()> {
         let path = self.pick_file();
-        match self.rng.below(3) {
-            0 => symlink(format!("to-{}", self.rng.below(3)), path),
+        match self.rng.random_below(3) {
+            0 => symlink(format!("to-{}", self.rng.random_below(3)), path),
             1 => Ok(mknodat(
                 CWD,
                 path,
@@ -359,9 +372,10 @@ impl Actor {
     }
 
     /// Replaces a file with a new one by rename. Either may have other hard links.
-    fn publish(&mut self) -> io::Result<()> {
+    fn replace_file_by_rename(&mut self) -> io::Result<()> {
         let (new, old) = (self.pick_file().with_extension("tmp"), self.pick_file());
-        create_for_writing(&new)?.write_all_at(&self.data[..self.rng.below(5000) as usize], 0)?;
+        create_for_writing(&new)?
+            .write_all_at(&self.data[..self.rng.random_below(5000) as usize], 0)?;
         if self.rng.one_in(2) {
             fs::hard_link(&new, self.pick_file())?;
         }
@@ -371,7 +385,7 @@ impl Actor {
     /// Writes through a long-lived descriptor, and sometimes opens another file instead.
     fn write_held_file(&mut self) -> io::Result<()> {
         if let Some(file) = &self.held {
-            file.write_all_at(&self.data[..5000], self.rng.below(50_000))?;
+            file.write_all_at(&self.data[..5000], self.rng.random_below(50_000))?;
         }
         if self.rng.one_in(3) {
             self.held = None;

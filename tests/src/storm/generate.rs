@@ -1,7 +1,7 @@
 //! Generators for initial trees: a typical one, and a stale one that differs from it in every way.
 
 use super::Shape;
-use crate::files::pattern;
+use crate::files::patterned_bytes;
 use crate::rng::Rng;
 use rustix::fs::{CWD, FileType, IFlags, Mode, ioctl_setflags, mknodat};
 use std::fs::{self, File};
@@ -58,14 +58,14 @@ pub fn generate_divergent_tree(root: &Path, shape: Shape, seed: u64) {
                 let deeper = dir.join("d1/d2/d3");
                 fs::create_dir_all(&deeper).expect("create directories");
                 create_random_object(root, &deeper.join("surplus"), shape, &mut rng);
-                set_locking_flag(&dir.join("d1"), &mut rng);
+                set_immutable_or_append_only(&dir.join("d1"), &mut rng);
             }
         }
         // Simulate a directory that has been renamed since.
         if rng.one_in(3) {
             let inner = |n: u64| root.join(format!("d{outer}/d{n}"));
             let _ = fs::rename(
-                inner(rng.below(shape.inner)),
+                inner(rng.random_below(shape.inner)),
                 root.join(format!("d{outer}/old")),
             );
         }
@@ -79,27 +79,27 @@ pub fn generate_divergent_tree(root: &Path, shape: Shape, seed: u64) {
         2,
     );
     for _ in 0..shape.files {
-        set_locking_flag(&root.join(shape.random_file(&mut rng)), &mut rng);
-        set_locking_flag(&root.join(shape.random_directory(&mut rng)), &mut rng);
+        set_immutable_or_append_only(&root.join(shape.random_file(&mut rng)), &mut rng);
+        set_immutable_or_append_only(&root.join(shape.random_directory(&mut rng)), &mut rng);
     }
 }
 
 /// Creates a random object at `path`, which is sometimes a hard link to an earlier one.
 fn create_random_object(root: &Path, path: &Path, shape: Shape, rng: &mut Rng) {
-    match rng.below(40) {
-        0 => drop(symlink(format!("to-{}", rng.below(3)), path)),
+    match rng.random_below(40) {
+        0 => drop(symlink(format!("to-{}", rng.random_below(3)), path)),
         1 => mknodat(CWD, path, FileType::Fifo, Mode::from_raw_mode(0o640), 0)
             .expect("create a FIFO"),
         2..=6 if fs::hard_link(root.join(shape.random_file(rng)), path).is_ok() => {}
         _ => {
-            let size = [0, 10, 3000, 5000, 70_000, 140_000][rng.below(6) as usize];
+            let size = [0, 10, 3000, 5000, 70_000, 140_000][rng.random_below(6) as usize];
             let file = File::create(path).expect("create a file");
-            file.write_all_at(&pattern(size)[..], rng.below(2) * 65_536)
+            file.write_all_at(&patterned_bytes(size)[..], rng.random_below(2) * 65_536)
                 .expect("write");
             if rng.one_in(8) {
                 fs::set_permissions(
                     path,
-                    PermissionsExt::from_mode(0o600 + rng.below(64) as u32),
+                    PermissionsExt::from_mode(0o600 + rng.random_below(64) as u32),
                 )
                 .expect("chmod");
             }
@@ -108,7 +108,7 @@ fn create_random_object(root: &Path, path: &Path, shape: Shape, rng: &mut Rng) {
 }
 
 /// Makes the object immutable or append-only, if it exists.
-fn set_locking_flag(path: &Path, rng: &mut Rng) {
+fn set_immutable_or_append_only(path: &Path, rng: &mut Rng) {
     let flag = rng.pick(&[IFlags::IMMUTABLE, IFlags::APPEND]);
     if fs::symlink_metadata(path).is_ok_and(|meta| meta.is_file() || meta.is_dir())
         && let Ok(file) = File::open(path)
@@ -122,9 +122,9 @@ fn create_big_file(path: &Path, shape: Shape, seed: u64) {
     let file = File::create(path).expect("create a file");
     file.set_len(shape.big).expect("set the file size");
     let mut rng = Rng::new(seed);
-    let extent = pattern(1 << 20);
+    let extent = patterned_bytes(1 << 20);
     for _ in 0..(shape.big >> 21).clamp(1, 32) {
-        let offset = rng.below(shape.big - (1 << 20));
+        let offset = rng.random_below(shape.big - (1 << 20));
         file.write_all_at(
             &extent,
             if rng.one_in(2) {

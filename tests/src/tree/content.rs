@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, OwnedFd};
 /// preserved.
 const HOLE_GRANULARITY: u64 = 64 * 1024;
 
-pub fn compare(
+pub fn compare_file_content(
     left: &Tree,
     right: &Tree,
     name: &Name,
@@ -17,7 +17,10 @@ pub fn compare(
 ) -> Result<Vec<String>, Errno> {
     let files = [open_file(left, name)?, open_file(right, name)?];
     let size = fstat(&files[0])?.st_size as u64;
-    let data = [data_blocks(&files[0], size)?, data_blocks(&files[1], size)?];
+    let data = [
+        map_data_blocks(&files[0], size)?,
+        map_data_blocks(&files[1], size)?,
+    ];
     let mut lines = Vec::new();
     for block in 0..size.div_ceil(HOLE_GRANULARITY) {
         let has_data = [&data[0], &data[1]].map(|blocks| blocks[block as usize]);
@@ -30,7 +33,7 @@ pub fn compare(
             ));
         }
         if (has_data[0] || has_data[1])
-            && let Some(offset) = first_difference(&files, block * HOLE_GRANULARITY)?
+            && let Some(offset) = find_first_differing_byte(&files, block * HOLE_GRANULARITY)?
         {
             lines.push(format!("content at byte {offset}"));
             break;
@@ -40,7 +43,7 @@ pub fn compare(
 }
 
 /// Returns whether each block of `HOLE_GRANULARITY` bytes contains data.
-fn data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
+fn map_data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
     let mut blocks = vec![false; size.div_ceil(HOLE_GRANULARITY) as usize];
     let mut offset = 0;
     while offset < size {
@@ -61,7 +64,7 @@ fn data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
     Ok(blocks)
 }
 
-fn first_difference(files: &[OwnedFd; 2], start: u64) -> Result<Option<u64>, Errno> {
+fn find_first_differing_byte(files: &[OwnedFd; 2], start: u64) -> Result<Option<u64>, Errno> {
     let left = read_block(&files[0], start)?;
     let right = read_block(&files[1], start)?;
     if left == right {

@@ -26,16 +26,16 @@ pub struct Ignore {
 }
 
 /// Returns one line for each difference between two trees. The result is empty if they are equal.
-pub fn differences(left: &Path, right: &Path, ignore: &Ignore) -> Vec<String> {
+pub fn list_tree_differences(left: &Path, right: &Path, ignore: &Ignore) -> Vec<String> {
     let mut report = DifferenceList::default();
     let trees = [left, right].map(|root| {
-        scan::scan(root).unwrap_or_else(|e| {
+        scan::scan_tree(root).unwrap_or_else(|e| {
             report.push(format!("{}: {e}", root.display()));
             scan::Tree::default()
         })
     });
     if report.lines.is_empty() {
-        compare(&trees[0], &trees[1], ignore, &mut report);
+        compare_trees(&trees[0], &trees[1], ignore, &mut report);
     }
     report.lines
 }
@@ -53,7 +53,12 @@ impl DifferenceList {
     }
 }
 
-fn compare(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, report: &mut DifferenceList) {
+fn compare_trees(
+    left: &scan::Tree,
+    right: &scan::Tree,
+    ignore: &Ignore,
+    report: &mut DifferenceList,
+) {
     for name in left
         .entries
         .keys()
@@ -73,7 +78,7 @@ fn compare(left: &scan::Tree, right: &scan::Tree, ignore: &Ignore, report: &mut 
             compare_entries(name, l, r, ignore, report);
         }
     }
-    compare_links(left, right, report);
+    compare_hard_links(left, right, report);
     compare_contents(left, right, ignore, report);
 }
 
@@ -124,7 +129,7 @@ fn compare_entries(
 }
 
 /// Checks that names which are hard links to one object in one tree are also linked in the other.
-fn compare_links(left: &scan::Tree, right: &scan::Tree, report: &mut DifferenceList) {
+fn compare_hard_links(left: &scan::Tree, right: &scan::Tree, report: &mut DifferenceList) {
     for (these, those, side) in [(left, right, "left"), (right, left, "right")] {
         let mut first: BTreeMap<(u64, u64), &Name> = BTreeMap::new();
         for (name, entry) in these
@@ -163,7 +168,7 @@ fn compare_contents(
         if !both_files || l.size != r.size || !compared.insert((l.inode, r.inode)) {
             continue;
         }
-        match content::compare(left, right, name, ignore.holes) {
+        match content::compare_file_content(left, right, name, ignore.holes) {
             Ok(lines) => lines
                 .into_iter()
                 .for_each(|line| report.push(format!("{}: {line}", display_path(name)))),

@@ -59,7 +59,7 @@ pub struct Tree {
 }
 
 /// Reads the tree at `root`.
-pub fn scan(root: &Path) -> Result<Tree, Errno> {
+pub fn scan_tree(root: &Path) -> Result<Tree, Errno> {
     let fd = open(
         root,
         OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -71,12 +71,12 @@ pub fn scan(root: &Path) -> Result<Tree, Errno> {
     };
     tree.entries
         .insert(Name::new(), read_entry(fd.as_fd(), c".")?);
-    walk(fd.as_fd(), &Name::new(), &mut tree)?;
+    scan_directory(fd.as_fd(), &Name::new(), &mut tree)?;
     tree.root = Some(fd);
     Ok(tree)
 }
 
-fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> {
+fn scan_directory(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> {
     for item in Dir::read_from(dir)? {
         let item = item?;
         let file_name = item.file_name();
@@ -91,7 +91,7 @@ fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> 
         tree.entries.insert(full.clone(), entry);
         if is_directory {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            walk(
+            scan_directory(
                 openat(dir, file_name, flags, Mode::empty())?.as_fd(),
                 &full,
                 tree,
@@ -103,7 +103,7 @@ fn walk(dir: BorrowedFd<'_>, name: &Name, tree: &mut Tree) -> Result<(), Errno> 
 
 fn read_entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
     let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
-    let kind = kind_of(FileType::from_raw_mode(stat.st_mode));
+    let kind = kind_from_file_type(FileType::from_raw_mode(stat.st_mode));
     let directory = kind == Kind::Directory;
     let target = (kind == Kind::Symlink)
         .then(|| readlinkat(dir, name, Vec::new()))
@@ -123,7 +123,7 @@ fn read_entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
         mtime: (stat.st_mtime, stat.st_mtime_nsec as u64),
         inode: (stat.st_dev, stat.st_ino),
         flags: if directory || kind == Kind::File {
-            user_flags(dir, name)
+            read_user_inode_flags(dir, name)
         } else {
             0
         },
@@ -132,7 +132,7 @@ fn read_entry(dir: BorrowedFd<'_>, name: &CStr) -> Result<Entry, Errno> {
     })
 }
 
-fn kind_of(kind: FileType) -> Kind {
+fn kind_from_file_type(kind: FileType) -> Kind {
     match kind {
         FileType::RegularFile => Kind::File,
         FileType::Directory => Kind::Directory,
@@ -147,7 +147,7 @@ fn kind_of(kind: FileType) -> Kind {
 
 /// Returns the inode flags that users can set with `chattr`. The other flags only describe how the
 /// file system stores the file.
-fn user_flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
+fn read_user_inode_flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
     let user =
         IFlags::IMMUTABLE | IFlags::APPEND | IFlags::NODUMP | IFlags::NOATIME | IFlags::DIRSYNC;
     let open = openat(
@@ -161,7 +161,8 @@ fn user_flags(dir: BorrowedFd<'_>, name: &CStr) -> u32 {
 }
 
 fn read_xattrs(dir: BorrowedFd<'_>, name: &CStr) -> Result<BTreeMap<Vec<u8>, Vec<u8>>, Errno> {
-    // The xattr calls have no `*at` variant. This path stays short at any depth.
+    // The xattr calls have no `*at` variant. A path through `/proc/self/fd` stays short at any
+    // directory depth.
     let mut path = format!("/proc/self/fd/{}/", dir.as_raw_fd()).into_bytes();
     path.extend_from_slice(name.to_bytes());
     let path = Path::new(OsStr::from_bytes(&path));

@@ -39,7 +39,7 @@ impl Host {
             ])))?;
         // The init process is the only member so far. `/proc/PID/task/PID/children` would require a
         // kernel option.
-        let init = namespace_members(&unshare, "pid")
+        let init = list_namespace_members(&unshare, "pid")
             .pop()
             .ok_or(io::ErrorKind::PermissionDenied)?;
         let host = Host {
@@ -48,7 +48,10 @@ impl Host {
             was_paused: AtomicBool::new(false),
             detached: false,
         };
-        crate::run(host.command("ip").args(["link", "set", "lo", "up"]), "")?;
+        crate::run_checked(
+            host.build_command("ip").args(["link", "set", "lo", "up"]),
+            "",
+        )?;
         Ok(host)
     }
 
@@ -58,7 +61,7 @@ impl Host {
     }
 
     /// Returns a command that runs inside the host.
-    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub fn build_command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command
             .args(["--target", &self.init.to_string()])
@@ -69,8 +72,8 @@ impl Host {
     }
 
     /// Returns the PIDs of all processes except init, in the caller's PID namespace.
-    pub fn processes(&self) -> Vec<i32> {
-        namespace_members(&self.unshare, "pid")
+    pub fn list_processes(&self) -> Vec<i32> {
+        list_namespace_members(&self.unshare, "pid")
             .into_iter()
             .filter(|&pid| pid != self.init)
             .collect()
@@ -81,8 +84,8 @@ impl Host {
         self.was_paused.store(true, Relaxed);
         let mut paused = Vec::new();
         for _ in 0..PAUSE_ROUNDS {
-            let found = self.processes();
-            found.iter().for_each(|&pid| kill(pid, Signal::STOP));
+            let found = self.list_processes();
+            found.iter().for_each(|&pid| send_signal(pid, Signal::STOP));
             if found == paused {
                 break;
             }
@@ -91,17 +94,17 @@ impl Host {
     }
 
     pub fn resume(&self) {
-        self.processes()
+        self.list_processes()
             .into_iter()
-            .chain(self.nsenter_processes())
-            .for_each(|pid| kill(pid, Signal::CONT));
+            .chain(self.list_nsenter_processes())
+            .for_each(|pid| send_signal(pid, Signal::CONT));
     }
 
-    /// Returns the outside processes whose children are inside. `nsenter` stops itself when its
-    /// child is stopped, so it must be resumed too.
-    fn nsenter_processes(&self) -> Vec<i32> {
-        let inside = namespace_members(&self.unshare, "pid");
-        namespace_members(&self.unshare, "pid_for_children")
+    /// Returns the `nsenter` processes, which run outside the host and have children inside it.
+    /// `nsenter` stops itself when its child is stopped, so it must be resumed too.
+    fn list_nsenter_processes(&self) -> Vec<i32> {
+        let inside = list_namespace_members(&self.unshare, "pid");
+        list_namespace_members(&self.unshare, "pid_for_children")
             .into_iter()
             .filter(|pid| !inside.contains(pid))
             .collect()
@@ -116,14 +119,16 @@ impl Host {
         // Scan `/proc` only when necessary, because the scan would count towards the measured
         // failover time.
         let stopped = if self.was_paused.load(Relaxed) {
-            self.nsenter_processes()
+            self.list_nsenter_processes()
         } else {
             Vec::new()
         };
         // Killing init destroys the PID namespace, so no other process can react.
-        kill(self.init, Signal::KILL);
+        send_signal(self.init, Signal::KILL);
         // The namespace ends only when its last process has been reaped by its parent.
-        stopped.into_iter().for_each(|pid| kill(pid, Signal::CONT));
+        stopped
+            .into_iter()
+            .for_each(|pid| send_signal(pid, Signal::CONT));
         let _ = self.unshare.wait();
     }
 
@@ -143,7 +148,7 @@ impl Drop for Host {
 
 /// Returns the processes whose namespace of type `kind` is the one that `unshare` created for its
 /// child.
-fn namespace_members(unshare: &Child, kind: &str) -> Vec<i32> {
+fn list_namespace_members(unshare: &Child, kind: &str) -> Vec<i32> {
     let Ok(namespace) = fs::read_link(format!("/proc/{}/ns/pid_for_children", unshare.id())) else {
         return Vec::new();
     };
@@ -159,7 +164,7 @@ fn namespace_members(unshare: &Child, kind: &str) -> Vec<i32> {
 }
 
 /// Sends a signal. It is not an error if the process has already exited.
-pub fn kill(pid: i32, signal: Signal) {
+pub fn send_signal(pid: i32, signal: Signal) {
     if let Some(pid) = Pid::from_raw(pid) {
         let _ = kill_process(pid, signal);
     }

@@ -17,8 +17,8 @@ use std::process::{Child, Command, Output, Stdio};
 
 /// Runs a command to completion and returns its output, regardless of the exit status. The command
 /// must read all of `input` before it fills an output pipe.
-pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
-    let mut child = spawn(command.stderr(Stdio::piped()))?;
+pub fn run_and_capture_output(command: &mut Command, input: &str) -> io::Result<Output> {
+    let mut child = spawn_with_pipes(command.stderr(Stdio::piped()))?;
     // If the command exited without reading, its own output explains why.
     let _ = child
         .stdin
@@ -29,12 +29,12 @@ pub fn output(command: &mut Command, input: &str) -> io::Result<Output> {
 
 /// Runs a command that must succeed and returns its standard output. On failure, the error contains
 /// its standard error.
-pub fn run(command: &mut Command, input: &str) -> io::Result<String> {
+pub fn run_checked(command: &mut Command, input: &str) -> io::Result<String> {
     let Output {
         status,
         stdout,
         stderr,
-    } = output(command, input)?;
+    } = run_and_capture_output(command, input)?;
     if !status.success() {
         return Err(io::Error::other(format!(
             "{command:?} failed ({status}): {}",
@@ -44,7 +44,7 @@ pub fn run(command: &mut Command, input: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&stdout).into_owned())
 }
 
-fn spawn(command: &mut Command) -> io::Result<Child> {
+fn spawn_with_pipes(command: &mut Command) -> io::Result<Child> {
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
     child.map_err(|err| {
         io::Error::new(
@@ -57,7 +57,7 @@ fn spawn(command: &mut Command) -> io::Result<Child> {
 /// Starts `unshare` and waits for the line `up` from the child, which signals that the namespaces
 /// exist.
 fn spawn_unshare(unshare: &mut Command) -> io::Result<Child> {
-    let (mut child, mut line) = (spawn(unshare)?, [0; 3]);
+    let (mut child, mut line) = (spawn_with_pipes(unshare)?, [0; 3]);
     if child
         .stdout
         .as_mut()

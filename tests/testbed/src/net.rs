@@ -24,7 +24,11 @@ impl Namespace {
         let namespace = Namespace::open(&format!("/proc/{}/ns/net", unshare.id()));
         // `wait` closes the child's standard input, which makes it exit.
         unshare.wait()?;
-        namespace.and_then(|namespace| namespace.ip("link set lo up").map(|_| namespace))
+        namespace.and_then(|namespace| {
+            namespace
+                .run_ip_commands("link set lo up")
+                .map(|_| namespace)
+        })
     }
 
     /// Opens an existing namespace by its path in `/proc`.
@@ -43,17 +47,17 @@ impl Namespace {
 
     /// Runs `work` on a thread in the namespace. Sockets, threads and processes that it creates
     /// remain there.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
+    pub fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> io::Result<T> {
         let result =
             std::thread::scope(|scope| scope.spawn(|| self.enter().map(|()| work())).join());
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
     /// Splits `line` at whitespace and runs it in the namespace with [`crate::run`].
-    pub fn run(&self, line: &str, input: &str) -> io::Result<String> {
+    pub fn run_command_line(&self, line: &str, input: &str) -> io::Result<String> {
         let mut arguments = line.split_whitespace();
-        self.inside(|| {
-            crate::run(
+        self.run_in_namespace(|| {
+            crate::run_checked(
                 Command::new(arguments.next().unwrap_or_default()).args(arguments),
                 input,
             )
@@ -61,8 +65,8 @@ impl Namespace {
     }
 
     /// Runs `ip` once for each line of arguments, in batch mode.
-    pub fn ip(&self, lines: &str) -> io::Result<String> {
-        self.run("ip -batch -", &format!("{lines}\n"))
+    pub fn run_ip_commands(&self, lines: &str) -> io::Result<String> {
+        self.run_command_line("ip -batch -", &format!("{lines}\n"))
     }
 
     /// Creates a veth pair from the new interface `port` to `eth0` in `other`. Both ends are down.
@@ -70,25 +74,25 @@ impl Namespace {
         // `ip` accepts a path as a namespace. The path of a descriptor requires neither a name nor
         // a process.
         let other_path = format!("/proc/{}/fd/{}", std::process::id(), other.0.as_raw_fd());
-        self.ip(&format!(
+        self.run_ip_commands(&format!(
             "link add {port} type veth peer name eth0 netns {other_path}"
         ))
         .map(drop)
     }
 
     /// Creates a veth pair, assigns the two addresses (in one /24) and brings both ends up.
-    pub fn link(
+    pub fn connect_with_veth(
         &self,
         port: &str,
         other: &Namespace,
         [local, remote]: [impl std::fmt::Display; 2],
     ) -> io::Result<()> {
         self.add_veth(port, other)?;
-        self.ip(&format!(
+        self.run_ip_commands(&format!(
             "address add {local}/24 dev {port}\nlink set {port} up"
         ))?;
         other
-            .ip(&format!(
+            .run_ip_commands(&format!(
                 "address add {remote}/24 dev eth0\nlink set eth0 up"
             ))
             .map(drop)
@@ -105,14 +109,14 @@ pub struct Lan {
 impl Lan {
     pub fn new(count: usize) -> io::Result<Lan> {
         let switch = Namespace::new()?;
-        switch.ip(
+        switch.run_ip_commands(
             "link add br0 type bridge\nlink set br0 up\nlink add br1 type bridge\nlink set br1 up",
         )?;
         let add_host = |n| {
             let host = Namespace::new()?;
             switch.add_veth(&format!("p{n}"), &host)?;
-            switch.ip(&format!("link set p{n} master br0 up"))?;
-            host.ip(&format!(
+            switch.run_ip_commands(&format!("link set p{n} master br0 up"))?;
+            host.run_ip_commands(&format!(
                 "link set eth0 up\n\
                  address add 10.9.0.{n}/16 dev eth0\n\
                  address add fd09::{n}/64 dev eth0 nodad"
@@ -128,14 +132,14 @@ impl Lan {
     /// Moves host `n` to a second switch, or back.
     pub fn set_partitioned(&self, n: usize, partitioned: bool) -> io::Result<()> {
         self.switch
-            .ip(&format!("link set p{n} master br{}", u8::from(partitioned)))
+            .run_ip_commands(&format!("link set p{n} master br{}", u8::from(partitioned)))
             .map(drop)
     }
 
     /// Disconnects or reconnects host `n`.
     pub fn set_plugged(&self, n: usize, plugged: bool) -> io::Result<()> {
         self.switch
-            .ip(&format!(
+            .run_ip_commands(&format!(
                 "link set p{n} {}",
                 if plugged { "up" } else { "down" }
             ))

@@ -19,7 +19,7 @@ enum Tier {
 }
 
 /// Returns the tier that `tests/run` selected. Plain `cargo test` runs everything.
-fn tier() -> Tier {
+fn selected_test_tier() -> Tier {
     match std::env::var("UNDERSTUDY_TIER").as_deref() {
         Ok("quick") => Tier::Quick,
         Ok("default") => Tier::Default,
@@ -55,7 +55,7 @@ pub fn skip(reason: &str) {
 /// In the other tiers, if the user is not root.
 #[track_caller]
 pub fn require_root() {
-    if tier() == Tier::Quick {
+    if selected_test_tier() == Tier::Quick {
         record_skip("unwound", "needs root; run tests/run without --quick");
         std::panic::resume_unwind(Box::new("skipped: needs root"));
     }
@@ -67,7 +67,7 @@ pub fn require_root() {
 
 /// A group of tests that only `tests/run --full` and plain `cargo test` run.
 pub struct SlowSuite {
-    /// Appears in the reason for the skip.
+    /// The suite's name, which appears in the reason for a skipped test.
     pub name: &'static str,
     /// Files that only `tests/setup --full` installs: absolute, or relative to the workspace.
     pub files: &'static [&'static str],
@@ -82,7 +82,7 @@ impl SlowSuite {
     #[must_use]
     #[track_caller]
     pub fn should_run(&self) -> bool {
-        if tier() != Tier::Full {
+        if selected_test_tier() != Tier::Full {
             let reason = format!("slow suite ({}); run tests/run --full", self.name);
             record_skip("returned", &reason);
             return false;
@@ -102,7 +102,7 @@ impl SlowSuite {
 /// Returns how many of a randomised test's `full` cases the current tier runs: a tenth in the
 /// quick tier and a third in the default tier, rounded up.
 pub fn cases_for_tier(full: u64) -> u64 {
-    match tier() {
+    match selected_test_tier() {
         Tier::Quick => full.div_ceil(10),
         Tier::Default => full.div_ceil(3),
         Tier::Full => full,

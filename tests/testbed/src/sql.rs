@@ -31,7 +31,7 @@ pub const AS_POSTGRES: [&str; 4] = [
 ];
 
 /// Returns the path of `program` in the newest installed PostgreSQL version.
-pub fn postgresql_program(program: &str) -> io::Result<String> {
+pub fn find_postgresql_program(program: &str) -> io::Result<String> {
     const INSTALL_DIR: &str = "/usr/lib/postgresql";
     let path = |version: u32, program: &str| format!("{INSTALL_DIR}/{version}/bin/{program}");
     let versions = std::fs::read_dir(INSTALL_DIR)
@@ -62,7 +62,7 @@ impl Shell {
     /// Starts the client. `command` must exit at the first error, so that a response proves that
     /// all preceding statements succeeded.
     pub fn open(command: &mut Command) -> io::Result<Shell> {
-        let mut child = crate::spawn(command.stderr(Stdio::null()))?;
+        let mut child = crate::spawn_with_pipes(command.stderr(Stdio::null()))?;
         let lines = BufReader::new(child.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?)
             .lines()
             .map_while(Result::ok);

@@ -7,11 +7,11 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::sync::Arc;
 use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 
 /// Returns a cluster whose primary `a` was powered off after flushing the file `late`, which `b`
 /// lacks.
-fn with_lost_primary(lab: &Arc<Lab>) -> Site {
+fn setup_cluster_with_lost_primary(lab: &Arc<Lab>) -> Site {
     let mut site = Site::prepare(
         lab,
         Setup {
@@ -23,19 +23,19 @@ fn with_lost_primary(lab: &Arc<Lab>) -> Site {
     site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
     wait_in_sync(&site, 0);
     assert!(
-        status_text(&site, 0).contains("an operator must decide"),
+        query_status_text(&site, 0).contains("an operator must decide"),
         "{}",
-        status_text(&site, 0)
+        query_status_text(&site, 0)
     );
     assert!(
-        status_text(&site, 0).contains("in flight"),
+        query_status_text(&site, 0).contains("in flight"),
         "{}",
-        status_text(&site, 0)
+        query_status_text(&site, 0)
     );
-    let clients = site.clients("ack-async");
+    let clients = site.start_clients("ack-async");
     clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
     site.set_inbound_blocked(1, 0, true);
-    flush_late(&site);
+    flush_late_file_on_primary(&site);
     site.power_off(0);
     site.set_inbound_blocked(1, 0, false);
     clients.stop();
@@ -59,51 +59,52 @@ fn wait_in_sync(site: &Site, primary: usize) {
     );
 }
 
-fn flush_late(site: &Site) {
+fn flush_late_file_on_primary(site: &Site) {
     let mut file = File::create(site.nodes[0].mounted_dir().join("late")).expect("create");
     file.write_all(b"flushed").expect("write");
     file.sync_all()
         .expect("an async flush does not wait for the secondary");
 }
 
-fn assert_late_file_is_preserved(site: &Site) {
+fn assert_late_file_is_in_conflict_copy(site: &Site) {
     let kept = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let kept: Value = serde_json::from_str(&kept).expect("JSON");
     let tree = kept["kept"][0]["path"]
         .as_str()
         .unwrap_or_else(|| panic!("there is no conflict copy: {kept}"));
-    let tree = site.nodes[0].host.view(std::path::Path::new(tree));
+    let tree = site.nodes[0].host.external_path(std::path::Path::new(tree));
     assert_eq!(
         fs::read_to_string(tree.join("late")).expect("the file is in the conflict copy"),
         "flushed"
     );
-    let response = crate::console::as_admin(site, 1, &format!("modules/{MODULE}/kept"), &[]);
+    let response =
+        crate::console::call_api_as_admin(site, 1, &format!("modules/{MODULE}/kept"), &[]);
     assert!(
         response["kept"][0]["newest_files"][0]["name"].is_string(),
         "{response}"
     );
     let lag = || {
-        crate::console::as_admin(site, 0, &format!("modules/{MODULE}/lag"), &[])["lag"]["bytes"]
+        crate::console::call_api_as_admin(site, 0, &format!("modules/{MODULE}/lag"), &[])["lag"]["bytes"]
             .as_u64()
     };
     tests::engine::wait_for(REACTION_TIMEOUT, lag)
         .expect("the secondary's console reports the replication lag");
 }
 
-fn status_text(site: &Site, node_index: usize) -> String {
+fn query_status_text(site: &Site, node_index: usize) -> String {
     site.nodes[node_index].try_run_cli(["status", MODULE]).1
 }
 
 #[test]
 fn operator_promotes_lagging_secondary() {
-    scenario("c-async", SCENARIO_TIMEOUT, |lab| {
-        let mut site = with_lost_primary(lab);
+    run_scenario("c-async", SCENARIO_TIMEOUT, |lab| {
+        let mut site = setup_cluster_with_lost_primary(lab);
         let b = &site.nodes[1];
         assert!(
-            status_text(&site, 1)
+            query_status_text(&site, 1)
                 .contains("`understudy promote ledger --node b --accept outdated`"),
             "{}",
-            status_text(&site, 1)
+            query_status_text(&site, 1)
         );
         let (code, refused) = b.try_run_cli(["promote", MODULE]);
         assert!(
@@ -120,7 +121,7 @@ fn operator_promotes_lagging_secondary() {
 
         site.power_on(0);
         wait_in_sync(&site, 1);
-        assert_late_file_is_preserved(&site);
+        assert_late_file_is_in_conflict_copy(&site);
 
         // A clean switchover loses nothing and needs no confirmation.
         fs::write(site.nodes[1].mounted_dir().join("last"), "moves along").expect("write");
@@ -140,7 +141,7 @@ fn operator_promotes_lagging_secondary() {
         });
         site.power_off(0);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
-        let text = status_text(&site, 1);
+        let text = query_status_text(&site, 1);
         assert!(
             text.contains("may be missing") && !text.contains("No acknowledged writes were lost"),
             "{text}"
@@ -156,8 +157,8 @@ fn operator_promotes_lagging_secondary() {
 /// and the primary's flushed writes were replaced.
 #[test]
 fn returning_primary_resumes_before_operator_decides() {
-    scenario("c-async-back", SCENARIO_TIMEOUT, |lab| {
-        let mut site = with_lost_primary(lab);
+    run_scenario("c-async-back", SCENARIO_TIMEOUT, |lab| {
+        let mut site = setup_cluster_with_lost_primary(lab);
         site.power_on(0);
         wait_in_sync(&site, 0);
         assert_eq!(
@@ -172,7 +173,7 @@ fn returning_primary_resumes_before_operator_decides() {
 
 #[test]
 fn slow_link_is_reported_as_congestion() {
-    scenario("c-async-slow", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-async-slow", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -192,7 +193,7 @@ fn slow_link_is_reported_as_congestion() {
             congested
                 || fs::write(site.nodes[0].mounted_dir().join("large"), vec![7; 1 << 20]).is_err()
         });
-        let text = status_text(&site, 0);
+        let text = query_status_text(&site, 0);
         assert!(
             text.contains("throttled") && text.contains("in flight"),
             "{text}"
@@ -208,7 +209,7 @@ fn slow_link_is_reported_as_congestion() {
 /// were treated as unacknowledged and reverted.
 #[test]
 fn isolated_primarys_flushed_writes_are_preserved() {
-    scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -224,10 +225,10 @@ fn isolated_primarys_flushed_writes_are_preserved() {
         site.wait_roles(0);
         site.nodes[0].run_cli(["sync", MODULE]);
         site.set_links_up(0, false);
-        flush_late(&site);
+        flush_late_file_on_primary(&site);
         site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
         site.set_links_up(0, true);
         site.wait_roles(1);
-        assert_late_file_is_preserved(&site);
+        assert_late_file_is_in_conflict_copy(&site);
     });
 }

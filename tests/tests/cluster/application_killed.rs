@@ -3,19 +3,19 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn application_restarts_locally_then_fails_over() {
-    scenario("c-app", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-app", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 max_restarts: 1,
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-app"), site.watch());
+        let (clients, watch) = (site.start_clients("c-app"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let engine = site.nodes[0].engine_pid();
         let daemon = site.nodes[0]
@@ -26,7 +26,7 @@ fn application_restarts_locally_then_fails_over() {
             .args(["--pid", &daemon, "--nofile=700:", "--core=12345:"])
             .status();
         assert!(set.expect("run prlimit").success());
-        site.nodes[0].kill("application");
+        site.nodes[0].kill_named_process("application");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
             site.nodes[0].engine_pid(),
@@ -53,7 +53,7 @@ fn application_restarts_locally_then_fails_over() {
             "{limits}"
         );
         site.nodes[0].wait_phase("Prim", WORK_TIMEOUT);
-        site.nodes[0].kill("application");
+        site.nodes[0].kill_named_process("application");
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
         site.nodes[0].wait_phase("Second", WORK_TIMEOUT);

@@ -3,12 +3,12 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
-fn power_cycle_both(name: &'static str, boot_order: [usize; 2]) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
-        let clients = site.clients(name);
+fn assert_recovery_after_power_cycling_both(name: &'static str, boot_order: [usize; 2]) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let clients = site.start_clients(name);
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         // Freeze `b`, so that it cannot take over however long powering off `a` takes.
         site.nodes[1].freeze();
@@ -26,10 +26,10 @@ fn power_cycle_both(name: &'static str, boot_order: [usize; 2]) {
 
 #[test]
 fn recovers_when_primary_boots_first() {
-    power_cycle_both("c-power-ab", [0, 1]);
+    assert_recovery_after_power_cycling_both("c-power-ab", [0, 1]);
 }
 
 #[test]
 fn recovers_when_secondary_boots_first() {
-    power_cycle_both("c-power-ba", [1, 0]);
+    assert_recovery_after_power_cycling_both("c-power-ba", [1, 0]);
 }

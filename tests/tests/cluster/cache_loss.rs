@@ -9,7 +9,7 @@ use tests::cluster::site::REACTION_TIMEOUT;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::fault::{DataDisk, Role, StopScope};
 use tests::fault_injection::rig::Rig;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 
 const FILES: usize = 50;
 const PRIMARY_DISK: DataDisk = DataDisk {
@@ -18,7 +18,7 @@ const PRIMARY_DISK: DataDisk = DataDisk {
 };
 
 /// Returns a pair with node 0 as the primary, and `FILES` files that neither node has flushed.
-fn with_unflushed_files(lab: &Arc<Lab>) -> Rig {
+fn setup_pair_with_unflushed_files(lab: &Arc<Lab>) -> Rig {
     let rig = Rig::start(lab, AckMode::Memory, 1, true);
     rig.site.wait_roles(0);
     for n in 0..FILES {
@@ -30,7 +30,10 @@ fn with_unflushed_files(lab: &Arc<Lab>) -> Rig {
 
 fn assert_second_node_serves_all_files(rig: &Rig) {
     rig.site.wait_roles(1);
-    for root in [rig.site.nodes[1].mounted_dir(), rig.replicas(0).remove(0)] {
+    for root in [
+        rig.site.nodes[1].mounted_dir(),
+        rig.replica_paths(0).remove(0),
+    ] {
         for n in 0..FILES {
             let path = root.join(format!("file{n}"));
             let content = fs::read_to_string(&path).ok();
@@ -41,8 +44,8 @@ fn assert_second_node_serves_all_files(rig: &Rig) {
 
 #[test]
 fn secondary_takes_over_after_file_system_shutdown() {
-    scenario("c-cache-shutdown", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_unflushed_files(lab);
+    run_scenario("c-cache-shutdown", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Cluster);
@@ -52,9 +55,9 @@ fn secondary_takes_over_after_file_system_shutdown() {
 }
 
 #[test]
-fn the_procedure_in_the_manual_needs_no_reboot() {
-    scenario("c-cache-manual", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_unflushed_files(lab);
+fn documented_disk_recovery_needs_no_reboot() {
+    run_scenario("c-cache-manual", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
         rig.site.nodes[0].run_cli(["stop", MODULE]);
         rig.repair_failed_disks(0);
@@ -63,35 +66,37 @@ fn the_procedure_in_the_manual_needs_no_reboot() {
     });
 }
 
-/// The engine cannot record the failure, and the secondary is restarted cleanly in between.
+/// The primary's disk turns read-only, so its engine cannot record the failure. The secondary is
+/// rebooted cleanly before the disk is remounted.
 #[test]
 fn rebooted_secondary_takes_over_after_read_only_error() {
-    scenario("c-cache-read-only", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_unflushed_files(lab);
-        rig.make_read_only(PRIMARY_DISK).expect("a working disk");
-        rig.operate(0, &["stop", MODULE, "--no-wait"]);
+    run_scenario("c-cache-read-only", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
+        rig.make_disk_read_only(PRIMARY_DISK)
+            .expect("a working disk");
+        rig.run_operator_command(0, &["stop", MODULE, "--no-wait"]);
         for node in &rig.site.nodes {
             node.wait_state("STOP", REACTION_TIMEOUT);
         }
-        rig.shut_down(1);
+        rig.shut_down_node(1);
         rig.boot(1);
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Node);
         }
-        rig.operate(1, &["start", MODULE, "--no-wait"]);
+        rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
         assert_second_node_serves_all_files(&rig);
     });
 }
 
 /// An operator promotes the damaged copy while the node with the intact one is down.
 #[test]
-fn overruled_secondary_preserves_lost_files() {
-    scenario("c-cache-overruled", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_unflushed_files(lab);
+fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
+    run_scenario("c-cache-overruled", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
-        rig.operate(0, &["stop", MODULE, "--no-wait"]);
+        rig.run_operator_command(0, &["stop", MODULE, "--no-wait"]);
         rig.site.nodes[1].wait_state("STOP", REACTION_TIMEOUT);
-        rig.shut_down(1);
+        rig.shut_down_node(1);
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Node);
         }
@@ -101,9 +106,9 @@ fn overruled_secondary_preserves_lost_files() {
         });
         primary.run_cli(["promote", MODULE, "--accept", "outdated"]);
         rig.boot(1);
-        rig.operate(1, &["start", MODULE, "--no-wait"]);
+        rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
         rig.site.wait_roles(0);
-        let copy = rig.conflict_copies(1).pop().expect("a conflict copy");
+        let copy = rig.list_conflict_copies(1).pop().expect("a conflict copy");
         for n in 0..FILES {
             let content = fs::read_to_string(copy.join(format!("tree/file{n}"))).ok();
             assert_eq!(content, Some(n.to_string()));
@@ -113,10 +118,13 @@ fn overruled_secondary_preserves_lost_files() {
 
 #[test]
 fn status_warns_after_a_failed_flush_on_the_primary() {
-    scenario("c-cache-flush-failed", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_unflushed_files(lab);
+    run_scenario("c-cache-flush-failed", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_unflushed_files(lab);
         rig.shut_down_disk(PRIMARY_DISK).expect("a working disk");
-        assert!(!rig.operate(0, &["sync", MODULE]), "the flush succeeded");
+        assert!(
+            !rig.run_operator_command(0, &["sync", MODULE]),
+            "the flush succeeded"
+        );
         let secondary = &rig.site.nodes[1];
         secondary.wait_for_status("aware of the failed flush", REACTION_TIMEOUT, |status| {
             status["nodes"][0]["flush_failed"] == true

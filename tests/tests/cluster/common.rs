@@ -3,7 +3,7 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::sync::Arc;
 use tests::cluster::{Clients, Setup, Site, VipMonitor};
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 
 /// Injects a fault on `a` under load, without killing its host, and checks that `b` takes over.
 pub fn assert_fails_over(
@@ -11,9 +11,9 @@ pub fn assert_fails_over(
     setup: Setup,
     inject_fault: impl FnOnce(&Arc<Lab>, &Site) + Send + 'static,
 ) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let site = Site::in_sync(lab, setup);
-        let (clients, vip_monitor) = (site.clients(name), site.watch());
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         inject_fault(lab, &site);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
@@ -43,12 +43,12 @@ pub fn fail_over_and_reboot<T>(
     while_degraded: impl FnOnce(&Site) -> T,
 ) -> T {
     clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-    vip_monitor.exclude(0);
+    vip_monitor.exclude_host(0);
     site.power_off(0);
     clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
     let result = while_degraded(site);
     site.boot(0);
-    vip_monitor.include(0, site.nodes[0].host.init_pid());
+    vip_monitor.include_host(0, site.nodes[0].host.init_pid());
     site.nodes[0].start_daemon();
     result
 }

@@ -9,33 +9,33 @@ use tests::cluster::MODULE;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::fault_injection::check::AckMode;
 use tests::fault_injection::rig::Rig;
-use tests::files::pattern;
-use tests::lab::{Lab, scenario};
+use tests::files::patterned_bytes;
+use tests::lab::{Lab, run_scenario};
 
 const DATA_SIZE: usize = 20 << 20;
 /// Leaves about 15 MiB free on the 128 MiB disk.
 const BALLAST_SIZE: usize = 70 << 20;
 
 /// A file outside the replicated directory that occupies node 0's disk.
-fn ballast(rig: &Rig) -> PathBuf {
-    rig.replicas(0)[0].with_file_name("ballast")
+fn ballast_path(rig: &Rig) -> PathBuf {
+    rig.replica_paths(0)[0].with_file_name("ballast")
 }
 
-fn is_intact(path: PathBuf) -> bool {
-    fs::read(path).is_ok_and(|content| content == pattern(DATA_SIZE))
+fn has_expected_content(path: PathBuf) -> bool {
+    fs::read(path).is_ok_and(|content| content == patterned_bytes(DATA_SIZE))
 }
 
-fn wait_until_blocked(rig: &Rig) {
+fn wait_until_resync_blocked(rig: &Rig) {
     rig.site.nodes[1].wait_for_status(
         "a resync blocked by the conflict copy",
         REACTION_TIMEOUT,
         |status| status["verdict"]["code"] == "resync_blocked",
     );
-    assert!(is_intact(rig.replicas(0)[0].join("unique")));
+    assert!(has_expected_content(rig.replica_paths(0)[0].join("unique")));
 }
 
 /// Returns a pair in which node 1 was promoted without the file `unique` of node 0.
-fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
+fn setup_pair_with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let mut rig = Rig::start(lab, AckMode::Memory, 1, true);
     rig.site.wait_roles(0);
     let [first, second] = &rig.site.nodes;
@@ -47,12 +47,16 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     });
     let stopped = status["since"].as_str().expect("a time").to_owned();
     first.wait_state("ALONE", REACTION_TIMEOUT);
-    fs::write(ballast(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
-    fs::write(first.mounted_dir().join("unique"), pattern(DATA_SIZE)).expect("write a file");
+    fs::write(ballast_path(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
+    fs::write(
+        first.mounted_dir().join("unique"),
+        patterned_bytes(DATA_SIZE),
+    )
+    .expect("write a file");
     first.run_cli(["sync", MODULE]);
     rig.cut_power(&[0]);
     let second = &rig.site.nodes[1];
-    second.local_module_request("start");
+    second.send_local_module_request("start");
     second.wait_for_status("outdated", REACTION_TIMEOUT, |shown| {
         shown["reason_code"] == "outdated"
     });
@@ -65,14 +69,14 @@ fn with_blocked_resync(lab: &Arc<Lab>) -> Rig {
         "{output}"
     );
     rig.boot(0);
-    wait_until_blocked(&rig);
+    wait_until_resync_blocked(&rig);
     rig
 }
 
 #[test]
-fn required_copy_survives_power_cut_until_space_is_freed() {
-    scenario("c-conflict-space", SCENARIO_TIMEOUT, |lab| {
-        let mut rig = with_blocked_resync(lab);
+fn resync_stays_blocked_across_power_cut_until_conflict_copy_fits() {
+    run_scenario("c-conflict-space", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = setup_pair_with_blocked_resync(lab);
         rig.cut_power(&[0]);
         rig.boot(0);
         rig.site.nodes[0].wait_for_status(
@@ -80,7 +84,7 @@ fn required_copy_survives_power_cut_until_space_is_freed() {
             REACTION_TIMEOUT,
             |status| status["reason_code"] == "resync_blocked",
         );
-        wait_until_blocked(&rig);
+        wait_until_resync_blocked(&rig);
         for node in &rig.site.nodes {
             let (code, output) = node.try_run_cli(["status", "--check"]);
             assert_ne!(code, Some(0), "{output}");
@@ -88,34 +92,35 @@ fn required_copy_survives_power_cut_until_space_is_freed() {
             assert!(output.contains("kept ledger waive"), "{output}");
             eprintln!("{output}");
         }
-        fs::remove_file(ballast(&rig)).expect("remove the ballast");
+        fs::remove_file(ballast_path(&rig)).expect("remove the ballast");
         rig.site.wait_roles(1);
-        let copies = rig.conflict_copies(0);
+        let copies = rig.list_conflict_copies(0);
         assert_eq!(copies.len(), 1);
-        assert!(is_intact(copies[0].join("tree/unique")));
-        assert!(!rig.replicas(0)[0].join("unique").exists());
+        assert!(has_expected_content(copies[0].join("tree/unique")));
+        assert!(!rig.replica_paths(0)[0].join("unique").exists());
     });
 }
 
 #[test]
 fn operator_can_waive_conflict_copy() {
-    scenario("c-conflict-waive", SCENARIO_TIMEOUT, |lab| {
-        let rig = with_blocked_resync(lab);
+    run_scenario("c-conflict-waive", SCENARIO_TIMEOUT, |lab| {
+        let rig = setup_pair_with_blocked_resync(lab);
         let primary = &rig.site.nodes[1];
         primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
-        // A second dry run is refused if the first one has waived anything.
+        // The second dry run would be refused if the first one had actually waived the conflict
+        // copy.
         primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
         primary.run_cli(["kept", MODULE, "waive"]);
         rig.site.wait_roles(1);
-        assert!(rig.conflict_copies(0).is_empty());
-        assert!(!rig.replicas(0)[0].join("unique").exists());
+        assert!(rig.list_conflict_copies(0).is_empty());
+        assert!(!rig.replica_paths(0)[0].join("unique").exists());
     });
 }
 
 #[test]
 fn commands_report_a_blocked_resync_and_the_affected_data() {
-    scenario("c-conflict-report", SCENARIO_TIMEOUT, |lab| {
-        let rig = with_blocked_resync(lab);
+    run_scenario("c-conflict-report", SCENARIO_TIMEOUT, |lab| {
+        let rig = setup_pair_with_blocked_resync(lab);
         for node in &rig.site.nodes {
             let (code, output) = node.try_run_cli(["resync", MODULE]);
             assert_eq!(code, Some(3), "{output}");
@@ -130,8 +135,8 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
         assert_eq!(code, Some(3), "{output}");
         assert!(output.contains("not enough free space"), "{output}");
 
-        // Earlier failures do not count once their cause has been removed.
-        fs::remove_file(ballast(&rig)).expect("remove the ballast");
+        // Earlier resync failures must not fail the command once there is enough free space.
+        fs::remove_file(ballast_path(&rig)).expect("remove the ballast");
         primary.run_cli(["resync", MODULE]);
         let output = primary.run_cli(["kept", MODULE]);
         assert!(!output.contains("outstanding"), "{output}");

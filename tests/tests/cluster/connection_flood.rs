@@ -11,15 +11,15 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 use tests::cluster::client::enter_namespace;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// The number of open connections per port.
 const CONNECTIONS_PER_PORT: usize = 150;
 
 #[test]
 fn connection_flood_does_not_delay_failover() {
-    scenario("c-strangers", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-strangers", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
@@ -27,7 +27,7 @@ fn connection_flood_does_not_delay_failover() {
             },
         );
         let targets = [(1, 7400), (2, 7400), (9, 7409)]
-            .map(|(host, port)| SocketAddr::from((site.address(host), port)));
+            .map(|(host, port)| SocketAddr::from((site.host_address(host), port)));
         let (stop, namespace) = (
             Arc::new(AtomicBool::new(false)),
             format!("/proc/{}/ns/net", site.hub.init_pid()),
@@ -45,7 +45,7 @@ fn connection_flood_does_not_delay_failover() {
                 }
             }
         });
-        let (clients, vip_monitor) = (site.clients("c-strangers"), site.watch());
+        let (clients, vip_monitor) = (site.start_clients("c-strangers"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let started = Instant::now();
         fail_over_and_rejoin(&mut site, &clients, &vip_monitor, |_| {

@@ -9,10 +9,10 @@ use std::time::Instant;
 use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::{scenario, understudy};
+use tests::lab::{run_scenario, understudy_binary};
 
 /// Runs `curl` with the common options and `arguments`. Returns the HTTP status and the JSON body.
-fn curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
+fn run_curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
     let output = host
         .command("curl")
         .args(["-sk", "-m", "20", "-w", "\n%{http_code}"])
@@ -30,7 +30,7 @@ fn curl(host: &Host, arguments: &[&str]) -> (u16, Value) {
 }
 
 /// Creates a login link as root. Returns the console's base URL and the one-time token.
-fn login_link(site: &Site, node_index: usize) -> (String, String) {
+fn create_login_link(site: &Site, node_index: usize) -> (String, String) {
     let response: Value =
         serde_json::from_str(&site.nodes[node_index].run_cli(["--json", "console"])).expect("JSON");
     let url = response["url"]
@@ -42,9 +42,9 @@ fn login_link(site: &Site, node_index: usize) -> (String, String) {
 
 /// Calls a node's API as an administrator and returns the response. With data in `arguments`, the
 /// request is a POST.
-pub fn as_admin(site: &Site, node_index: usize, path: &str, arguments: &[&str]) -> Value {
-    let (base, token_from_link) = login_link(site, node_index);
-    let (_, root) = curl(
+pub fn call_api_as_admin(site: &Site, node_index: usize, path: &str, arguments: &[&str]) -> Value {
+    let (base, token_from_link) = create_login_link(site, node_index);
+    let (_, root) = run_curl(
         &site.hub,
         &[
             "-d",
@@ -58,7 +58,7 @@ pub fn as_admin(site: &Site, node_index: usize, path: &str, arguments: &[&str]) 
             .as_str()
             .expect("the response contains a token")
     );
-    curl(
+    run_curl(
         &site.hub,
         &[
             &["-H", &bearer, &format!("{base}/api/v1/{path}")],
@@ -70,7 +70,7 @@ pub fn as_admin(site: &Site, node_index: usize, path: &str, arguments: &[&str]) 
 }
 
 pub fn create_user(site: &Site, node_index: usize) {
-    as_admin(
+    call_api_as_admin(
         site,
         node_index,
         "users",
@@ -79,17 +79,18 @@ pub fn create_user(site: &Site, node_index: usize) {
 }
 
 /// Waits until the user created by [`create_user`] exists on a node.
-pub fn wait_user(site: &Site, node_index: usize) {
+pub fn wait_for_user(site: &Site, node_index: usize) {
     wait_for(WORK_TIMEOUT, || {
-        (as_admin(site, node_index, "users", &[])["users"][0]["name"] == "vera").then_some(())
+        (call_api_as_admin(site, node_index, "users", &[])["users"][0]["name"] == "vera")
+            .then_some(())
     })
     .expect("the user is replicated to the node");
 }
 
 #[test]
-fn roles_are_enforced_and_anonymous_requests_rejected() {
-    scenario("c-console-roles", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+fn user_roles_are_enforced_and_anonymous_requests_rejected() {
+    run_scenario("c-console-roles", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
@@ -97,7 +98,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             },
         );
         let host = &site.nodes[0].host;
-        let (base, token_from_link) = login_link(&site, 0);
+        let (base, token_from_link) = create_login_link(&site, 0);
         let url_for = |path: &str| format!("{base}/api/v1{path}");
         for path in [
             "/status",
@@ -109,7 +110,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             "/templates",
             &format!("/modules/{MODULE}/sides"),
         ] {
-            let (status, response) = curl(host, &[&url_for(path)]);
+            let (status, response) = run_curl(host, &[&url_for(path)]);
             assert_eq!(
                 (status, response["why"].as_str()),
                 (401, Some("authentication is required")),
@@ -117,11 +118,11 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             );
         }
         assert_eq!(
-            curl(host, &[&url_for("/openapi.json")]).1["openapi"],
+            run_curl(host, &[&url_for("/openapi.json")]).1["openapi"],
             "3.1.0"
         );
         let log_in = |url_for: &str, text: Value| {
-            curl(
+            run_curl(
                 host,
                 &["-d", &text.to_string(), &format!("{url_for}/api/v1/login")],
             )
@@ -141,7 +142,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
         };
         let admin = bearer(&root["token"]);
         for (name, role) in [("vera", "viewer"), ("otto", "operator")] {
-            let (status, response) = curl(
+            let (status, response) = run_curl(
                 host,
                 &[
                     "-H",
@@ -158,17 +159,17 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             );
         }
         // Users exist on both nodes, and a session from one node is valid on the other.
-        let (other, _) = login_link(&site, 1);
+        let (other, _) = create_login_link(&site, 1);
         let (status, vera) = log_in(&other, json!({ "name": "vera", "password": "long enough" }));
         assert_eq!(status, 200, "{vera}");
         let vera = bearer(&vera["token"]);
         let swap = url_for(&format!("/modules/{MODULE}/swap"));
-        assert_eq!(curl(host, &["-H", &vera, &url_for("/status")]).0, 200);
-        assert_eq!(curl(host, &["-H", &vera, "-d", "{}", &swap]).0, 403);
+        assert_eq!(run_curl(host, &["-H", &vera, &url_for("/status")]).0, 200);
+        assert_eq!(run_curl(host, &["-H", &vera, "-d", "{}", &swap]).0, 403);
         let otto = log_in(&base, json!({ "name": "otto", "password": "long enough" })).1;
         let otto = bearer(&otto["token"]);
         assert_eq!(
-            curl(
+            run_curl(
                 host,
                 &[
                     "-H",
@@ -183,7 +184,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
         );
         // A dry run changes nothing, and an operator may not see the configuration files.
         assert_eq!(
-            curl(
+            run_curl(
                 host,
                 &[
                     "-H",
@@ -197,9 +198,12 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             200
         );
         assert_eq!(site.nodes[0].module_status()["checks_on"], true);
-        assert_eq!(curl(host, &["-H", &otto, &url_for("/differences")]).0, 403);
         assert_eq!(
-            curl(
+            run_curl(host, &["-H", &otto, &url_for("/differences")]).0,
+            403
+        );
+        assert_eq!(
+            run_curl(
                 host,
                 &["-H", &vera, &url_for(&format!("/modules/{MODULE}/kept"))]
             )
@@ -209,7 +213,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
         // Only administrators may create modules, because a module runs commands as root.
         let create = |credentials: &str, name: &str, directory: &str| {
             let new = json!({ "name": name, "template": "postgresql", "values": { "data_directory": directory } });
-            curl(
+            run_curl(
                 host,
                 &[
                     "-H",
@@ -229,7 +233,10 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             )),
             [401, 403, 403]
         );
-        assert_eq!(curl(host, &["-H", &otto, &url_for("/templates")]).0, 403);
+        assert_eq!(
+            run_curl(host, &["-H", &otto, &url_for("/templates")]).0,
+            403
+        );
         let taken = site.nodes[0].data[0].to_str().expect("valid UTF-8");
         for (name, directory) in [
             ("../new", "/srv"),
@@ -240,19 +247,19 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
             assert_eq!(create(&admin, name, directory), 400, "{name} {directory}");
         }
         assert!(!host.dir.join("config/modules/new").exists());
-        let (status, response) = curl(host, &["-H", &otto, "-d", r#"{"dry_run":true}"#, &swap]);
+        let (status, response) = run_curl(host, &["-H", &otto, "-d", r#"{"dry_run":true}"#, &swap]);
         assert!(
             status == 200 && response["nodes"][0]["follows"].is_string(),
             "{response}"
         );
         // Regression test: an unknown field was ignored, and the command was executed.
         assert_eq!(
-            curl(host, &["-H", &otto, "-d", r#"{"dryrun":true}"#, &swap]).0,
+            run_curl(host, &["-H", &otto, "-d", r#"{"dryrun":true}"#, &swap]).0,
             400
         );
-        assert_eq!(curl(host, &["-H", &otto, "-d", "{}", &swap]).0, 200);
+        assert_eq!(run_curl(host, &["-H", &otto, "-d", "{}", &swap]).0, 200);
         site.wait_roles(1);
-        let (_, response) = curl(host, &["-H", &otto, &url_for("/events?count=300")]);
+        let (_, response) = run_curl(host, &["-H", &otto, &url_for("/events?count=300")]);
         let is_swap_request = |event: &Value| {
             event["reason_code"] == "ordered"
                 && event["reason"]
@@ -272,7 +279,7 @@ fn roles_are_enforced_and_anonymous_requests_rejected() {
 
 #[test]
 fn dry_run_lists_steps_on_both_nodes() {
-    scenario("c-console-chain", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-console-chain", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -354,7 +361,7 @@ fn dry_run_lists_steps_on_both_nodes() {
                 "4. Later the application moves back to a",
             ],
         );
-        a.local_module_request("start");
+        a.send_local_module_request("start");
         expect_preview(
             "promote --node a --accept outdated",
             &["1. a acquires", "2. a serves without a second copy until b"],
@@ -412,7 +419,7 @@ impl Browser<'_> {
             driver,
             session: String::new(),
         };
-        let up = || (curl(host, &["http://127.0.0.1:9515/status"]).0 == 200).then_some(());
+        let up = || (run_curl(host, &["http://127.0.0.1:9515/status"]).0 == 200).then_some(());
         wait_for(WORK_TIMEOUT, up).expect("chromedriver responds");
         // Tests run as root, where Chromium starts only with `--no-sandbox`.
         let args = [
@@ -424,18 +431,19 @@ impl Browser<'_> {
             "--no-first-run",
         ];
         let capabilities = json!({ "alwaysMatch": { "goog:chromeOptions": { "args": args } } });
-        browser.session = browser.call("", &json!({ "capabilities": capabilities }))["sessionId"]
-            .as_str()
-            .expect("the response contains a session ID")
-            .to_owned();
-        browser.call("/url", &json!({ "url": url }));
+        browser.session =
+            browser.call_webdriver("", &json!({ "capabilities": capabilities }))["sessionId"]
+                .as_str()
+                .expect("the response contains a session ID")
+                .to_owned();
+        browser.call_webdriver("/url", &json!({ "url": url }));
         browser.accept_certificate();
         browser
     }
 
     /// Opens a browser on the hub, logged in with a root link of the given node.
-    pub fn as_root(site: &Site, node_index: usize) -> Browser<'_> {
-        let (base, token_from_link) = login_link(site, node_index);
+    pub fn open_as_root(site: &Site, node_index: usize) -> Browser<'_> {
+        let (base, token_from_link) = create_login_link(site, node_index);
         Browser::open(&site.hub, &format!("{base}/#{token_from_link}"))
     }
 
@@ -447,44 +455,46 @@ impl Browser<'_> {
                 ["keyDown", "keyUp"].map(|key_action| json!({ "type": key_action, "value": key }))
             })
             .collect();
-        self.call(
+        self.call_webdriver(
             "/actions",
             &json!({ "actions": [{ "type": "key", "id": "keyboard", "actions": strokes }] }),
         );
     }
 
     /// Returns the name or text of the focused element.
-    fn focused(&self) -> Value {
-        self.script("return document.activeElement.name || document.activeElement.innerText")
+    fn focused_element_label(&self) -> Value {
+        self.execute_script(
+            "return document.activeElement.name || document.activeElement.innerText",
+        )
     }
 
-    fn tab_to(&self, text: &str, then: &str) {
+    fn tab_to_and_press_enter(&self, text: &str, then: &str) {
         let found = wait_for(WORK_TIMEOUT, || {
             self.send_keys(&TAB.to_string());
-            (self.focused() == text).then_some(())
+            (self.focused_element_label() == text).then_some(())
         });
         assert!(
             found.is_some(),
             "`{text}` is not reachable by keyboard: {}",
-            self.text()
+            self.page_text()
         );
         self.send_keys(&format!("{then}{ENTER}"));
     }
 
     fn change_user(&self, name: &str) {
-        self.tab_to("Log out", "");
-        self.tab_to("name", &format!("{name}{TAB}long enough"));
+        self.tab_to_and_press_enter("Log out", "");
+        self.tab_to_and_press_enter("name", &format!("{name}{TAB}long enough"));
         self.expect_text(&format!("{name} @"));
     }
 
     /// Accepts the certificate warning as a user would. The exception covers only this certificate,
     /// and the page must work with that.
     fn accept_certificate(&self) {
-        self.press("//*[@id='details-button']");
-        self.press("//*[@id='proceed-link']");
+        self.click("//*[@id='details-button']");
+        self.click("//*[@id='proceed-link']");
     }
 
-    fn try_call(&self, path: &str, body: &Value) -> (u16, Value) {
+    fn try_call_webdriver(&self, path: &str, body: &Value) -> (u16, Value) {
         let session = if self.session.is_empty() {
             String::new()
         } else {
@@ -499,7 +509,7 @@ impl Browser<'_> {
         }
         .as_secs()
         .to_string();
-        let (status, body_json) = curl(
+        let (status, body_json) = run_curl(
             self.host,
             &[
                 "-m",
@@ -512,40 +522,40 @@ impl Browser<'_> {
         (status, body_json["value"].clone())
     }
 
-    fn call(&self, path: &str, body: &Value) -> Value {
-        let (status, body_json) = self.try_call(path, body);
+    fn call_webdriver(&self, path: &str, body: &Value) -> Value {
+        let (status, body_json) = self.try_call_webdriver(path, body);
         assert_eq!(status, 200, "{path}: {body_json}");
         body_json
     }
 
     /// Clicks the element as soon as it exists.
-    pub fn press(&self, xpath: &str) {
-        self.act(xpath, "click", &json!({}));
+    pub fn click(&self, xpath: &str) {
+        self.act_on_element(xpath, "click", &json!({}));
     }
 
     /// Types into the last field whose label begins with `label`.
-    pub fn write(&self, label: &str, text: &str) {
+    pub fn fill_field(&self, label: &str, text: &str) {
         let field = format!("(//label[starts-with(., '{label}')]/input)[last()]");
-        self.act(&field, "clear", &json!({}));
-        self.act(&field, "value", &json!({ "text": text }));
+        self.act_on_element(&field, "clear", &json!({}));
+        self.act_on_element(&field, "value", &json!({ "text": text }));
     }
 
-    fn script(&self, script: &str) -> Value {
-        self.call("/execute/sync", &json!({ "script": script, "args": [] }))
+    fn execute_script(&self, script: &str) -> Value {
+        self.call_webdriver("/execute/sync", &json!({ "script": script, "args": [] }))
     }
 
     /// Calls the API from the page, as the logged-in user.
-    fn get(&self, path: &str) -> Value {
+    fn fetch_api(&self, path: &str) -> Value {
         let headers = "{ authorization: `Bearer ${sessionStorage.token}` }";
-        self.script(&format!(
+        self.execute_script(&format!(
             "return fetch('/api/v1/{path}', {{ headers: {headers} }}).then((answer) => \
              answer.json())"
         ))
     }
 
     /// Opens `url` in another tab, runs `work`, and returns to the original tab.
-    fn in_new_tab(&self, url: &str, work: impl FnOnce()) {
-        let before = curl(
+    fn run_in_new_tab(&self, url: &str, work: impl FnOnce()) {
+        let before = run_curl(
             self.host,
             &[&format!(
                 "http://127.0.0.1:9515/session/{}/window",
@@ -553,16 +563,16 @@ impl Browser<'_> {
             )],
         )
         .1;
-        self.call("/window", &self.call("/window/new", &json!({})));
-        self.call("/url", &json!({ "url": url }));
+        self.call_webdriver("/window", &self.call_webdriver("/window/new", &json!({})));
+        self.call_webdriver("/url", &json!({ "url": url }));
         self.accept_certificate();
         work();
-        self.call("/window", &json!({ "handle": before["value"] }));
+        self.call_webdriver("/window", &json!({ "handle": before["value"] }));
     }
 
     /// Returns the accessibility tree that Chromium exposes to a screen reader.
-    fn accessibility_tree(&self) -> Vec<Value> {
-        let tree = self.call(
+    fn read_accessibility_tree(&self) -> Vec<Value> {
+        let tree = self.call_webdriver(
             "/goog/cdp/execute",
             &json!({ "cmd": "Accessibility.getFullAXTree", "params": {} }),
         );
@@ -586,7 +596,7 @@ impl Browser<'_> {
                 })
         }
         let announced = wait_for(WORK_TIMEOUT, || {
-            let nodes = self.accessibility_tree();
+            let nodes = self.read_accessibility_tree();
             nodes
                 .iter()
                 .any(|node| {
@@ -597,12 +607,12 @@ impl Browser<'_> {
         assert!(
             announced.is_some(),
             "`{expected}` is not announced: {}",
-            self.text()
+            self.page_text()
         );
     }
 
-    fn mouse(&self, actions: &Value) {
-        self.call(
+    fn send_mouse_actions(&self, actions: &Value) {
+        self.call_webdriver(
             "/actions",
             &json!({ "actions": [{ "type": "pointer", "id": "mouse", "actions": actions }] }),
         );
@@ -611,7 +621,7 @@ impl Browser<'_> {
     /// Asserts that every interactive element has an accessible name and that the page fits a
     /// phone's width. With `UNDERSTUDY_PICTURES=DIR`, also saves screenshots at three widths.
     pub fn check_layout(&self, name: &str) {
-        for node in self.accessibility_tree() {
+        for node in self.read_accessibility_tree() {
             let is_interactive = [
                 "button", "link", "textbox", "combobox", "checkbox", "dialog", "heading",
             ]
@@ -626,7 +636,7 @@ impl Browser<'_> {
             );
         }
         let chromium = |cmd: &str, params: Value| {
-            self.call(
+            self.call_webdriver(
                 "/goog/cdp/execute",
                 &json!({ "cmd": cmd, "params": params }),
             )
@@ -641,7 +651,7 @@ impl Browser<'_> {
                 json!({ "width": width, "height": 900, "deviceScaleFactor": 1, "mobile": false }),
             );
             assert_eq!(
-                self.script(
+                self.execute_script(
                     "const all = document.documentElement; return all.scrollWidth - \
                      all.clientWidth"
                 ),
@@ -666,10 +676,10 @@ impl Browser<'_> {
         }
     }
 
-    fn act(&self, xpath: &str, action: &str, parameters: &Value) {
+    fn act_on_element(&self, xpath: &str, action: &str, parameters: &Value) {
         let pressed = || {
             let (status, found) =
-                self.try_call("/element", &json!({ "using": "xpath", "value": xpath }));
+                self.try_call_webdriver("/element", &json!({ "using": "xpath", "value": xpath }));
             let element = found
                 .as_object()
                 .filter(|_| status == 200)?
@@ -677,7 +687,7 @@ impl Browser<'_> {
                 .next()?
                 .as_str()?;
             (self
-                .try_call(&format!("/element/{element}/{action}"), parameters)
+                .try_call_webdriver(&format!("/element/{element}/{action}"), parameters)
                 .0
                 == 200)
                 .then_some(())
@@ -685,12 +695,12 @@ impl Browser<'_> {
         assert!(
             wait_for(WORK_TIMEOUT, pressed).is_some(),
             "cannot interact with {xpath}: {}",
-            self.text()
+            self.page_text()
         );
     }
 
-    fn text(&self) -> String {
-        self.script("return document.body.innerText")
+    fn page_text(&self) -> String {
+        self.execute_script("return document.body.innerText")
             .as_str()
             .unwrap_or_default()
             .to_owned()
@@ -698,9 +708,13 @@ impl Browser<'_> {
 
     pub fn expect_text(&self, text: &str) {
         assert!(
-            wait_for(WORK_TIMEOUT, || self.text().contains(text).then_some(())).is_some(),
+            wait_for(WORK_TIMEOUT, || self
+                .page_text()
+                .contains(text)
+                .then_some(()))
+            .is_some(),
             "the page does not show `{text}`: {}",
-            self.text()
+            self.page_text()
         );
     }
 }
@@ -726,50 +740,55 @@ impl Drop for Browser<'_> {
 /// perform it.
 #[test]
 fn switchover_works_in_a_browser() {
-    scenario("c-console-browser", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-console-browser", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..Setup::default()
             },
         );
-        let (base, token_from_link) = login_link(&site, 0);
+        let (base, token_from_link) = create_login_link(&site, 0);
         let browser = Browser::open(&site.hub, &format!("{base}/#{token_from_link}"));
         browser.expect_text("is in sync and takes over if a fails");
-        browser.press(&format!("//main//a[text()='{MODULE}']"));
-        browser.press("//button[text()='Switch over']");
+        browser.click(&format!("//main//a[text()='{MODULE}']"));
+        browser.click("//button[text()='Switch over']");
         browser.expect_text("Preview");
         assert!(
             site.nodes[0].state() == "PRIM",
             "the preview must not change anything"
         );
-        browser.press("//dialog//button[text()='Switch over']");
+        browser.click("//dialog//button[text()='Switch over']");
         browser.expect_text("Command accepted.");
         site.wait_roles(1);
         browser.expect_announcement("is running on b");
-        browser.press("//button[text()='Close']");
+        browser.click("//button[text()='Close']");
         browser.expect_text("is running on b");
         // A status update arrives between the press and the release of a click.
-        browser.press("//a[.='Overview']");
+        browser.click("//a[.='Overview']");
         wait_for(WORK_TIMEOUT, || {
-            (!browser.text().contains("Restart")).then_some(())
+            (!browser.page_text().contains("Restart")).then_some(())
         })
         .expect("the overview is shown");
-        let link = browser.script("return document.querySelector('main a')");
-        browser.mouse(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
-        site.nodes[1].module_request("failover", json!({ "on": false }));
+        let link = browser.execute_script("return document.querySelector('main a')");
+        browser.send_mouse_actions(&json!([{ "type": "pointerMove", "origin": link, "x": 0, "y": 0 }, { "type": "pointerDown", "button": 0 }]));
+        site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_announcement("warning: ");
         browser.expect_text("Enable automatic failover");
-        assert_eq!(browser.script("return document.activeElement"), link);
-        browser.mouse(&json!([{ "type": "pointerUp", "button": 0 }]));
+        assert_eq!(
+            browser.execute_script("return document.activeElement"),
+            link
+        );
+        browser.send_mouse_actions(&json!([{ "type": "pointerUp", "button": 0 }]));
         browser.expect_text("Restart");
         browser.expect_text("Enable automatic failover");
         browser.check_layout("module");
-        let (before, pulled) = (browser.text(), Instant::now());
-        site.cut_between(0, true);
-        wait_for(WORK_TIMEOUT, || (browser.text() != before).then_some(()))
-            .expect("the page text changes");
+        let (before, pulled) = (browser.page_text(), Instant::now());
+        site.set_network_cut(0, true);
+        wait_for(WORK_TIMEOUT, || {
+            (browser.page_text() != before).then_some(())
+        })
+        .expect("the page text changes");
         let changed = pulled.elapsed();
         browser.expect_text("not connected");
         eprintln!(
@@ -784,10 +803,10 @@ fn switchover_works_in_a_browser() {
     });
 }
 
-/// Uses the console of the secondary.
+/// The browser connects to the web console of the secondary.
 #[test]
 fn viewer_reads_and_operator_switches_over_by_keyboard() {
-    scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -800,33 +819,33 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         site.nodes.iter_mut().for_each(Node::start_daemon);
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
         site.wait_roles(0);
-        let browser = Browser::as_root(&site, 1);
-        browser.press(&format!("//main//a[.='{MODULE}']"));
+        let browser = Browser::open_as_root(&site, 1);
+        browser.click(&format!("//main//a[.='{MODULE}']"));
         browser.expect_text("<b>`old?\n9 B");
         browser.check_layout("kept");
         assert!(site.nodes[0].run_cli(["kept"]).contains("9 B  <b>`old?\n"));
-        browser.press("//a[.='Settings']");
+        browser.click("//a[.='Settings']");
         let daemon: Value =
             serde_json::from_str(&site.nodes[1].run_cli(["--json", "console"])).expect("JSON");
         browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
         for (name, role) in [("vera", "viewer"), ("otto", "operator")] {
-            browser.write("Name", name);
-            browser.press(&format!("//option[@value='{role}']"));
-            browser.write("Password", &format!("long enough{ENTER}"));
+            browser.fill_field("Name", name);
+            browser.click(&format!("//option[@value='{role}']"));
+            browser.fill_field("Password", &format!("long enough{ENTER}"));
             browser.expect_text(&format!("Remove: {name}"));
         }
-        browser.press("//option[.='de']");
+        browser.click("//option[.='de']");
         browser.expect_text("Entfernen: vera");
         browser.check_layout("settings");
-        browser.press("//option[.='en']");
+        browser.click("//option[.='en']");
 
         browser.change_user("vera");
-        browser.tab_to("Overview", "");
-        browser.tab_to(MODULE, "");
+        browser.tab_to_and_press_enter("Overview", "");
+        browser.tab_to_and_press_enter(MODULE, "");
         browser.expect_text("well on a: passing");
-        browser.press("//*[@class='sides']/section[h3='b'][contains(., 'files: 1,')]");
+        browser.click("//*[@class='sides']/section[h3='b'][contains(., 'files: 1,')]");
         assert_eq!(
-            browser.script("return document.querySelectorAll('main button').length"),
+            browser.execute_script("return document.querySelectorAll('main button').length"),
             0
         );
         browser.check_layout("viewer");
@@ -836,7 +855,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
             format!("modules/{MODULE}/kept"),
             format!("modules/{MODULE}/sides"),
         ] {
-            let response = browser.get(&path).to_string();
+            let response = browser.fetch_api(&path).to_string();
             assert!(
                 response.contains("\"files\":") && !response.contains("`old"),
                 "viewers must not see file names: {response}"
@@ -844,47 +863,47 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         }
 
         browser.change_user("otto");
-        browser.tab_to("Switch over to b", "");
+        browser.tab_to_and_press_enter("Switch over to b", "");
         browser.expect_text("a becomes the secondary of b");
-        browser.tab_to("Cancel", "");
-        browser.tab_to(MODULE, "");
-        browser.tab_to("Switch over", "");
+        browser.tab_to_and_press_enter("Cancel", "");
+        browser.tab_to_and_press_enter(MODULE, "");
+        browser.tab_to_and_press_enter("Switch over", "");
         browser.expect_text("a becomes the secondary of b");
-        assert!(!browser.text().contains("Promote"));
+        assert!(!browser.page_text().contains("Promote"));
         assert_eq!(
-            browser.focused(),
+            browser.focused_element_label(),
             format!("Switch over: {MODULE}"),
             "holding a key down must not confirm the command"
         );
-        browser.tab_to("Switch over", "");
+        browser.tab_to_and_press_enter("Switch over", "");
         browser.expect_text("well on b: passing");
-        browser.tab_to("Close", "");
+        browser.tab_to_and_press_enter("Close", "");
         wait_for(WORK_TIMEOUT, || {
-            (browser.focused() == "Switch over").then_some(())
+            (browser.focused_element_label() == "Switch over").then_some(())
         })
         .expect("the focus returns to the button");
         site.wait_roles(1);
 
         let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
-        browser.call(
+        browser.call_webdriver(
             "/goog/cdp/execute",
             &json!({ "cmd": "Emulation.setEmulatedMedia", "params": dark }),
         );
-        browser.press("//a[.='Settings']");
-        browser.press("//option[.='de']");
-        browser.call("/back", &json!({}));
-        browser.press("//button[.='Umschalten']");
+        browser.click("//a[.='Settings']");
+        browser.click("//option[.='de']");
+        browser.call_webdriver("/back", &json!({}));
+        browser.click("//button[.='Umschalten']");
         browser.expect_text("the service was unavailable for");
         browser.check_layout("chain");
-        browser.press("//button[.='Abbrechen']");
+        browser.click("//button[.='Abbrechen']");
         // Real congestion needs a slow link and load, so inject it into the daemon's responses
         // instead.
-        browser.script(
+        browser.execute_script(
             "const parse = JSON.parse, congestion = { bytes: 3 << 20, seconds: 2.5 };
              JSON.parse = (text) => parse(text, (_, on) => (on?.state === 'PRIM' ? { ...on, congestion } : on))",
         );
         // A status is sent only when it changes.
-        site.nodes[1].module_request("failover", json!({ "on": false }));
+        site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_text("Die Replikation staut sich: 3.0 MiB");
         browser.check_layout("dark");
     });
@@ -893,7 +912,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
 /// Starts `understudy console` on an unconfigured host and returns its link. The process exits with
 /// the host.
 fn start_setup_console(host: &Host, address: &str) -> String {
-    let mut command = host.command(understudy());
+    let mut command = host.command(understudy_binary());
     for name in ["config", "state", "run"] {
         command.arg(format!("--{name}")).arg(host.dir.join(name));
     }
@@ -919,7 +938,7 @@ fn start_setup_console(host: &Host, address: &str) -> String {
 
 #[test]
 fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
-    scenario("c-console-set-up", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-console-set-up", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("db").display().to_string();
         let fresh_run = |host: &Host| {
             drop(host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]))
@@ -944,15 +963,15 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
             "-c",
             &format!("{initdb} && echo host all all all trust >> {data}/pg_hba.conf"),
         ]);
-        let [first, second, third] = [1, 2, 9].map(|host| site.address(host).to_string());
+        let [first, second, third] = [1, 2, 9].map(|host| site.host_address(host).to_string());
         let url = start_setup_console(&a.host, &first);
         let browser = Browser::open(hub, &url);
-        browser.write("Cluster name", "shop");
+        browser.fill_field("Cluster name", "shop");
 
         let (base, token_from_link) = url.split_once("/#").expect("the link contains a token");
         let url_for = |path: &str| format!("{base}/api/v1/{path}");
         assert_eq!(
-            ["me", "setup"].map(|path| curl(hub, &[&url_for(path)]).0),
+            ["me", "setup"].map(|path| run_curl(hub, &[&url_for(path)]).0),
             [401; 2]
         );
         for path in [
@@ -963,7 +982,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
             "setup/start",
         ] {
             assert_eq!(
-                curl(
+                run_curl(
                     hub,
                     &[
                         "-d",
@@ -977,27 +996,27 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
             );
         }
 
-        browser.act("//*[@id='first-name']", "clear", &json!({}));
-        browser.act("//*[@id='first-name']", "value", &json!({ "text": "a" }));
+        browser.act_on_element("//*[@id='first-name']", "clear", &json!({}));
+        browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
         browser.check_layout("server");
-        browser.press("//button[.='Create cluster']");
+        browser.click("//button[.='Create cluster']");
         browser.expect_text("causes a split brain");
         for (button, host, address, end) in [
             ("a witness", hub, third, "is the witness"),
             ("the other server", &b.host, second, "now form a cluster"),
         ] {
-            browser.press(&format!("//button[.='Invite {button}']"));
+            browser.click(&format!("//button[.='Invite {button}']"));
             browser.expect_text("The code is valid");
             browser.check_layout("invitation");
-            let code = browser.script("return document.getElementById('code').innerText");
-            browser.in_new_tab(&start_setup_console(host, &address), || {
-                browser.write("Address of the first", &first);
-                browser.write("Code", code.as_str().expect("a code"));
-                browser.write("Name of this server", &format!("{}{ENTER}", host.name));
+            let code = browser.execute_script("return document.getElementById('code').innerText");
+            browser.run_in_new_tab(&start_setup_console(host, &address), || {
+                browser.fill_field("Address of the first", &first);
+                browser.fill_field("Code", code.as_str().expect("a code"));
+                browser.fill_field("Name of this server", &format!("{}{ENTER}", host.name));
                 browser.expect_text(end);
             });
         }
-        let mut again = hub.command(understudy());
+        let mut again = hub.command(understudy_binary());
         let again = again
             .arg("--config")
             .arg(hub.dir.join("config"))
@@ -1014,28 +1033,28 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         let daemon: Value = serde_json::from_str(&a.run_cli(["--json", "console"])).expect("JSON");
         browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
         browser.check_layout("cluster");
-        browser.press("//button[.='Continue']");
+        browser.click("//button[.='Continue']");
         browser.accept_certificate();
 
-        browser.press("//option[.='postgresql']");
-        browser.write("Module name", MODULE);
-        browser.write("data_directory", &data);
-        browser.write("clients", &format!("{}/24", site.address(0)));
-        browser.write("address", &format!("192.0.2.1/24{ENTER}"));
-        browser.press("//*[@id='found-address']/p[contains(., 'b: no interface')]");
+        browser.click("//option[.='postgresql']");
+        browser.fill_field("Module name", MODULE);
+        browser.fill_field("data_directory", &data);
+        browser.fill_field("clients", &format!("{}/24", site.host_address(0)));
+        browser.fill_field("address", &format!("192.0.2.1/24{ENTER}"));
+        browser.click("//*[@id='found-address']/p[contains(., 'b: no interface')]");
         browser.check_layout("findings");
-        browser.write("address", &format!("{}/24{ENTER}", site.virtual_address()));
-        browser.press("//button[.='Create module']");
-        browser.press("//button[.='Choose the initial data']");
+        browser.fill_field("address", &format!("{}/24{ENTER}", site.virtual_address()));
+        browser.click("//button[.='Create module']");
+        browser.click("//button[.='Choose the initial data']");
         browser.expect_text("b has no files, but a does");
         browser.expect_text("Most recently modified:\n\npg_hba.conf");
         browser.check_layout("sides");
-        browser.press("//button[.='Use the data on a']");
+        browser.click("//button[.='Use the data on a']");
         let confirm = || {
             browser.expect_text("Preview");
-            browser.press("//dialog//button[@class='main']");
+            browser.click("//dialog//button[@class='main']");
             browser.expect_text("Command accepted.");
-            browser.press("//button[.='Close']");
+            browser.click("//button[.='Close']");
         };
         confirm();
         browser.expect_text("Test a switchover now");
@@ -1052,20 +1071,20 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
             ])
         };
         sql("CREATE TABLE proof AS SELECT 42");
-        browser.press("//button[.='Switch over']");
+        browser.click("//button[.='Switch over']");
         confirm();
         browser.expect_text("has moved from a to b");
         browser.check_layout("proof");
         // One node's certificate authority also validates the other node: by its address, by an
         // address added after its start, and by its name.
         let authority = hub.dir.join("authority.pem").display().to_string();
-        curl(hub, &["-o", &authority, &format!("{base}/authority.pem")]);
+        run_curl(hub, &["-o", &authority, &format!("{base}/authority.pem")]);
         for host in [
-            site.address(2).to_string(),
+            site.host_address(2).to_string(),
             site.virtual_address().to_string(),
             "b".to_owned(),
         ] {
-            let by_name = format!("b:7482:{}", site.address(2));
+            let by_name = format!("b:7482:{}", site.host_address(2));
             hub.run([
                 "curl",
                 "-fsSm20",

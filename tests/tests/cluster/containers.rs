@@ -12,7 +12,7 @@ use std::time::Duration;
 use tests::cluster::{PORT, Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::{hand, scenario, tool};
+use tests::lab::{helper_binary, run_scenario, tool_path};
 
 /// Starting a container takes several seconds on a busy machine.
 const LIMIT: Duration = Duration::from_secs(300);
@@ -42,7 +42,7 @@ tar -C "$root" -cf "$archive" .
 /// import the same archive.
 fn build_image(dir: &Path) -> PathBuf {
     let (root, archive) = (dir.join("root"), dir.join("image.tar"));
-    let arguments: Vec<_> = [root.as_path(), &archive, &hand()]
+    let arguments: Vec<_> = [root.as_path(), &archive, &helper_binary()]
         .iter()
         .map(|path| path.as_os_str().to_owned())
         .collect();
@@ -58,7 +58,7 @@ fn build_image(dir: &Path) -> PathBuf {
 
 /// Prepares a host for podman: container storage that survives a reboot, an empty `/run`, and
 /// cgroup v2.
-fn boot_podman(host: &Host, archive: &Path) {
+fn set_up_podman_host(host: &Host, archive: &Path) {
     let storage = host.dir.join("storage");
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
     host.run([
@@ -88,9 +88,9 @@ fn boot_podman(host: &Host, archive: &Path) {
 
 #[test]
 fn podman_container_fails_over_with_its_volume() {
-    scenario("c-podman", LIMIT, |lab| {
+    run_scenario("c-podman", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
-        let on_boot = move |host: &Host| boot_podman(host, &archive);
+        let on_boot = move |host: &Host| set_up_podman_host(host, &archive);
         let mut site = Site::for_template(
             lab,
             Setup {
@@ -124,10 +124,10 @@ fn podman_container_fails_over_with_its_volume() {
 }
 
 fn fail_over_and_switch_back(mut site: Site, name: &str) {
-    let (clients, watch) = (site.clients(name), site.watch());
+    let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
     fail_over_and_rejoin(&mut site, &clients, &watch, |_| ());
     clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-    site.nodes[1].local_module_request("swap");
+    site.nodes[1].send_local_module_request("swap");
     site.wait_roles(0);
     clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
     site.finish_and_check(0, clients, Some(watch));
@@ -144,7 +144,7 @@ mount --bind "$1" /usr/local/bin
 echo '{"default-runtime": "crun", "runtimes": {"crun": {"path": "/usr/bin/crun", "runtimeArgs": ["--cgroup-manager=disabled"]}}}' > /etc/docker/daemon.json
 "#;
 
-fn shell(host: &Host, script: &str, path: &Path) -> String {
+fn run_shell_script(host: &Host, script: &str, path: &Path) -> String {
     host.run([
         "sh".as_ref(),
         "-c".as_ref(),
@@ -155,10 +155,10 @@ fn shell(host: &Host, script: &str, path: &Path) -> String {
 }
 
 fn install_docker(host: &Host) {
-    shell(host, INSTALL_DOCKER, &tool("docker"));
+    run_shell_script(host, INSTALL_DOCKER, &tool_path("docker"));
 }
 
-fn wait_docker(host: &Host) {
+fn wait_for_docker(host: &Host) {
     let responds = || {
         host.try_run(["docker", "--host=unix:///run/docker.sock", "ps"])
             .status
@@ -168,26 +168,26 @@ fn wait_docker(host: &Host) {
     wait_for(WORK_TIMEOUT, responds).expect("Docker responds");
 }
 
-fn boot_docker(host: &Host, archive: &Path) {
+fn set_up_docker_host(host: &Host, archive: &Path) {
     let fresh = !host.dir.join("storage").exists();
     install_docker(host);
-    shell(
+    run_shell_script(
         host,
         r#"setsid -f dockerd --log-level warn --data-root "$1/storage" >> "$1-docker.log" 2>&1"#,
         &host.dir,
     );
-    wait_docker(host);
+    wait_for_docker(host);
     if fresh {
-        shell(host, &format!("docker import \"$1\" {IMAGE}"), archive);
+        run_shell_script(host, &format!("docker import \"$1\" {IMAGE}"), archive);
     }
 }
 
 /// Runs a Docker scenario in which clients connect through a published port. `settings` receives
 /// the replicated directory and an unreplicated scratch directory.
-fn with_docker(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
-    scenario(name, LIMIT, move |lab| {
+fn run_docker_scenario(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
+    run_scenario(name, LIMIT, move |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
-        let on_boot = move |host: &Host| boot_docker(host, &archive);
+        let on_boot = move |host: &Host| set_up_docker_host(host, &archive);
         let mut site = Site::for_template(
             lab,
             Setup {
@@ -210,7 +210,7 @@ fn with_docker(name: &'static str, settings: fn(&str, &Path) -> Vec<String>) {
 
 #[test]
 fn docker_container_fails_over_with_its_volume() {
-    with_docker("c-docker", |data, _| {
+    run_docker_scenario("c-docker", |data, _| {
         vec![
             format!("image={IMAGE}"),
             format!("options=--publish {PORT}:80 --env UNDERSTUDY_NODE --volume {data}:/data"),
@@ -222,7 +222,7 @@ fn docker_container_fails_over_with_its_volume() {
 
 #[test]
 fn compose_project_fails_over_with_its_volume() {
-    with_docker("c-compose", |data, scratch| {
+    run_docker_scenario("c-compose", |data, scratch| {
         let project = serde_json::json!({ "services": { "till": {
             "image": IMAGE,
             "command": "/bin/hand till 0.0.0.0:80 /data",
@@ -239,7 +239,7 @@ fn compose_project_fails_over_with_its_volume() {
 /// The second node gets its images and containers only through replication.
 #[test]
 fn container_engine_storage_is_replicated() {
-    scenario("c-storage", LIMIT, |lab| {
+    run_scenario("c-storage", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let mut site = Site::for_template(
             lab,
@@ -261,9 +261,9 @@ fn container_engine_storage_is_replicated() {
         let [a, b] = [0, 1].map(|node_index| &site.nodes[node_index].host);
         let work = "cd /etc; echo *.txt $(cat changed.txt); echo more >> changed.txt; rm -f \
              removed.txt; : > new.txt";
-        wait_docker(a);
+        wait_for_docker(a);
         for (engine, limits) in engines {
-            shell(
+            run_shell_script(
                 a,
                 &format!("{engine} import {} {IMAGE}", archive.display()),
                 &data,
@@ -272,25 +272,25 @@ fn container_engine_storage_is_replicated() {
                 "{engine} run --name kept --network=none {limits} {IMAGE} /bin/sh -c '{work}'"
             );
             assert_eq!(
-                shell(a, &run, &data),
+                run_shell_script(a, &run, &data),
                 "changed.txt removed.txt image\n",
                 "{engine}"
             );
         }
-        site.nodes[0].local_module_request("swap");
+        site.nodes[0].send_local_module_request("swap");
         site.wait_roles(1);
         // Only overlayfs creates whiteouts, so this proves that neither engine has fallen back to
         // copying.
         assert_eq!(
-            shell(b, "find \"$1\" -type c -name removed.txt", &data)
+            run_shell_script(b, "find \"$1\" -type c -name removed.txt", &data)
                 .lines()
                 .count(),
             engines.len()
         );
-        wait_docker(b);
+        wait_for_docker(b);
         for (engine, _) in engines {
             assert_eq!(
-                shell(b, &format!("{engine} start --attach kept"), &data),
+                run_shell_script(b, &format!("{engine} start --attach kept"), &data),
                 "changed.txt new.txt image more\n",
                 "{engine}"
             );

@@ -3,13 +3,13 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn engine_and_application_survive_daemon_restarts() {
-    scenario("c-daemon", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
-        let (clients, watch) = (site.clients("c-daemon"), site.watch());
+    run_scenario("c-daemon", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let (clients, watch) = (site.start_clients("c-daemon"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = [
             site.nodes[0].engine_pid(),
@@ -38,7 +38,7 @@ fn engine_and_application_survive_daemon_restarts() {
             ]
         );
         // The adopted module can still be switched over.
-        site.nodes[0].module_request("swap", serde_json::json!({}));
+        site.nodes[0].send_module_request("swap", serde_json::json!({}));
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.wait_roles(1);
         site.finish_and_check(1, clients, Some(watch));

@@ -11,10 +11,10 @@ use tests::cluster::node::Node;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// Starts a shell that runs until its input is closed or it is killed.
-fn shell(node: &Node, arguments: &[&str]) -> Child {
+fn spawn_shell(node: &Node, arguments: &[&str]) -> Child {
     let mut command = node.host.command(arguments[0]);
     command
         .args(&arguments[1..])
@@ -36,8 +36,8 @@ fn shell(node: &Node, arguments: &[&str]) -> Child {
     child
 }
 
-fn reasons(node: &Node, code: &str) -> Vec<String> {
-    let log = node.module_request("log", json!({ "count": 1000 }));
+fn logged_reasons_with_code(node: &Node, code: &str) -> Vec<String> {
+    let log = node.send_module_request("log", json!({ "count": 1000 }));
     let events = log["events"].as_array().cloned().unwrap_or_default();
     events
         .iter()
@@ -50,22 +50,22 @@ fn reasons(node: &Node, code: &str) -> Vec<String> {
 /// on the same node. Only then was the shell killed.
 #[test]
 fn directory_users_do_not_delay_switchover() {
-    scenario("c-held", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, Setup::default());
-        let (clients, watch) = (site.clients("c-held"), site.watch());
+    run_scenario("c-held", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let (clients, watch) = (site.start_clients("c-held"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
         let mut users = [
             // This shell ignores SIGTERM.
-            shell(a, &["sh", "-c", "cd \"$1\"; exec bash --norc -i", "-"]),
+            spawn_shell(a, &["sh", "-c", "cd \"$1\"; exec bash --norc -i", "-"]),
             // This one ignores SIGHUP too.
-            shell(
+            spawn_shell(
                 a,
                 &["sh", "-c", "cd \"$1\"; trap '' TERM HUP; exec sh", "-"],
             ),
             // Like a container, this one has a file open under another path, in a namespace without
             // our mounts.
-            shell(
+            spawn_shell(
                 a,
                 &[
                     "unshare",
@@ -77,13 +77,13 @@ fn directory_users_do_not_delay_switchover() {
                 ],
             ),
         ];
-        a.module_request("swap", json!({}));
+        a.send_module_request("swap", json!({}));
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         for user in &mut users {
             user.wait().expect("wait for a child");
         }
-        let reported = reasons(a, "directory_in_use");
+        let reported = logged_reasons_with_code(a, "directory_in_use");
         assert!(
             ["bash (pid ", "user root", "open file /mnt/open"]
                 .iter()
@@ -91,18 +91,18 @@ fn directory_users_do_not_delay_switchover() {
             "{reported:?}"
         );
         assert!(
-            !a.reason_codes()
+            !a.logged_reason_codes()
                 .iter()
                 .any(|code| code == "handover_given_up" || code == "directory_cut_off"),
             "{:?}",
-            a.reason_codes()
+            a.logged_reason_codes()
         );
 
         // This process is outside the host's PID namespace, so the daemon can neither identify nor
         // kill it.
         let mut open_file = File::create(b.mounted_dir().join("held")).expect("create a file");
         open_file.write_all(b"before").expect("write");
-        b.local_module_request("stop");
+        b.send_local_module_request("stop");
         b.wait_state("STOP", REACTION_TIMEOUT);
         a.wait_phase("Alone", REACTION_TIMEOUT);
         assert!(
@@ -110,15 +110,15 @@ fn directory_users_do_not_delay_switchover() {
             "an unreplicated write was acknowledged"
         );
         assert!(
-            !reasons(b, "directory_cut_off").is_empty(),
+            !logged_reasons_with_code(b, "directory_cut_off").is_empty(),
             "{:?}",
-            b.reason_codes()
+            b.logged_reason_codes()
         );
         assert_eq!(
             std::fs::read(a.mounted_dir().join("held")).expect("read a file"),
             b"before"
         );
-        b.local_module_request("start");
+        b.send_local_module_request("start");
         site.wait_roles(0);
         site.finish_and_check(0, clients, Some(watch));
     });
@@ -128,8 +128,8 @@ fn directory_users_do_not_delay_switchover() {
 /// resynchronising primary never sends.
 #[test]
 fn stop_during_resync_completes_promptly() {
-    scenario("c-stop-joining", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-stop-joining", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 resync_max_rate: Some("100KB/s"),
@@ -137,20 +137,20 @@ fn stop_during_resync_completes_promptly() {
             },
         );
         let [a, b] = &site.nodes;
-        b.local_module_request("stop");
+        b.send_local_module_request("stop");
         b.wait_state("STOP", REACTION_TIMEOUT);
         a.wait_phase("Alone", REACTION_TIMEOUT);
         let large = vec![7; 30 << 20];
         std::fs::write(a.mounted_dir().join(Path::new("large")), &large)
             .expect("write a large file");
-        b.local_module_request("start");
+        b.send_local_module_request("start");
         let has_arrived = || b.backing_dir().join("large").exists().then_some(());
         assert!(
             wait_for(REACTION_TIMEOUT, has_arrived).is_some(),
             "the resync did not begin"
         );
         assert_eq!(b.module_status()["phase"], "Joining");
-        a.module_request("stop", json!({}));
+        a.send_module_request("stop", json!({}));
         // This timeout is shorter than the application's stop timeout of one minute.
         site.nodes
             .iter()
@@ -162,24 +162,27 @@ fn stop_during_resync_completes_promptly() {
 /// promotion killed it.
 #[test]
 fn first_start_does_not_kill_directory_users() {
-    scenario("c-held-first", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-held-first", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         std::fs::write(site.nodes[0].backing_dir().join("rows"), "data").expect("write a file");
-        let mut database = shell(
+        let mut database = spawn_shell(
             &site.nodes[0],
             &["sh", "-c", "cd \"$1\"; exec 5>> rows; exec sh", "-"],
         );
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].module_request("start", json!({}));
-        site.nodes[0].module_request("promote", json!({ "accept": "first" }));
+        site.nodes[0].send_module_request("start", json!({}));
+        site.nodes[0].send_module_request("promote", json!({ "accept": "first" }));
         let [a, _] = &site.nodes;
         assert!(
-            wait_for(REACTION_TIMEOUT, || (!reasons(a, "engine_failed")
-                .is_empty())
+            wait_for(REACTION_TIMEOUT, || (!logged_reasons_with_code(
+                a,
+                "engine_failed"
+            )
+            .is_empty())
             .then_some(()))
             .is_some(),
             "{:?}",
-            a.reason_codes()
+            a.logged_reason_codes()
         );
         a.wait_for_status(
             "an error that names the process",
@@ -197,7 +200,7 @@ fn first_start_does_not_kill_directory_users() {
         // The administrator stops the process and repeats the promotion.
         drop(database.stdin.take());
         database.wait().expect("wait for a child");
-        a.module_request("promote", json!({ "accept": "first" }));
+        a.send_module_request("promote", json!({ "accept": "first" }));
         site.wait_roles(0);
     });
 }

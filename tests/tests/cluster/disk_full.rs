@@ -7,21 +7,24 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 const SMALL_DISK_MB: u64 = 96;
 
 #[test]
 fn full_primary_disk_returns_enospc_and_stays_in_sync() {
-    scenario("c-full-primary", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-full-primary", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 small_disk: Some((0, SMALL_DISK_MB)),
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-full-primary"), site.watch());
+        let (clients, watch) = (
+            site.start_clients("c-full-primary"),
+            site.start_vip_monitor(),
+        );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let application = site.nodes[0].application_pid();
         let name = site.nodes[0].mounted_dir().join("filler");
@@ -60,7 +63,7 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
         );
         assert!(
             !site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"degraded".to_owned()),
             "the primary's error disconnected the secondary"
         );
@@ -70,15 +73,18 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
 
 #[test]
 fn full_secondary_is_disconnected_and_resynced_later() {
-    scenario("c-full-secondary", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-full-secondary", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 small_disk: Some((1, SMALL_DISK_MB)),
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-full-secondary"), site.watch());
+        let (clients, watch) = (
+            site.start_clients("c-full-secondary"),
+            site.start_vip_monitor(),
+        );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let application = site.nodes[0].application_pid();
         let name = site.nodes[0].mounted_dir().join("big");

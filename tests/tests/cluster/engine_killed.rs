@@ -6,6 +6,6 @@ use tests::cluster::Setup;
 #[test]
 fn killed_engine_triggers_failover() {
     assert_fails_over("c-engine", Setup::default(), |_, site| {
-        site.nodes[0].kill("engine")
+        site.nodes[0].kill_named_process("engine")
     });
 }

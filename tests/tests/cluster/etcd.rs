@@ -13,10 +13,10 @@ use std::net::Ipv4Addr;
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use tests::cluster::client::enter_namespace;
-use tests::cluster::etcd::{Etcd, endpoints};
+use tests::cluster::etcd::{Etcd, client_endpoints};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use uuid::Uuid;
 
 const SET: Uuid = Uuid::from_u128(77);
@@ -25,17 +25,17 @@ const ADDRESS: Ipv4Addr = Ipv4Addr::LOCALHOST;
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts etcd on its own host and moves the calling thread into that host's network namespace.
-fn start(lab: &std::sync::Arc<tests::lab::Lab>, count: usize) -> (Host, Etcd) {
-    let host = lab.host("hub");
+fn start_etcd(lab: &std::sync::Arc<tests::lab::Lab>, count: usize) -> (Host, Etcd) {
+    let host = lab.start_host("hub");
     enter_namespace(&format!("/proc/{}/ns/net", host.init_pid()))
         .expect("enter the host's network");
     let etcd = Etcd::start(&host, ADDRESS, count, None);
     (host, etcd)
 }
 
-fn plain(count: usize) -> config::Etcd {
+fn config_without_tls(count: usize) -> config::Etcd {
     config::Etcd {
-        endpoints: endpoints(ADDRESS, count),
+        endpoints: client_endpoints(ADDRESS, count),
         ca: None,
         identity: None,
         login: None,
@@ -43,21 +43,21 @@ fn plain(count: usize) -> config::Etcd {
 }
 
 /// Creates a client for node `name`, with its own state directory.
-fn client(host: &Host, name: &str, etcd: config::Etcd) -> WitnessClient {
+fn create_client(host: &Host, name: &str, etcd: config::Etcd) -> WitnessClient {
     let state = host.dir.join(name);
     fs::create_dir_all(&state).expect("create a state directory");
-    WitnessClient::etcd(EtcdSettings::new(etcd, "demo", &state))
+    WitnessClient::with_etcd(EtcdSettings::new(etcd, "demo", &state))
 }
 
-fn generation(number: u128) -> Uuid {
+fn generation_id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-fn claim(by: u16, next: u128) -> WitnessRequest {
+fn claim_request(by: u16, next: u128) -> WitnessRequest {
     WitnessRequest::Claim {
         by: NodeId(by),
-        lineage: vec![generation(1)],
-        next: generation(next),
+        lineage: vec![generation_id(1)],
+        next: generation_id(next),
     }
 }
 
@@ -74,7 +74,7 @@ fn request_with_retry(client: &WitnessClient, request: &WitnessRequest) -> Reply
 }
 
 /// Registers an in-sync pair in generation 1.
-fn register(client: &WitnessClient) {
+fn register_pair(client: &WitnessClient) {
     let Reply::Known {
         incarnation,
         record,
@@ -89,14 +89,14 @@ fn register(client: &WitnessClient) {
     let request = WitnessRequest::Register {
         incarnation,
         version,
-        generation: generation(1),
+        generation: generation_id(1),
         primary: NodeId(1),
         in_sync,
     };
     assert_eq!(
         request_with_retry(client, &request),
         Reply::Granted {
-            generation: generation(1)
+            generation: generation_id(1)
         }
     );
 }
@@ -107,22 +107,23 @@ fn is_granted(reply: &Reply) -> bool {
 
 #[test]
 fn one_claim_is_granted_despite_member_failures() {
-    scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
-        let (host, mut etcd) = start(lab, 3);
-        let nodes = [1u16, 2].map(|node| client(&host, &node.to_string(), plain(3)));
+    run_scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
+        let (host, mut etcd) = start_etcd(lab, 3);
+        let nodes =
+            [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(3)));
         assert_eq!(
-            request_with_retry(&nodes[0], &claim(1, 2)),
+            request_with_retry(&nodes[0], &claim_request(1, 2)),
             Reply::Blank,
             "no pair has registered"
         );
-        register(&nodes[0]);
+        register_pair(&nodes[0]);
         let replies: Vec<Reply> = std::thread::scope(|scope| {
             let spawn_claim = |number: u16| {
                 let nodes = &nodes;
                 scope.spawn(move || {
                     request_with_retry(
                         &nodes[usize::from(number % 2)],
-                        &claim(1 + number % 2, 10 + u128::from(number)),
+                        &claim_request(1 + number % 2, 10 + u128::from(number)),
                     )
                 })
             };
@@ -142,7 +143,7 @@ fn one_claim_is_granted_despite_member_failures() {
             .expect("one was granted") as u16;
         let (winner, same) = (
             &nodes[usize::from(won % 2)],
-            claim(1 + won % 2, 10 + u128::from(won)),
+            claim_request(1 + won % 2, 10 + u128::from(won)),
         );
         assert!(
             is_granted(&request_with_retry(winner, &same)),
@@ -150,7 +151,7 @@ fn one_claim_is_granted_despite_member_failures() {
         );
 
         // A client that contacts the frozen leader first times out and moves on to another member.
-        let leader = etcd.leader(&host);
+        let leader = etcd.wait_for_leader(&host);
         etcd.members[leader]
             .as_ref()
             .expect("the member is running")
@@ -161,10 +162,10 @@ fn one_claim_is_granted_despite_member_failures() {
             .expect("the member is running")
             .thaw();
 
-        let survivor = etcd.leader(&host);
+        let survivor = etcd.wait_for_leader(&host);
         (0..3)
             .filter(|&which| which != survivor)
-            .for_each(|which| etcd.kill(which));
+            .for_each(|which| etcd.kill_member(which));
         for request in [&same, &WitnessRequest::Query] {
             let response = winner.send_request(SET, request, CALL_TIMEOUT);
             assert!(
@@ -175,7 +176,7 @@ fn one_claim_is_granted_despite_member_failures() {
         etcd.start_members(&host);
         assert!(is_granted(&request_with_retry(winner, &same)));
         assert!(matches!(
-            request_with_retry(winner, &claim(1, 99)),
+            request_with_retry(winner, &claim_request(1, 99)),
             Reply::Refused { .. }
         ));
     });
@@ -183,10 +184,11 @@ fn one_claim_is_granted_despite_member_failures() {
 
 #[test]
 fn restored_snapshot_grants_nothing() {
-    scenario("c-etcd-snapshot", SCENARIO_TIMEOUT, |lab| {
-        let (host, mut etcd) = start(lab, 1);
-        let nodes = [1u16, 2].map(|node| client(&host, &node.to_string(), plain(1)));
-        register(&nodes[0]);
+    run_scenario("c-etcd-snapshot", SCENARIO_TIMEOUT, |lab| {
+        let (host, mut etcd) = start_etcd(lab, 1);
+        let nodes =
+            [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(1)));
+        register_pair(&nodes[0]);
         let snapshot = etcd.save_snapshot(&host);
         // A daemon does this at startup and every 30 seconds.
         for (client, name) in nodes.iter().zip(["1", "2"]) {
@@ -203,30 +205,45 @@ fn restored_snapshot_grants_nothing() {
                 "node {name} did not record the etcd counter"
             );
         }
-        assert!(is_granted(&request_with_retry(&nodes[1], &claim(2, 2))));
-        // Control: a client without a recorded counter is granted a successor of the same
-        // generation again.
+        assert!(is_granted(&request_with_retry(
+            &nodes[1],
+            &claim_request(2, 2)
+        )));
+        // Negative control: a client without a recorded etcd counter is granted a successor of the
+        // same generation again.
         etcd.restore_snapshot(&host, &snapshot);
         assert!(is_granted(&request_with_retry(
-            &client(&host, "forgetful", plain(1)),
-            &claim(1, 3)
+            &create_client(&host, "forgetful", config_without_tls(1)),
+            &claim_request(1, 3)
         )));
 
         etcd.restore_snapshot(&host, &snapshot);
-        assert_eq!(request_with_retry(&nodes[0], &claim(1, 3)), Reply::Blank);
-        assert_eq!(request_with_retry(&nodes[1], &claim(2, 2)), Reply::Blank);
-        register(&nodes[0]);
-        assert!(is_granted(&request_with_retry(&nodes[0], &claim(1, 3))));
+        assert_eq!(
+            request_with_retry(&nodes[0], &claim_request(1, 3)),
+            Reply::Blank
+        );
+        assert_eq!(
+            request_with_retry(&nodes[1], &claim_request(2, 2)),
+            Reply::Blank
+        );
+        register_pair(&nodes[0]);
+        assert!(is_granted(&request_with_retry(
+            &nodes[0],
+            &claim_request(1, 3)
+        )));
         // Delete all records.
-        etcd.etcdctl(&host, &["del", "--prefix", "understudy/demo/"]);
-        assert_eq!(request_with_retry(&nodes[1], &claim(2, 2)), Reply::Blank);
+        etcd.run_etcdctl(&host, &["del", "--prefix", "understudy/demo/"]);
+        assert_eq!(
+            request_with_retry(&nodes[1], &claim_request(2, 2)),
+            Reply::Blank
+        );
     });
 }
 
 #[test]
 fn tls_and_user_authentication_are_enforced() {
-    scenario("c-etcd-tls", SCENARIO_TIMEOUT, |lab| {
-        let host = lab.host("hub");
+    run_scenario("c-etcd-tls", SCENARIO_TIMEOUT, |lab| {
+        let host = lab.start_host("hub");
         enter_namespace(&format!("/proc/{}/ns/net", host.init_pid()))
             .expect("enter the host's network");
         let write = |name: &str, text: &str| {
@@ -275,20 +292,20 @@ fn tls_and_user_authentication_are_enforced() {
             "user grant-role pair understudy",
             "auth enable",
         ] {
-            etcd.etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
+            etcd.run_etcdctl(&host, &command.split(' ').collect::<Vec<_>>());
         }
         let password = write("password", "word\n");
         let full_config = config::Etcd {
             ca: Some(certificate.clone()),
             identity: Some((certificate, key)),
             login: Some(("pair".into(), password.clone())),
-            ..plain(1)
+            ..config_without_tls(1)
         };
-        let node = client(&host, "1", full_config.clone());
-        register(&node);
-        assert!(is_granted(&request_with_retry(&node, &claim(2, 2))));
+        let node = create_client(&host, "1", full_config.clone());
+        register_pair(&node);
+        assert!(is_granted(&request_with_retry(&node, &claim_request(2, 2))));
         let refused = |etcd: config::Etcd| {
-            client(&host, "2", etcd)
+            create_client(&host, "2", etcd)
                 .send_request(SET, &WitnessRequest::Query, WORK_TIMEOUT)
                 .expect_err("access must be denied")
         };

@@ -6,25 +6,25 @@
 use crate::common::fail_over_and_reboot;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn application_fails_back_to_the_preferred_node() {
-    scenario("c-failback", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-failback", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             failback: true,
             times: "settle = \"3s\"",
             ..Setup::default()
         };
-        let mut site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients("c-failback"), site.watch());
+        let mut site = Site::start_in_sync(lab, setup);
+        let (clients, watch) = (site.start_clients("c-failback"), site.start_vip_monitor());
         let before = fail_over_and_reboot(&mut site, &clients, &watch, |site| {
-            site.nodes[1].reason_codes().len()
+            site.nodes[1].logged_reason_codes().len()
         });
         // `b` is an in-sync primary only briefly, so check its log rather than its status.
         let [_, b] = &site.nodes;
         b.wait_for_status("in sync", WORK_TIMEOUT, |_| {
-            b.reason_codes()
+            b.logged_reason_codes()
                 .iter()
                 .skip(before)
                 .any(|code| code == "in_sync")
@@ -33,10 +33,10 @@ fn application_fails_back_to_the_preferred_node() {
         site.wait_roles(0);
         assert!(
             site.nodes[1]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"failback".to_owned()),
             "{:?}",
-            site.nodes[1].reason_codes()
+            site.nodes[1].logged_reason_codes()
         );
         site.finish_and_check(0, clients, Some(watch));
     });

@@ -11,20 +11,20 @@ use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 
 const PORT: u16 = 8080;
 /// The number of clients in one sample.
 const CLIENTS: u16 = 24;
 
 /// Returns unused client ports. A port that was used before would stay in TIME_WAIT for a minute.
-fn ports() -> std::ops::Range<u16> {
+fn allocate_client_ports() -> std::ops::Range<u16> {
     static NEXT: AtomicU16 = AtomicU16::new(10_000);
     let first = NEXT.fetch_add(CLIENTS, SeqCst);
     first..first + CLIENTS
 }
 
-fn configuration(lab: &Lab) -> String {
+fn write_nginx_config(lab: &Lab) -> String {
     let file = lab.dir.join("nginx.conf");
     let text = format!(
         "pid /run/nginx.pid;\n\
@@ -63,8 +63,8 @@ fn create_module(node: &Node, address: Ipv4Addr, file: &str) {
 /// Starts an nginx farm on both nodes and returns the site and the farm's address.
 fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
     let mut site = Site::prepare(lab, Setup::default());
-    let address = site.address(101);
-    let file = configuration(lab);
+    let address = site.host_address(101);
+    let file = write_nginx_config(lab);
     for node in &mut site.nodes {
         create_module(node, address, &file);
         node.start_daemon();
@@ -79,7 +79,7 @@ fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
 /// For each new client, returns the node that served it (empty if none did) and the node that the
 /// share function selects.
 fn sample_clients(site: &Site, address: Ipv4Addr, queried_node: usize) -> Vec<(String, String)> {
-    let hub = site.address(9);
+    let hub = site.host_address(9);
     let probe = |port: u16| {
         let command = format!(
             "curl --silent --max-time 2 --local-port {port} http://{address}:{PORT}/; true"
@@ -105,12 +105,12 @@ fn sample_clients(site: &Site, address: Ipv4Addr, queried_node: usize) -> Vec<(S
                 .to_owned(),
         )
     };
-    ports().map(probe).collect()
+    allocate_client_ports().map(probe).collect()
 }
 
 type Predicate<'a> = &'a dyn Fn(&[(String, String)]) -> bool;
 
-fn wait_until(
+fn wait_for_client_distribution(
     site: &Site,
     address: Ipv4Addr,
     queried_node: usize,
@@ -126,7 +126,7 @@ fn wait_until(
 }
 
 /// Returns true if every client reached its assigned server and both servers have clients.
-fn is_shared(clients: &[(String, String)]) -> bool {
+fn is_load_shared(clients: &[(String, String)]) -> bool {
     clients.iter().all(|(by, assigned)| by == assigned)
         && ["a", "b"]
             .iter()
@@ -143,18 +143,18 @@ fn all_served_by(name: &'static str) -> impl Fn(&[(String, String)]) -> bool {
 
 #[test]
 fn nginx_on_two_nodes_shares_one_address() {
-    scenario("c-farm", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-farm", SCENARIO_TIMEOUT, |lab| {
         let (site, address) = start_farm(lab);
-        wait_until(&site, address, 1, "shared", &is_shared);
+        wait_for_client_distribution(&site, address, 1, "shared", &is_load_shared);
         // An application script could run this command on any node.
         site.nodes[0].run_cli(["drain", "web", "--node", "a"]);
-        wait_until(&site, address, 1, "all at b", &all_served_by("b"));
+        wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
         site.nodes[0].run_cli(["undrain", "web", "--node", "a"]);
-        wait_until(&site, address, 1, "shared again", &is_shared);
+        wait_for_client_distribution(&site, address, 1, "shared again", &is_load_shared);
         site.nodes[0].run_cli(["stop", "web", "--node", "b"]);
-        wait_until(&site, address, 0, "all at a", &all_served_by("a"));
+        wait_for_client_distribution(&site, address, 0, "all at a", &all_served_by("a"));
         site.nodes[0].run_cli(["start", "web", "--node", "b"]);
-        wait_until(&site, address, 1, "shared after a return", &is_shared);
+        wait_for_client_distribution(&site, address, 1, "shared after a return", &is_load_shared);
         let rules = |node: &Node| {
             node.host
                 .run(["nft", "list", "tables"])
@@ -175,37 +175,37 @@ fn nginx_on_two_nodes_shares_one_address() {
 
 #[test]
 fn the_other_server_takes_the_share_of_a_dead_one() {
-    scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
         let (mut site, address) = start_farm(lab);
-        wait_until(&site, address, 1, "shared", &is_shared);
+        wait_for_client_distribution(&site, address, 1, "shared", &is_load_shared);
         site.nodes[0].power_off();
-        wait_until(&site, address, 1, "all at b", &all_served_by("b"));
+        wait_for_client_distribution(&site, address, 1, "all at b", &all_served_by("b"));
     });
 }
 
 #[test]
 fn console_drains_a_server_and_looks_up_a_client() {
-    scenario("c-farm-console", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-farm-console", SCENARIO_TIMEOUT, |lab| {
         let (site, _) = start_farm(lab);
-        let browser = Browser::as_root(&site, 0);
-        browser.press("//main//a[.='web']");
+        let browser = Browser::open_as_root(&site, 0);
+        browser.click("//main//a[.='web']");
         browser.expect_text("a: serving");
         browser.expect_text("b: serving");
-        browser.press("//*[@id='drain-a']");
-        browser.press("//dialog//button[.='Drain']");
-        browser.press("//button[.='Close']");
+        browser.click("//*[@id='drain-a']");
+        browser.click("//dialog//button[.='Drain']");
+        browser.click("//button[.='Close']");
         browser.expect_text("b: serving, 100 %");
         browser.check_layout("farm");
-        browser.press("//button[.='Find the server for a client']");
-        browser.write(
+        browser.click("//button[.='Find the server for a client']");
+        browser.fill_field(
             "Client address",
-            &format!("{}:4711{ENTER}", site.address(9)),
+            &format!("{}:4711{ENTER}", site.host_address(9)),
         );
         browser.expect_text(&format!("{PORT}: b"));
         browser.check_layout("whose");
-        browser.press("//button[.='Close']");
-        browser.press("//section[contains(., 'understudy undrain web --node a')]/button");
-        browser.press("//dialog//button[.='Undrain']");
+        browser.click("//button[.='Close']");
+        browser.click("//section[contains(., 'understudy undrain web --node a')]/button");
+        browser.click("//dialog//button[.='Undrain']");
         browser.expect_text("web is running on a, b.");
     });
 }

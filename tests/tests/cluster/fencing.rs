@@ -10,14 +10,15 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tests::cluster::setup::{FENCE_AGENT, name};
+use tests::cluster::setup::{FENCE_AGENT, module_name};
 use tests::cluster::{Clients, MODULE, Node, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::{Lab, scenario, understudy};
+use tests::lab::{Lab, run_scenario, understudy_binary};
 
 const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
 
-/// No test waits for the delay, so it can be long enough for an overloaded machine.
+/// The fencing settings of these tests. No test waits for the fencing delay, so it can be long
+/// enough for an overloaded machine.
 const FENCING: Setup = Setup {
     fence: Some("delay = \"25s\""),
     times: "look = \"2s\"",
@@ -50,48 +51,48 @@ while [ -e \"$UNDERSTUDY_NODE.power\" ]; do sleep 0.05; done
         PowerSwitch { dir }
     }
 
-    fn set(&self, flag: &str) {
+    fn create_flag_file(&self, flag: &str) {
         fs::write(self.dir.join(flag), "").expect("create a flag");
     }
 
     /// Returns the target of each run of the agent so far.
-    fn calls(&self) -> Vec<String> {
+    fn fenced_targets(&self) -> Vec<String> {
         let calls = fs::read_to_string(self.dir.join("fence-calls")).unwrap_or_default();
         calls.lines().map(str::to_owned).collect()
     }
 
     /// Waits until the agent switches node `which` off, and cuts that node's power.
-    fn execute(&self, site: &mut Site, which: usize) {
+    fn await_fence_and_power_off(&self, site: &mut Site, which: usize) {
         let file = self.dir.join(format!("{}.power", site.nodes[which].name));
         let is_off = || (fs::read_to_string(&file).ok()? == "off").then_some(());
         assert!(
             wait_for(REACTION_TIMEOUT, is_off).is_some(),
             "calls: {:?}",
-            self.calls()
+            self.fenced_targets()
         );
         site.power_off(which);
         fs::remove_file(&file).expect("let the agent exit");
     }
 }
 
-fn fencing_scenario(name: &str, body: fn(&Arc<Lab>, &PowerSwitch)) {
+fn run_fencing_scenario(name: &str, body: fn(&Arc<Lab>, &PowerSwitch)) {
     if !Path::new(FENCE_DUMMY).exists() {
         return testbed::skip("fence-agents is not installed");
     }
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         body(lab, &PowerSwitch::install(lab))
     });
 }
 
 fn boot_into_partition(site: &mut Site, which: usize) {
     site.boot(which);
-    site.cut_between(0, true);
+    site.set_network_cut(0, true);
     site.nodes[which].start_daemon();
 }
 
 /// Runs `understudy fence confirm` and returns its exit code.
-fn confirm(node: &Node, peer: &str) -> Option<i32> {
-    let mut command = node.host.command(understudy());
+fn run_fence_confirm(node: &Node, peer: &str) -> Option<i32> {
+    let mut command = node.host.command(understudy_binary());
     let boot = format!("{}-{}", node.name, node.boots);
     command.env("UNDERSTUDY_TEST_BOOT_ID", boot);
     for option in ["config", "state", "run"] {
@@ -103,7 +104,7 @@ fn confirm(node: &Node, peer: &str) -> Option<i32> {
     status.expect("run nsenter").code()
 }
 
-fn wait_module(node: &Node, module: &str, key: &str, expected: &str) {
+fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
     let module_status = || {
         node.request("status", &json!({ "module": module }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
@@ -120,30 +121,30 @@ fn wait_module(node: &Node, module: &str, key: &str, expected: &str) {
 
 #[test]
 fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
-    fencing_scenario("c-fence-one", |lab, switch| {
-        let mut site = Site::in_sync(lab, FENCING);
-        let clients = site.clients("c-fence-one");
+    run_fencing_scenario("c-fence-one", |lab, switch| {
+        let mut site = Site::start_in_sync(lab, FENCING);
+        let clients = site.start_clients("c-fence-one");
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
         site.nodes[0].kill_daemon();
-        site.cut_between(0, true);
-        switch.execute(&mut site, 1);
+        site.set_network_cut(0, true);
+        switch.await_fence_and_power_off(&mut site, 1);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-        assert_eq!(switch.calls(), ["b"]);
+        assert_eq!(switch.fenced_targets(), ["b"]);
 
         site.nodes[0].start_daemon();
         site.power_on(1);
-        site.cut_between(0, false);
+        site.set_network_cut(0, false);
         site.wait_roles(0);
-        site.cut_between(0, true);
-        switch.execute(&mut site, 1);
+        site.set_network_cut(0, true);
+        switch.await_fence_and_power_off(&mut site, 1);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-        assert_eq!(switch.calls(), ["b", "b"]);
+        assert_eq!(switch.fenced_targets(), ["b", "b"]);
         assert!(!clients.stats().by_node.contains_key("b"));
         site.assert_acked_writes_present(0, &clients.stop());
         let is_logged = || {
             site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"peer_fenced".into())
                 .then_some(())
         };
@@ -153,7 +154,7 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
 
 #[test]
 fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence() {
-    fencing_scenario("c-fence-two", |lab, switch| {
+    run_fencing_scenario("c-fence-two", |lab, switch| {
         // With `ack = "disk"`, a power cut alone would not keep a previous primary from starting.
         let setup = Setup {
             modules: 2,
@@ -163,10 +164,10 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
         let mut site = Site::prepare(lab, setup);
         site.first_start_all_modules(REACTION_TIMEOUT);
         site.wait_all_primary_on(0);
-        let second = name(1);
-        wait_module(&site.nodes[0], &second, "phase", "Prim");
+        let second = module_name(1);
+        wait_for_module_field(&site.nodes[0], &second, "phase", "Prim");
         site.nodes[0].run_cli(["swap", second.as_str()]);
-        wait_module(&site.nodes[1], &second, "phase", "Prim");
+        wait_for_module_field(&site.nodes[1], &second, "phase", "Prim");
         site.wait_all_modules("able to fail over", REACTION_TIMEOUT, |status| {
             status["can_fail_over"]["now"] == true
         });
@@ -176,41 +177,45 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
         clients[0].wait_for_acks_from("a", 50, WORK_TIMEOUT);
         clients[1].wait_for_acks_from("b", 50, WORK_TIMEOUT);
 
-        site.cut_between(0, true);
-        switch.execute(&mut site, 1);
+        site.set_network_cut(0, true);
+        switch.await_fence_and_power_off(&mut site, 1);
         clients
             .iter()
             .for_each(|client| client.wait_for_acks_from("a", 50, WORK_TIMEOUT));
 
         boot_into_partition(&mut site, 1);
         for module in [MODULE, second.as_str()] {
-            wait_module(&site.nodes[1], module, "reason_code", "consent_needed");
+            wait_for_module_field(&site.nodes[1], module, "reason_code", "consent_needed");
         }
-        site.cut_between(0, false);
+        site.set_network_cut(0, false);
         site.wait_all_primary_on(0);
         for (number, clients) in clients.into_iter().enumerate() {
             site.assert_module_has_acked_writes(0, number, &clients.stop());
         }
-        assert_eq!(switch.calls(), ["b"]);
+        assert_eq!(switch.fenced_targets(), ["b"]);
     });
 }
 
 #[test]
 fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
-    fencing_scenario("c-fence-fails", |lab, switch| {
+    run_fencing_scenario("c-fence-fails", |lab, switch| {
         let setup = Setup {
             fence: Some("delay = \"40s\"\ntimeout = \"2s\""),
             ..FENCING
         };
-        let mut site = Site::in_sync(lab, setup);
-        switch.set("fence-hangs-once");
-        switch.set("fence-fails");
-        let clients = site.clients("c-fence-fails");
+        let mut site = Site::start_in_sync(lab, setup);
+        switch.create_flag_file("fence-hangs-once");
+        switch.create_flag_file("fence-fails");
+        let clients = site.start_clients("c-fence-fails");
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-        assert_eq!(confirm(&site.nodes[0], "b"), Some(3), "b is running");
+        assert_eq!(
+            run_fence_confirm(&site.nodes[0], "b"),
+            Some(3),
+            "b is running"
+        );
 
-        site.cut_between(0, true);
-        wait_module(&site.nodes[0], MODULE, "reason_code", "fence_failed");
+        site.set_network_cut(0, true);
+        wait_for_module_field(&site.nodes[0], MODULE, "reason_code", "fence_failed");
         let acknowledged = clients.stats().acknowledged;
         let (code, text) = site.nodes[0].try_run_cli(["status", "--check"]);
         assert_eq!(code, Some(2), "{text}");
@@ -219,14 +224,14 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
         assert!(text.contains("fence confirm"), "{text}");
         // The third run begins only after the second has failed.
         assert!(
-            wait_for(REACTION_TIMEOUT, || (switch.calls().len() >= 3)
+            wait_for(REACTION_TIMEOUT, || (switch.fenced_targets().len() >= 3)
                 .then_some(()))
             .is_some()
         );
         assert_eq!(clients.stats().acknowledged, acknowledged);
 
         site.power_off(1);
-        assert_eq!(confirm(&site.nodes[0], "b"), Some(0));
+        assert_eq!(run_fence_confirm(&site.nodes[0], "b"), Some(0));
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.assert_acked_writes_present(0, &clients.stop());
     });
@@ -234,23 +239,23 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
 
 #[test]
 fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
-    fencing_scenario("c-fence-never", |lab, switch| {
+    run_fencing_scenario("c-fence-never", |lab, switch| {
         let setup = Setup {
             networks: 2,
             ..FENCING
         };
-        let mut site = Site::in_sync(lab, setup);
-        switch.set("fence-fails");
+        let mut site = Site::start_in_sync(lab, setup);
+        switch.create_flag_file("fence-fails");
 
-        site.cut_between(0, true);
+        site.set_network_cut(0, true);
         let is_degraded = || {
             site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"degraded".into())
                 .then_some(())
         };
         assert!(wait_for(REACTION_TIMEOUT, is_degraded).is_some());
-        site.cut_between(0, false);
+        site.set_network_cut(0, false);
         site.wait_roles(0);
 
         site.stop_everywhere();
@@ -258,47 +263,51 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
             status["nodes"][1]["state"] == "STOP"
         });
         site.power_off(1);
-        site.nodes[0].local_module_request("start");
+        site.nodes[0].send_local_module_request("start");
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
-        assert!(switch.calls().is_empty(), "{:?}", switch.calls());
+        assert!(
+            switch.fenced_targets().is_empty(),
+            "{:?}",
+            switch.fenced_targets()
+        );
 
         site.power_off(0);
         site.power_on(1);
         let node = &site.nodes[1];
-        node.local_module_request("start");
-        wait_module(node, MODULE, "reason_code", "consent_needed");
+        node.send_local_module_request("start");
+        wait_for_module_field(node, MODULE, "reason_code", "consent_needed");
         let accept = json!({ "node": "b", "accept": "outdated" });
-        node.module_request("promote", accept.clone());
-        assert!(node.reason_codes().contains(&"fence_failed".into()));
-        wait_module(node, MODULE, "reason_code", "consent_needed");
-        assert_eq!(confirm(node, "a"), Some(0));
-        node.module_request("promote", accept);
+        node.send_module_request("promote", accept.clone());
+        assert!(node.logged_reason_codes().contains(&"fence_failed".into()));
+        wait_for_module_field(node, MODULE, "reason_code", "consent_needed");
+        assert_eq!(run_fence_confirm(node, "a"), Some(0));
+        node.send_module_request("promote", accept);
         node.wait_phase("Alone", REACTION_TIMEOUT);
-        assert_eq!(switch.calls(), ["a"]);
+        assert_eq!(switch.fenced_targets(), ["a"]);
     });
 }
 
 #[test]
 fn several_directories_share_one_run_of_the_agent_on_either_node() {
-    fencing_scenario("c-fence-dirs", |lab, switch| {
+    run_fencing_scenario("c-fence-dirs", |lab, switch| {
         let setup = Setup {
             directories: 3,
             ..FENCING
         };
-        let mut site = Site::in_sync(lab, setup);
+        let mut site = Site::start_in_sync(lab, setup);
         site.nodes[0].run_cli(["swap", MODULE]);
         site.wait_roles(1);
-        let clients = site.clients("c-fence-dirs");
+        let clients = site.start_clients("c-fence-dirs");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
 
         // The node that is listed first has no delay, so it wins in either role.
         for runs in 1..=2 {
-            site.cut_between(0, true);
-            switch.execute(&mut site, 1);
+            site.set_network_cut(0, true);
+            switch.await_fence_and_power_off(&mut site, 1);
             clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-            assert_eq!(switch.calls(), vec!["b"; runs]);
+            assert_eq!(switch.fenced_targets(), vec!["b"; runs]);
             site.power_on(1);
-            site.cut_between(0, false);
+            site.set_network_cut(0, false);
             site.wait_roles(0);
         }
         site.finish_and_check(0, clients, None);
@@ -307,15 +316,15 @@ fn several_directories_share_one_run_of_the_agent_on_either_node() {
 
 #[test]
 fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
-    fencing_scenario("c-fence-witness", |lab, switch| {
+    run_fencing_scenario("c-fence-witness", |lab, switch| {
         let setup = Setup {
             witness: true,
             fence: Some(""),
             directories: 2,
             ..FENCING
         };
-        let mut site = Site::in_sync(lab, setup);
-        let clients = site.clients("c-fence-witness");
+        let mut site = Site::start_in_sync(lab, setup);
+        let clients = site.start_clients("c-fence-witness");
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
         site.set_links_up(1, false);
@@ -323,14 +332,18 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.set_links_up(1, true);
         site.wait_roles(0);
-        wait_module(&site.nodes[1], MODULE, "phase", "Second");
-        assert!(switch.calls().is_empty(), "{:?}", switch.calls());
+        wait_for_module_field(&site.nodes[1], MODULE, "phase", "Second");
+        assert!(
+            switch.fenced_targets().is_empty(),
+            "{:?}",
+            switch.fenced_targets()
+        );
 
-        switch.set("fence-fails");
+        switch.create_flag_file("fence-fails");
         site.set_links_up(0, false);
         let has_failed = || {
             site.nodes[1]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"fence_failed".into())
                 .then_some(())
         };
@@ -338,9 +351,9 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
         assert!(!clients.stats().by_node.contains_key("b"));
 
         fs::remove_file(switch.dir.join("fence-fails")).expect("repair the device");
-        switch.execute(&mut site, 0);
+        switch.await_fence_and_power_off(&mut site, 0);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
-        assert!(switch.calls().iter().all(|target| target == "a"));
+        assert!(switch.fenced_targets().iter().all(|target| target == "a"));
         site.set_links_up(0, true);
         site.power_on(0);
         site.wait_roles(1);

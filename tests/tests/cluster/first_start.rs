@@ -9,14 +9,14 @@ use serde_json::{Value, json};
 use std::fs;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Node, Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn operator_chooses_the_source_only_once() {
-    scenario("c-first", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-first", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].module_request("start", json!({}));
+        site.nodes[0].send_module_request("start", json!({}));
         for node in &site.nodes {
             let status =
                 node.wait_for_status("waiting for the first start", REACTION_TIMEOUT, |status| {
@@ -27,20 +27,20 @@ fn operator_chooses_the_source_only_once() {
                 "a node without a replica has no data state"
             );
         }
-        site.nodes[1].module_request("promote", json!({ "accept": "first" }));
+        site.nodes[1].send_module_request("promote", json!({ "accept": "first" }));
         site.wait_roles(1);
-        let clients = site.clients("c-first");
+        let clients = site.start_clients("c-first");
         clients.wait_for_acks(300, WORK_TIMEOUT);
         let acked = clients.stop();
         site.stop_everywhere();
         site.assert_trees_equal();
-        // The source need not be chosen again.
-        site.nodes[0].module_request("start", json!({}));
+        // After the first start, the node whose data is the source need not be chosen again.
+        site.nodes[0].send_module_request("start", json!({}));
         // Both nodes are up to date, so the first to request promotion becomes primary.
         let primary = site.wait_for_primary();
         site.wait_roles(primary);
         site.assert_acked_writes_present(primary, &acked);
-        site.finish(&acked);
+        site.stop_and_check_trees(&acked);
     });
 }
 
@@ -74,14 +74,14 @@ fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
 /// in 1.5 s and preserved none of them.
 #[test]
 fn wrong_source_is_refused_and_replaced_files_are_preserved() {
-    scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         let good = site.nodes[1].backing_dir();
         fs::create_dir(good.join("deep")).expect("create a directory");
         fs::write(good.join("deep/one"), "the only copy").expect("write a file");
         fs::write(good.join("two"), "of it").expect("write a file");
         site.nodes.iter_mut().for_each(Node::start_daemon);
-        site.nodes[0].module_request("start", json!({}));
+        site.nodes[0].send_module_request("start", json!({}));
         for node in &site.nodes {
             node.wait_for_status("waiting for the first start", REACTION_TIMEOUT, |status| {
                 status["reason_code"] == "first_start"
@@ -136,7 +136,7 @@ fn wrong_source_is_refused_and_replaced_files_are_preserved() {
         wait_for_conflict_copies(&site, 1);
         let output = site.nodes[0].run_cli(["kept", MODULE]);
         assert!(output.contains(&id) && output.contains("on b"), "{output}");
-        site.nodes[0].module_request("start", json!({}));
+        site.nodes[0].send_module_request("start", json!({}));
         let primary = site.wait_for_primary();
         site.wait_roles(primary);
         site.nodes[0].run_cli(["kept", MODULE, "remove", &id]);

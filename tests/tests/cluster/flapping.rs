@@ -3,26 +3,26 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
-/// The number of cuts.
+/// The number of times that the link between the nodes is cut.
 const CUTS: usize = 15;
 
 #[test]
 fn flapping_link_does_not_change_roles() {
-    scenario("c-flapping", SCENARIO_TIMEOUT * 2, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-flapping", SCENARIO_TIMEOUT * 2, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-flapping"), site.watch());
+        let (clients, watch) = (site.start_clients("c-flapping"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let application = site.nodes[0].application_pid();
         for round in 0..CUTS {
-            site.cut_between(0, true);
+            site.set_network_cut(0, true);
             match round % 3 {
                 // The cut heals before it is detected.
                 0 => {}
@@ -34,7 +34,7 @@ fn flapping_link_does_not_change_roles() {
                     clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
                 }
             }
-            site.cut_between(0, false);
+            site.set_network_cut(0, false);
             match round % 4 {
                 0 => clients.wait_for_acks_from("a", 20, WORK_TIMEOUT),
                 // Cut again as soon as it is the secondary. A short resync may finish between

@@ -5,16 +5,16 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use std::fs;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::lab::{scenario, understudy};
+use tests::lab::{run_scenario, understudy_binary};
 
 /// Returns the health summary that node `index` reports.
-fn health_summary(site: &Site, index: usize) -> Value {
+fn query_health_summary(site: &Site, index: usize) -> Value {
     site.nodes[index].module_status()["verdict"].clone()
 }
 
 /// Waits until the node's health summary has `code` and prints its status. Returns the exit code
 /// and output of `status --check`.
-fn expect_health(site: &Site, index: usize, code: &str) -> (Option<i32>, String) {
+fn wait_for_health_code(site: &Site, index: usize, code: &str) -> (Option<i32>, String) {
     let node = &site.nodes[index];
     node.wait_for_status(
         &format!("reporting the health code {code}"),
@@ -29,7 +29,7 @@ fn expect_health(site: &Site, index: usize, code: &str) -> (Option<i32>, String)
     );
     assert!(
         screen.contains(
-            health_summary(site, index)["what"]
+            query_health_summary(site, index)["what"]
                 .as_str()
                 .expect("summary text")
         ),
@@ -42,8 +42,8 @@ fn expect_health(site: &Site, index: usize, code: &str) -> (Option<i32>, String)
 /// the status was "stopped by the operator", and only a warning.
 #[test]
 fn exhausted_restarts_are_reported_as_critical() {
-    scenario("c-words-gave-up", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-words-gave-up", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
@@ -51,16 +51,16 @@ fn exhausted_restarts_are_reported_as_critical() {
                 ..Setup::default()
             },
         );
-        site.nodes[0].kill("application");
+        site.nodes[0].kill_named_process("application");
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
-        let failed = expect_health(&site, 0, "failed_there");
+        let failed = wait_for_health_code(&site, 0, "failed_there");
         assert_eq!(failed.0, Some(1), "{failed:?}");
-        expect_health(&site, 1, "failed_there");
-        site.nodes[0].local_module_request("stop");
-        expect_health(&site, 1, "peer_stopped");
-        site.nodes[1].kill("application");
+        wait_for_health_code(&site, 1, "failed_there");
+        site.nodes[0].send_local_module_request("stop");
+        wait_for_health_code(&site, 1, "peer_stopped");
+        site.nodes[1].kill_named_process("application");
         for index in [1, 0] {
-            let (code, output) = expect_health(&site, index, "gave_up");
+            let (code, output) = wait_for_health_code(&site, index, "gave_up");
             assert_eq!(code, Some(2), "{output}");
             assert!(
                 output.contains("SIGKILL")
@@ -70,27 +70,27 @@ fn exhausted_restarts_are_reported_as_critical() {
         }
         site.nodes[0].run_cli(["reset", MODULE]);
         site.nodes[0].run_cli(["start", MODULE, "--node", "b"]);
-        expect_health(&site, 0, "peer_stopped");
+        wait_for_health_code(&site, 0, "peer_stopped");
         site.nodes[0].run_cli(["start", MODULE, "--node", "a"]);
         site.wait_roles(1);
-        expect_health(&site, 1, "in_sync");
+        wait_for_health_code(&site, 1, "in_sync");
     });
 }
 
 #[test]
 fn dead_peer_and_witness_are_reported() {
-    scenario("c-words-dead", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-words-dead", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..Setup::default()
             },
         );
-        expect_health(&site, 0, "in_sync");
+        wait_for_health_code(&site, 0, "in_sync");
         site.power_off(0);
-        expect_health(&site, 1, "peer_silent");
-        let health = health_summary(&site, 1);
+        wait_for_health_code(&site, 1, "peer_silent");
+        let health = query_health_summary(&site, 1);
         assert!(
             health["what"]
                 .as_str()
@@ -101,25 +101,25 @@ fn dead_peer_and_witness_are_reported() {
         assert_eq!(health["lost"], "No acknowledged writes were lost.");
         site.power_on(0);
         site.wait_roles(1);
-        expect_health(&site, 0, "in_sync");
+        wait_for_health_code(&site, 0, "in_sync");
         site.kill_witness();
-        expect_health(&site, 1, "quorum_away");
+        wait_for_health_code(&site, 1, "quorum_away");
         site.start_witness();
         site.wait_roles(1);
         // The secondary goes down, and then the primary. The secondary returns first; it must not
         // start with its older data, and must report why.
         site.power_off(0);
-        expect_health(&site, 1, "peer_silent");
+        wait_for_health_code(&site, 1, "peer_silent");
         site.power_off(1);
         site.power_on(0);
-        expect_health(&site, 0, "may_be_outdated");
+        wait_for_health_code(&site, 0, "may_be_outdated");
     });
 }
 
 /// Regression test: an unprivileged user got the message that no daemon was running.
 fn assert_permission_error(site: &Site) {
     let (program, run) = (
-        understudy().display().to_string(),
+        understudy_binary().display().to_string(),
         site.nodes[0].host.dir.join("run").display().to_string(),
     );
     let as_nobody = [
@@ -144,8 +144,8 @@ fn assert_permission_error(site: &Site) {
 /// was running nowhere.
 #[test]
 fn dead_daemon_is_reported_on_both_nodes() {
-    scenario("c-words-daemon", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
+    run_scenario("c-words-daemon", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
         assert_permission_error(&site);
         site.nodes[0].kill_daemon();
         let (code, output) = site.nodes[0].try_run_cli(["status"]);
@@ -155,11 +155,11 @@ fn dead_daemon_is_reported_on_both_nodes() {
             "{code:?} {output}"
         );
         assert_eq!(site.nodes[0].try_run_cli(["status", "--check"]).0, Some(1));
-        assert_eq!(expect_health(&site, 1, "daemon_gone").0, Some(1));
+        assert_eq!(wait_for_health_code(&site, 1, "daemon_gone").0, Some(1));
         site.nodes[0].start_daemon();
         site.wait_roles(0);
         site.nodes[1].kill_daemon();
-        expect_health(&site, 0, "peer_daemon_gone");
+        wait_for_health_code(&site, 0, "peer_daemon_gone");
     });
 }
 
@@ -167,7 +167,7 @@ fn dead_daemon_is_reported_on_both_nodes() {
 /// cause of the failure was never shown.
 #[test]
 fn missing_directory_is_reported() {
-    scenario("c-words-directory", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-words-directory", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         let data_dir = site.nodes[0].data[0].display().to_string();
         for node in &site.nodes {
@@ -195,7 +195,7 @@ fn missing_directory_is_reported() {
             code != Some(0) && output.contains("inner"),
             "{code:?} {output}"
         );
-        let (_, output) = expect_health(&site, 0, "peer_cannot_follow");
+        let (_, output) = wait_for_health_code(&site, 0, "peer_cannot_follow");
         assert!(output.contains("inner"), "{output}");
         fs::create_dir(dir_on_b).expect("create the directory on the other node");
         site.wait_roles(0);
@@ -206,8 +206,8 @@ fn missing_directory_is_reported() {
 /// and a switchover ran the old configuration.
 #[test]
 fn configuration_mismatch_is_reported_and_blocks_swap() {
-    scenario("c-words-configuration", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, Setup::default());
+    run_scenario("c-words-configuration", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
         for node in &site.nodes {
             let file = node
                 .host
@@ -229,10 +229,10 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
         // configuration change.
         apply_config(1);
         site.wait_roles(0);
-        site.nodes[0].module_request("swap", json!({}));
+        site.nodes[0].send_module_request("swap", json!({}));
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
-        expect_health(&site, 1, "other_configuration");
-        expect_health(&site, 0, "other_configuration");
+        wait_for_health_code(&site, 1, "other_configuration");
+        wait_for_health_code(&site, 0, "other_configuration");
         let (code, output) = site.nodes[1].try_run_cli(["swap", MODULE]);
         eprintln!("$ understudy swap {MODULE}\n{output}");
         assert!(
@@ -241,7 +241,7 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
         );
         apply_config(0);
         site.wait_roles(1);
-        expect_health(&site, 1, "in_sync");
+        wait_for_health_code(&site, 1, "in_sync");
     });
 }
 
@@ -249,8 +249,8 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
 /// configurations differed permanently and every switchover was refused.
 #[test]
 fn reload_picks_up_changed_script() {
-    scenario("c-words-script", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
+    run_scenario("c-words-script", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
         for node in &site.nodes {
             fs::write(
                 node.host

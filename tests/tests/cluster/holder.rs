@@ -4,14 +4,14 @@ use crate::SCENARIO_TIMEOUT;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site, vip_monitor};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn monitor_detects_an_address_on_both_hosts() {
-    scenario("c-holder", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-holder", SCENARIO_TIMEOUT, |lab| {
         let site = Site::prepare(lab, Setup::default());
         let address = site.virtual_address();
-        let alone = site.watch();
+        let alone = site.start_vip_monitor();
         let put = |which: usize, verb: &str| {
             let node = &site.nodes[which];
             node.host.run([
@@ -20,7 +20,7 @@ fn monitor_detects_an_address_on_both_hosts() {
                 verb,
                 &format!("{address}/24"),
                 "dev",
-                &node.interface(0),
+                &node.interface_name(0),
             ]);
         };
         put(0, "add");
@@ -28,9 +28,13 @@ fn monitor_detects_an_address_on_both_hosts() {
             site.nodes[0].host.init_pid(),
             address
         ));
-        assert!(wait_for(REACTION_TIMEOUT, || (alone.samples() > 20).then_some(())).is_some());
+        assert!(
+            wait_for(REACTION_TIMEOUT, || (alone.sample_count() > 20)
+                .then_some(()))
+            .is_some()
+        );
         alone.stop().assert_no_overlap();
-        let both = site.watch();
+        let both = site.start_vip_monitor();
         put(1, "add");
         assert!(
             wait_for(REACTION_TIMEOUT, || both.has_overlap().then_some(())).is_some(),

@@ -4,12 +4,12 @@
 use crate::common::fail_over_and_rejoin;
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 fn run_primary_host_loss(name: &'static str, setup: Setup) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients(name), site.watch());
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::start_in_sync(lab, setup);
+        let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
         let application = fail_over_and_rejoin(&mut site, &clients, &watch, |site| {
             site.nodes[1]
                 .application_pid()
@@ -53,7 +53,7 @@ fn failover_with_etcd() {
     );
 }
 
-/// Simulates a failover in the middle of an upgrade.
+/// Simulates a failover in the middle of a rolling upgrade.
 #[test]
 fn failover_from_the_previous_protocol_version() {
     run_primary_host_loss(

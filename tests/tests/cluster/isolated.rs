@@ -6,31 +6,44 @@ use serde_json::Value;
 use tests::cluster::client::Clients;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::lab::scenario;
-use tests::ledger::{Register, check_final, read_all};
-use tests::rng::seed;
+use tests::lab::run_scenario;
+use tests::ledger::{Register, check_final_state, read_all_registers};
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn split_brain_is_resolved_with_a_conflict_copy() {
-    scenario("c-isolated", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, Setup::default());
+    run_scenario("c-isolated", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
         let hub = site.hub.init_pid();
-        let first = Clients::start_numbered(hub, site.node_socket(0), 0, 1, seed("c-isolated"));
+        let first = Clients::start_numbered(
+            hub,
+            site.application_address_on(0),
+            0,
+            1,
+            choose_and_print_seed("c-isolated"),
+        );
         first.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.cut_between(0, true);
+        site.set_network_cut(0, true);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
-        let second = Clients::start_numbered(hub, site.node_socket(1), 1, 1, seed("c-isolated"));
+        let second = Clients::start_numbered(
+            hub,
+            site.application_address_on(1),
+            1,
+            1,
+            choose_and_print_seed("c-isolated"),
+        );
         second.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         first.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let lost = second.stop();
         assert!(!lost.is_empty());
-        site.cut_between(0, false);
-        // The previous primary wins.
+        site.set_network_cut(0, false);
+        // The node that was primary before the partition wins the split brain.
         site.wait_roles(0);
         first.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let acked = first.stop();
-        check_final(&acked, &read_all(&site.nodes[0].mounted_dir(), 1)).assert_clean();
+        check_final_state(&acked, &read_all_registers(&site.nodes[0].mounted_dir(), 1))
+            .assert_no_problems();
         // Both nodes report the conflict copy, regardless of which one holds it.
         let has_copy =
             |status: &Value| status["kept"][0]["node"] == "b" && status["kept"][0]["whole"] == true;
@@ -51,16 +64,16 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
             &id,
             export_dir.to_str().expect("a UTF-8 path"),
         ]);
-        let mut seen = read_all(&export_dir, 2);
+        let mut seen = read_all_registers(&export_dir, 2);
         seen.retain(|(register, _)| {
             matches!(
                 register,
                 Register::Slot(1, _) | Register::Log(1) | Register::Name(1, _)
             )
         });
-        let report = check_final(&lost, &seen);
+        let report = check_final_state(&lost, &seen);
         assert!(report.acknowledged > 0);
-        report.assert_clean();
-        site.finish(&acked);
+        report.assert_no_problems();
+        site.stop_and_check_trees(&acked);
     });
 }

@@ -10,11 +10,11 @@ use std::os::unix::fs::PermissionsExt;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::{EngineBuilder, wait_for};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn machines_join_by_invitation() {
-    scenario("c-joining", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-joining", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
         let mut site =
             Site::for_template(lab, Setup::default(), vec![data.clone()], Box::new(|_| ()));
@@ -22,7 +22,7 @@ fn machines_join_by_invitation() {
         configs
             .iter()
             .for_each(|config| fs::remove_dir(config).expect("a machine without a configuration"));
-        let address = format!("a={}", site.address(1));
+        let address = format!("a={}", site.host_address(1));
         site.nodes[0].run_cli(["init", "--name", "demo", "--node", &address]);
         site.nodes[0].start_daemon();
         crate::console::create_user(&site, 0);
@@ -45,7 +45,7 @@ fn machines_join_by_invitation() {
             "{output}"
         );
         site.nodes[1].join(&invitation);
-        let invite_output = invitation.finish();
+        let invite_output = invitation.wait_for_exit();
         assert!(
             invite_output.contains("wrong_code") && invite_output.contains("\"name\":\"b\""),
             "{invite_output}"
@@ -84,7 +84,7 @@ fn machines_join_by_invitation() {
                 .request("status", &json!({}))
                 .unwrap_or_default()
         );
-        crate::console::wait_user(&site, 1);
+        crate::console::wait_for_user(&site, 1);
 
         // The node names need not be specified any more.
         let directory = format!("directory={}", data.display());
@@ -126,15 +126,15 @@ fn machines_join_by_invitation() {
                     .flat_map(|(name, path)| [name, path]),
             )
             .collect();
-        let output = site
-            .hub
-            .run(std::iter::once(tests::lab::understudy().display().to_string()).chain(args));
+        let output = site.hub.run(
+            std::iter::once(tests::lab::understudy_binary().display().to_string()).chain(args),
+        );
         assert!(
             output.contains("understudy witness --listen 10.77."),
             "{output}"
         );
-        invitation.finish();
-        let listen = format!("{}:7409", site.address(9));
+        invitation.wait_for_exit();
+        let listen = format!("{}:7409", site.host_address(9));
         let witness = EngineBuilder::without_dir(&site.hub, "witness")
             .args(["--listen", &listen, "--keys"])
             .args([site.hub.dir.join("config/witness")])
@@ -149,7 +149,7 @@ fn machines_join_by_invitation() {
                 .map(String::as_str)
                 .chain(["--replace"]),
         );
-        invitation.finish();
+        invitation.wait_for_exit();
         assert!(site.nodes.iter().all(|node| {
             node.request("status", &json!({}))
                 .is_ok_and(|status| status["quorum"]["kind"] == "witness")
@@ -165,11 +165,11 @@ fn machines_join_by_invitation() {
         site.wait_roles(1);
         assert!(
             !site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .iter()
                 .any(|code| code.starts_with("split")),
             "{:?}",
-            site.nodes[0].reason_codes()
+            site.nodes[0].logged_reason_codes()
         );
         site.nodes[0].run_cli(["stop", MODULE]);
     });

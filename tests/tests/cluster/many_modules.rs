@@ -3,7 +3,7 @@
 use crate::WORK_TIMEOUT;
 use std::time::Duration;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 const MODULES: usize = 32;
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -12,7 +12,7 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(50);
 
 #[test]
 fn many_modules_fail_over_together() {
-    scenario("c-many", Duration::from_secs(400), |lab| {
+    run_scenario("c-many", Duration::from_secs(400), |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {

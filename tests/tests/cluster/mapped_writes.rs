@@ -5,60 +5,61 @@ use crate::SCENARIO_TIMEOUT;
 use rustix::process::Signal;
 use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
 use tests::engine::{DEFAULT_TIMEOUT, wait_for};
-use tests::hosts::kill;
-use tests::lab::scenario;
-use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_helpers};
+use tests::hosts::send_signal;
+use tests::lab::run_scenario;
+use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_writeback_helpers};
 
-/// Maps files in the second directory, which a request to the module's first engine would miss.
+/// Starts a writer that maps files in the module's second directory, which a request to only its
+/// first engine would miss.
 fn start_writer(site: &Site, node: usize) -> MappedWriter {
     MappedWriter::start(&site.nodes[node].host, &site.nodes[node].data[1])
 }
 
-fn records(site: &Site, node: usize, value: u8) -> usize {
+fn count_stored_records(site: &Site, node: usize, value: u8) -> usize {
     count_records(&site.nodes[node].backing_dirs()[1], value)
 }
 
 fn suspend_periodic_writeback(site: &Site, node: usize) {
-    for helper in wait_for_helpers(&site.nodes[node].host, 2) {
-        kill(helper, Signal::STOP);
+    for helper in wait_for_writeback_helpers(&site.nodes[node].host, 2) {
+        send_signal(helper, Signal::STOP);
     }
 }
 
 #[test]
 fn mapped_writes_survive_a_swap_and_a_host_loss() {
-    scenario("c-mapped", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-mapped", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             directories: 2,
             ack: "fsync",
             ..Setup::default()
         };
-        let mut site = Site::in_sync(lab, setup);
+        let mut site = Site::start_in_sync(lab, setup);
         let mut writer = start_writer(&site, 0);
 
         site.nodes[0].stop_daemon();
-        writer.store(1);
+        writer.fill_records(1);
         wait_for(DEFAULT_TIMEOUT, || {
-            (records(&site, 1, 1) == RECORDS).then_some(())
+            (count_stored_records(&site, 1, 1) == RECORDS).then_some(())
         })
         .expect("periodic writeback needs no daemon");
         suspend_periodic_writeback(&site, 0);
-        writer.store(2);
+        writer.fill_records(2);
         site.nodes[0].run_cli(["sync", MODULE]);
-        assert_eq!(records(&site, 1, 2), RECORDS);
+        assert_eq!(count_stored_records(&site, 1, 2), RECORDS);
         site.nodes[0].start_daemon();
         site.wait_roles(0);
 
-        // The swap terminates the writer, because it uses the directory.
-        writer.store(3);
-        site.nodes[0].module_request("swap", serde_json::json!({}));
+        // The switchover terminates the writer process, because it uses the replicated directory.
+        writer.fill_records(3);
+        site.nodes[0].send_module_request("swap", serde_json::json!({}));
         site.wait_roles(1);
-        assert_eq!(records(&site, 1, 3), RECORDS);
+        assert_eq!(count_stored_records(&site, 1, 3), RECORDS);
         writer.exit();
-        wait_for_helpers(&site.nodes[0].host, 0);
+        wait_for_writeback_helpers(&site.nodes[0].host, 0);
 
         let mut writer = start_writer(&site, 1);
         suspend_periodic_writeback(&site, 1);
-        writer.store(4);
+        writer.fill_records(4);
         site.nodes[0].run_cli(["sync", MODULE]);
         site.power_off(1);
         site.nodes[0].wait_state("ALONE", REACTION_TIMEOUT);

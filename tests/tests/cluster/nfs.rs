@@ -15,9 +15,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
-use tests::hosts::{Host, nic};
+use tests::hosts::{Host, interface_name};
 use tests::lab::Lab;
-use tests::machines::scenario_in_guest;
+use tests::machines::run_scenario_in_guest;
 
 const LIMIT: Duration = Duration::from_secs(900);
 const SHARE: &str = "/srv/share";
@@ -28,7 +28,8 @@ const PACE: Duration = Duration::from_millis(50);
 /// The number of records written after each event.
 const RECORDS_PER_STEP: usize = 10;
 
-/// Puts the share's parent path on a different file system on each node, as on real servers.
+/// A boot script that puts the share's parent path on a different file system on each node, as on
+/// real servers.
 const BOOT: &str = r#"set -e
 for place in /run /srv; do mount -t tmpfs -o mode=755 tmpfs $place; done
 mkdir -p /srv/share "$1/nfs/nfsdcld"
@@ -48,32 +49,39 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
     }
 }
 
-fn wait_roles(site: &Site, primary: usize) {
+fn wait_until_in_sync_with_primary(site: &Site, primary: usize) {
     wait_until("both are in sync", || {
         site.nodes[primary].module_status()["phase"] == "Prim"
     });
     site.wait_roles(primary);
 }
 
-fn record(number: usize) -> Vec<u8> {
+fn build_record(number: usize) -> Vec<u8> {
     format!("{number:15}\n").repeat(256).into_bytes()
 }
 
 /// Connects a host to the network as number `number`, mounts the share with default options, and
 /// returns the path of the record file.
-fn mount(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
+fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
     let [port, client_port] = lab.create_veth_pair(&site.hub, host);
-    site.hub
-        .run(["ip", "link", "set", &nic(port), "master", "br0", "up"]);
+    site.hub.run([
+        "ip",
+        "link",
+        "set",
+        &interface_name(port),
+        "master",
+        "br0",
+        "up",
+    ]);
     host.run([
         "ip",
         "address",
         "add",
-        &format!("{}/24", site.address(*number)),
+        &format!("{}/24", site.host_address(*number)),
         "dev",
-        &nic(client_port),
+        &interface_name(client_port),
     ]);
-    host.run(["ip", "link", "set", &nic(client_port), "up"]);
+    host.run(["ip", "link", "set", &interface_name(client_port), "up"]);
     host.run([
         "mount",
         "-t",
@@ -81,7 +89,7 @@ fn mount(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
         &format!("{}:{SHARE}", site.virtual_address()),
         "/mnt",
     ]);
-    host.view(Path::new("/mnt/records"))
+    host.external_path(Path::new("/mnt/records"))
 }
 
 fn try_lock(path: &Path) -> Result<File, Errno> {
@@ -109,7 +117,7 @@ impl Writer {
             let mut count = 0;
             while stop_rx.recv_timeout(PACE) == Err(RecvTimeoutError::Timeout) {
                 let started = Instant::now();
-                file.write_all(&record(count))
+                file.write_all(&build_record(count))
                     .and_then(|()| file.sync_all())
                     .unwrap_or_else(|err| panic!("record {count}: {err}"));
                 count += 1;
@@ -124,8 +132,9 @@ impl Writer {
         }
     }
 
-    /// Asserts that the writer continues after `event` and keeps its lock. The rival tries to lock
-    /// immediately, racing with the writer's reclaim, and again afterwards.
+    /// Asserts that the writer continues after `event` and keeps its lock. A second NFS client
+    /// tries to lock the file through the path `rival` immediately, racing with the writer's lock
+    /// reclaim, and again afterwards.
     fn assert_continues_after(&self, event: &str, rival: &Path) {
         let started = Instant::now();
         assert_eq!(
@@ -160,18 +169,20 @@ impl Writer {
 
 /// Powers off the node after TCP has acknowledged a request. The client then has nothing to
 /// retransmit and stays silent.
-fn fail_during_request(node: &mut Node, client: &Host, writer: &Writer) {
+fn power_off_during_request(node: &mut Node, client: &Host, writer: &Writer) {
     let connection = client.run(["ss", "-Htn", "state", "established", "dport", "2049"]);
     let client_address = connection
         .split_whitespace()
         .nth(2)
         .expect("the client is connected");
-    let connections_file = node.host.view(&Path::new(STATE).join("connections"));
+    let connections_file = node
+        .host
+        .external_path(&Path::new(STATE).join("connections"));
     wait_until("the connection is recorded", || {
         fs::read_to_string(&connections_file).is_ok_and(|all| all.contains(client_address))
     });
-    // Start this process now. One started while the writer is blocked would close its inherited
-    // descriptor and block too.
+    // Start the process that cuts the link now. One started while the writer is blocked would close
+    // its inherited descriptor of the NFS file and block too.
     let mut link_cutter = Command::new("nsenter");
     link_cutter.args([
         "-n",
@@ -196,7 +207,7 @@ fn fail_during_request(node: &mut Node, client: &Host, writer: &Writer) {
     wait_until("the writer is blocked", || {
         writer.durations.try_iter().count() == 0 && writer.durations.recv_timeout(3 * PACE).is_err()
     });
-    // Port 2049, established, nothing unacknowledged.
+    // Match a socket to port 2049 (0x0801) that is established and has no unacknowledged data.
     let sockets = format!("/proc/{}/net/tcp", client.init_pid());
     wait_until("its request has arrived", || {
         fs::read_to_string(&sockets).is_ok_and(|all| all.contains(":0801 01 00000000:"))
@@ -207,7 +218,7 @@ fn fail_during_request(node: &mut Node, client: &Host, writer: &Writer) {
 
 #[test]
 fn client_keeps_writing_and_keeps_its_lock() {
-    scenario_in_guest("c-nfs", LIMIT, |lab| {
+    run_scenario_in_guest("c-nfs", LIMIT, |lab| {
         let boot =
             |host: &Host| drop(host.run(["sh", "-c", BOOT, "-", &host.dir.display().to_string()]));
         let setup = Setup {
@@ -218,30 +229,32 @@ fn client_keeps_writing_and_keeps_its_lock() {
             Site::for_template(lab, setup, vec![SHARE.into(), STATE.into()], Box::new(boot));
         site.nodes[0].host.run(["chown", "nobody", SHARE]);
         let (clients, address) = (
-            format!("clients={}/24", site.address(0)),
+            format!("clients={}/24", site.host_address(0)),
             format!("address={}/24", site.virtual_address()),
         );
         site.create_from_template("nfs", &[format!("directory={SHARE}"), clients, address]);
         let hosts = [("writer", 21), ("rival", 22), ("idler", 23)]
-            .map(|(name, number)| (lab.host(name), number));
-        let [writer_file, rival] = [0, 1].map(|which| mount(lab, &site, &hosts[which]));
+            .map(|(name, number)| (lab.start_host(name), number));
+        let [writer_file, rival] =
+            [0, 1].map(|which| connect_and_mount_share(lab, &site, &hosts[which]));
         let writer = Writer::start(&writer_file);
         writer.assert_continues_after("the start", &rival);
 
         site.power_off(0);
         writer.assert_continues_after("the host failure", &rival);
         site.power_on(0);
-        wait_roles(&site, 1);
+        wait_until_in_sync_with_primary(&site, 1);
         writer.assert_continues_after("its return", &rival);
         for (event, to) in [("a switchover", 0), ("the switchover back", 1)] {
-            site.nodes[1 - to].local_module_request("swap");
-            wait_roles(&site, to);
+            site.nodes[1 - to].send_local_module_request("swap");
+            wait_until_in_sync_with_primary(&site, to);
             writer.assert_continues_after(event, &rival);
         }
-        // The grace period must wait for an idle client, but the writer must not be delayed by it.
-        let idle = try_lock(&mount(lab, &site, &hosts[2]).with_file_name("idle"))
+        // The NFS grace period must wait for an idle client to reclaim its lock, but the writer
+        // must not be delayed by it.
+        let idle = try_lock(&connect_and_mount_share(lab, &site, &hosts[2]).with_file_name("idle"))
             .expect("that lock is free");
-        fail_during_request(&mut site.nodes[1], &hosts[0].0, &writer);
+        power_off_during_request(&mut site.nodes[1], &hosts[0].0, &writer);
         writer.assert_continues_after("a host failure during a request", &rival);
         assert_eq!(
             try_lock(&rival.with_file_name("idle")).err(),
@@ -251,7 +264,7 @@ fn client_keeps_writing_and_keeps_its_lock() {
         drop(idle);
 
         let count = writer.stop();
-        let written: Vec<u8> = (0..count).flat_map(record).collect();
+        let written: Vec<u8> = (0..count).flat_map(build_record).collect();
         try_lock(&rival).expect("the lock is free after the writer has exited");
         for path in [rival, site.nodes[0].backing_dir().join("records")] {
             assert!(

@@ -10,17 +10,17 @@ use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site, VipMonitor, vip_monitor};
 use tests::engine::wait_for;
 use tests::files::copy_tree;
-use tests::lab::scenario;
-use tests::tree::{Ignore, differences};
+use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
 
 /// Boots node `a` with its current disk and the other node's configuration, and waits until it is
 /// the secondary.
-fn rejoin(site: &mut Site, watch: &VipMonitor) {
+fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
     site.boot(0);
     site.copy_configuration(0);
-    watch.include(0, site.nodes[0].host.init_pid());
+    watch.include_host(0, site.nodes[0].host.init_pid());
     site.nodes[0].start_daemon();
-    site.nodes[0].local_module_request("start");
+    site.nodes[0].send_local_module_request("start");
     site.wait_roles(1);
     // Both nodes run the same configuration, including the one that learned of the new server
     // without a restart.
@@ -47,14 +47,14 @@ fn has_same_config(status: &Value) -> bool {
     })
 }
 
-fn fail_and_remove_disk(site: &mut Site, watch: &VipMonitor, label: &str) {
-    watch.exclude(0);
+fn power_off_and_remove_disk(site: &mut Site, watch: &VipMonitor, label: &str) {
+    watch.exclude_host(0);
     site.power_off(0);
     site.remove_disk(0, label);
     site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
 }
 
-fn is_refused(status: &Value) -> bool {
+fn is_refused_as_replaced(status: &Value) -> bool {
     status["reason_code"] == "replaced"
         && status["state"] == "WAIT"
         && status["reason"]
@@ -84,9 +84,9 @@ fn assert_not_primary(site: &Site) {
 
 fn run_server_replacement(name: &'static str, setup: Setup) {
     let witness = setup.witness;
-    scenario(name, SCENARIO_TIMEOUT * 2, move |lab| {
-        let mut site = Site::in_sync(lab, setup);
-        let (clients, watch) = (site.clients(name), site.watch());
+    run_scenario(name, SCENARIO_TIMEOUT * 2, move |lab| {
+        let mut site = Site::start_in_sync(lab, setup);
+        let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let reason = site.nodes[1]
             .request("node-replace", &json!({ "node": "a" }))
@@ -96,7 +96,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             "{reason}"
         );
         crate::console::create_user(&site, 1);
-        fail_and_remove_disk(&mut site, &watch, "former");
+        power_off_and_remove_disk(&mut site, &watch, "former");
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         let application = site.nodes[1].application_pid();
         let output = site.nodes[1].run_cli(["node", "replace", "a"]);
@@ -106,41 +106,51 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         );
 
         assert!(!site.nodes[0].host.dir.join("config/users.toml").exists());
-        rejoin(&mut site, &watch);
-        crate::console::wait_user(&site, 0);
+        rejoin_as_secondary(&mut site, &watch);
+        crate::console::wait_for_user(&site, 0);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-        assert!(site.nodes[0].reason_codes().contains(&"in_sync".to_owned()));
-        fail_and_remove_disk(&mut site, &watch, "next");
+        assert!(
+            site.nodes[0]
+                .logged_reason_codes()
+                .contains(&"in_sync".to_owned())
+        );
+        power_off_and_remove_disk(&mut site, &watch, "next");
 
-        // This disk was primary when it failed, and its state says that it never stopped.
+        // Put back the original disk. Its node was primary when it failed, and its recorded state
+        // shows no shutdown.
         site.insert_disk(0, "former");
         let before = lab.dir.join("before");
         copy_tree(&site.nodes[0].backing_dir(), &before);
         site.boot(0);
         site.nodes[0].boots = 1;
-        watch.include(0, site.nodes[0].host.init_pid());
+        watch.include_host(0, site.nodes[0].host.init_pid());
         if witness {
-            // Only the witness, which knows the newer generation, can refuse it.
-            site.cut_between(0, true);
+            // Cut the old server off from its peer, so that only the witness, which knows the newer
+            // generation, can refuse it.
+            site.set_network_cut(0, true);
             site.nodes[0].start_daemon();
             site.nodes[0].wait_for_status("refused by the witness", REACTION_TIMEOUT, |status| {
                 status["data"] == "outdated" && status["state"] == "WAIT"
             });
             assert_no_engine(&site);
-            site.cut_between(0, false);
+            site.set_network_cut(0, false);
         } else {
             site.nodes[0].start_daemon();
         }
-        site.nodes[0].wait_for_status("aware that it was replaced", REACTION_TIMEOUT, is_refused);
+        site.nodes[0].wait_for_status(
+            "aware that it was replaced",
+            REACTION_TIMEOUT,
+            is_refused_as_replaced,
+        );
         assert_no_engine(&site);
         site.nodes[1].wait_for_status("aware of the old server", REACTION_TIMEOUT, |_| {
             site.nodes[1]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"replaced_returned".to_owned())
         });
         assert!(
             site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"replaced".to_owned())
         );
         let reason = site.nodes[0]
@@ -153,24 +163,26 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             reason.contains("promotion refused: this server was replaced"),
             "{reason}"
         );
-        // The notice persists even if no other node can repeat it.
+        // The old server remembers that it was replaced, even if it restarts and can reach no other
+        // node.
         site.set_links_up(0, false);
         site.nodes[0].kill_daemon();
         site.nodes[0].start_daemon();
         site.nodes[0].wait_for_status(
             "still aware that it was replaced",
             REACTION_TIMEOUT,
-            is_refused,
+            is_refused_as_replaced,
         );
         assert_no_engine(&site);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-        let found = differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
+        let found =
+            list_tree_differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
         assert!(
             found.is_empty(),
             "the old disk was modified:\n{}",
             found.join("\n")
         );
-        watch.exclude(0);
+        watch.exclude_host(0);
         site.power_off(0);
         site.remove_disk(0, "former");
 
@@ -178,29 +190,30 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         site.insert_disk(0, "former");
         site.boot(0);
         site.copy_configuration(0);
-        watch.include(0, site.nodes[0].host.init_pid());
+        watch.include_host(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
         let refused = |_: &Value| {
             site.nodes[0]
-                .module_request("log", json!({ "count": 1000 }))
+                .send_module_request("log", json!({ "count": 1000 }))
                 .to_string()
                 .contains("this disk was replaced")
         };
         site.nodes[0].wait_for_status("refused because of its disk", REACTION_TIMEOUT, refused);
         assert_not_primary(&site);
-        let found = differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
+        let found =
+            list_tree_differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
         assert!(
             found.is_empty(),
             "the old disk was modified:\n{}",
             found.join("\n")
         );
-        watch.exclude(0);
+        watch.exclude_host(0);
         site.power_off(0);
         site.remove_disk(0, "former");
 
         // The replacement disk needs only an incremental resync.
         site.insert_disk(0, "next");
-        rejoin(&mut site, &watch);
+        rejoin_as_secondary(&mut site, &watch);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         assert_eq!(
             site.nodes[1].application_pid(),

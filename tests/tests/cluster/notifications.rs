@@ -4,13 +4,13 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// Regression test: a failover produced half a dozen notifications, from both nodes.
 #[test]
 fn each_condition_is_notified_once() {
-    scenario("c-told", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
+    run_scenario("c-told", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
         let log_path = lab.dir.join("told");
         let notifications = || fs::read_to_string(&log_path).unwrap_or_default();
         for node in &site.nodes {
@@ -38,9 +38,9 @@ fn each_condition_is_notified_once() {
                 )
             });
         };
-        site.nodes[1].local_module_request("stop");
+        site.nodes[1].send_local_module_request("stop");
         wait("a unprotected peer_stopped\n");
-        site.nodes[1].local_module_request("start");
+        site.nodes[1].send_local_module_request("start");
         wait("a solved in_sync\n");
         site.power_off(0);
         wait("b moved peer_silent\n");

@@ -3,29 +3,29 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn loss_of_one_network_causes_no_failover() {
-    scenario("c-networks", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-networks", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 networks: 2,
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-networks"), site.watch());
+        let (clients, watch) = (site.start_clients("c-networks"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = [site.nodes[0].application_pid(), site.nodes[0].engine_pid()];
         for network in [0, 1] {
-            site.cut_between(network, true);
+            site.set_network_cut(network, true);
             clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
             site.wait_roles(0);
             clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-            site.cut_between(network, false);
+            site.set_network_cut(network, false);
             site.nodes[0].wait_for_status("connected over both networks", WORK_TIMEOUT, |_| {
-                site.networks_up(0)
+                site.are_all_networks_up(0)
             });
         }
         assert_eq!(

@@ -3,7 +3,7 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 use serde_json::Value;
 use std::fs;
@@ -18,7 +18,7 @@ use tests::ledger::Register;
 
 #[test]
 fn resumed_primary_acknowledges_nothing() {
-    run_paused_primary(
+    run_paused_primary_scenario(
         "c-paused",
         Setup {
             witness: true,
@@ -37,13 +37,14 @@ fn resumed_primary_ignores_a_restored_etcd() {
     let saved = snapshot.clone();
     let save = move |site: &mut Site| {
         let etcd = site.etcd.as_ref().expect("etcd is the quorum");
-        let memory = etcd.etcdctl(
+        let memory = etcd.run_etcdctl(
             &site.hub,
             &["get", "--print-value-only", "understudy/lab/memory"],
         );
         let memory: Value = serde_json::from_str(&memory).expect("it is JSON");
         let _ = saved.set(etcd.save_snapshot(&site.hub));
-        // A daemon records the etcd counter at startup, and otherwise every 30 seconds.
+        // Restart the daemon, because it records the etcd counter that detects rollbacks at
+        // startup, and otherwise only every 30 seconds.
         site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();
         let count = site.nodes[0].host.dir.join("state/etcd-count");
@@ -62,11 +63,11 @@ fn resumed_primary_ignores_a_restored_etcd() {
         site.wait_roles(0);
     };
     let restore = move |site: &mut Site| {
-        site.cut_between(0, true);
+        site.set_network_cut(0, true);
         let etcd = site.etcd.as_mut().expect("etcd is the quorum");
         etcd.restore_snapshot(&site.hub, snapshot.get().expect("the snapshot was saved"));
     };
-    run_paused_primary(
+    run_paused_primary_scenario(
         "c-paused-etcd",
         Setup {
             witness: true,
@@ -78,18 +79,18 @@ fn resumed_primary_ignores_a_restored_etcd() {
     );
 }
 
-fn run_paused_primary(
+fn run_paused_primary_scenario(
     name: &'static str,
     setup: Setup,
     before: impl FnOnce(&mut Site) + Send + 'static,
     meanwhile: impl FnOnce(&mut Site) + Send + 'static,
 ) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::in_sync(lab, setup);
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::start_in_sync(lab, setup);
         before(&mut site);
-        let (clients, watch) = (site.clients(name), site.watch());
+        let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        watch.exclude(0);
+        watch.exclude_host(0);
         site.nodes[0].freeze();
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         meanwhile(&mut site);
@@ -102,7 +103,7 @@ fn run_paused_primary(
             is_removal: false,
             sync: false,
         };
-        let (hub, old_primary) = (site.hub.init_pid(), site.node_socket(0));
+        let (hub, old_primary) = (site.hub.init_pid(), site.application_address_on(0));
         let late = std::thread::spawn(move || {
             (0..60)
                 .filter_map(|_| {
@@ -118,7 +119,7 @@ fn run_paused_primary(
             None,
             "acknowledged after the other node took over"
         );
-        site.cut_between(0, false);
+        site.set_network_cut(0, false);
         let is_released = || {
             (!vip_monitor::has_address(site.nodes[0].host.init_pid(), site.virtual_address()))
                 .then_some(())
@@ -127,7 +128,7 @@ fn run_paused_primary(
             wait_for(WORK_TIMEOUT, is_released).is_some(),
             "the address was not released"
         );
-        watch.include(0, site.nodes[0].host.init_pid());
+        watch.include_host(0, site.nodes[0].host.init_pid());
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         let acked = clients.stop();
@@ -140,6 +141,6 @@ fn run_paused_primary(
                 node.name
             )
         });
-        site.finish(&acked);
+        site.stop_and_check_trees(&acked);
     });
 }

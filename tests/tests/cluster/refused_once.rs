@@ -7,36 +7,39 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn exit_cause_of_an_earlier_engine_is_not_reused() {
-    scenario("c-refused-once", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-refused-once", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..Setup::default()
             },
         );
-        let (clients, watch) = (site.clients("c-refused-once"), site.watch());
+        let (clients, watch) = (
+            site.start_clients("c-refused-once"),
+            site.start_vip_monitor(),
+        );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        watch.exclude(0);
+        watch.exclude_host(0);
         site.nodes[0].freeze();
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.nodes[0].thaw();
         site.wait_roles(1);
-        watch.include(0, site.nodes[0].host.init_pid());
-        site.nodes[1].module_request("swap", json!({}));
+        watch.include_host(0, site.nodes[0].host.init_pid());
+        site.nodes[1].send_module_request("swap", json!({}));
         site.wait_roles(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
 
-        watch.exclude(1);
+        watch.exclude_host(1);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.nodes[0].kill("engine");
-        let codes = || site.nodes[0].reason_codes();
+        site.nodes[0].kill_named_process("engine");
+        let codes = || site.nodes[0].logged_reason_codes();
         assert!(
             tests::engine::wait_for(WORK_TIMEOUT, || codes()
                 .contains(&"engine_died".into())
@@ -47,7 +50,7 @@ fn exit_cause_of_an_earlier_engine_is_not_reused() {
         );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.boot(1);
-        watch.include(1, site.nodes[1].host.init_pid());
+        watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
         site.wait_roles(0);
         site.finish_and_check(0, clients, Some(watch));

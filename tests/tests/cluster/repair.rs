@@ -6,13 +6,13 @@ use std::fs;
 use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::files::{corrupt_silently, pattern};
-use tests::lab::scenario;
+use tests::files::{corrupt_silently, patterned_bytes};
+use tests::lab::run_scenario;
 
 const SIZE: usize = 200_000;
 
 /// Runs `verify --json` on a node, and returns its exit code and its result.
-fn verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value) {
+fn run_verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value) {
     let (code, text) =
         site.nodes[node].try_run_cli([&["verify", MODULE, "--json"], options].concat());
     let result = serde_json::from_str(text.lines().next().unwrap_or_default());
@@ -20,7 +20,7 @@ fn verify(site: &Site, node: usize, options: &[&str]) -> (Option<i32>, Value) {
 }
 
 /// Returns the versions of the file `name` in the conflict copies that `kept` lists on `node`.
-fn preserved(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
+fn read_preserved_versions(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
     let listed = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let listed: Value = serde_json::from_str(&listed).expect("JSON");
     let node = &site.nodes[node];
@@ -37,12 +37,19 @@ fn preserved(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>> {
 
 #[test]
 fn repair_from_the_secondary_swaps_and_loses_nothing() {
-    scenario("c-repair-source", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, Setup::default());
-        fs::write(site.nodes[0].mounted_dir().join("victim"), pattern(SIZE)).expect("write");
+    run_scenario("c-repair-source", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        fs::write(
+            site.nodes[0].mounted_dir().join("victim"),
+            patterned_bytes(SIZE),
+        )
+        .expect("write");
         site.nodes[0].run_cli(["sync", MODULE]);
         let corrupted = corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
-        let (clients, watch) = (site.clients("c-repair-source"), site.watch());
+        let (clients, watch) = (
+            site.start_clients("c-repair-source"),
+            site.start_vip_monitor(),
+        );
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
 
         let (code, text) = site.nodes[1].try_run_cli(["verify", MODULE]);
@@ -55,16 +62,16 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
         assert!(code == Some(1) && text.contains("differ"), "{text}");
         let unknown = ["verify", MODULE, "--repair", "--source", "c"];
         assert_eq!(site.nodes[0].try_run_cli(unknown).0, Some(2));
-        let (code, result) = verify(&site, 0, &["--repair", "--source", "b", "--dry-run"]);
+        let (code, result) = run_verify(&site, 0, &["--repair", "--source", "b", "--dry-run"]);
         assert_eq!(
             (code, result["swap"].as_bool()),
             (Some(5), Some(true)),
             "{result}"
         );
         assert_eq!(site.nodes[0].state(), "PRIM");
-        assert!(preserved(&site, 0, "victim").is_empty());
+        assert!(read_preserved_versions(&site, 0, "victim").is_empty());
 
-        let (code, result) = verify(&site, 0, &["--repair", "--source", "b"]);
+        let (code, result) = run_verify(&site, 0, &["--repair", "--source", "b"]);
         assert_eq!(
             (code, result["left_count"].as_u64()),
             (Some(5), Some(0)),
@@ -73,39 +80,43 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
         assert_eq!(result["conflict_copies"][0]["node"], "a", "{result}");
         site.wait_roles(1);
         for dir in [site.nodes[1].mounted_dir(), site.nodes[0].backing_dir()] {
-            assert!(fs::read(dir.join("victim")).expect("read") == pattern(SIZE));
+            assert!(fs::read(dir.join("victim")).expect("read") == patterned_bytes(SIZE));
         }
-        assert!(preserved(&site, 0, "victim").contains(&corrupted));
+        assert!(read_preserved_versions(&site, 0, "victim").contains(&corrupted));
 
         // Equal copies need no switchover.
-        assert_eq!(verify(&site, 1, &["--repair", "--source", "a"]).0, Some(0));
+        assert_eq!(
+            run_verify(&site, 1, &["--repair", "--source", "a"]).0,
+            Some(0)
+        );
         assert_eq!(site.nodes[1].state(), "PRIM");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.finish_and_check(1, clients, Some(watch));
     });
 }
 
-/// The files are recent, so any restart of the sessions overwrites them. The repair of the small
-/// directory must not restart them before the large one has been compared and preserved.
+/// The files were written recently, so any restart of the replication sessions overwrites them on
+/// the secondary. The repair of the small directory must not restart the sessions before the large
+/// one has been compared and preserved.
 #[test]
 fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
-    scenario("c-repair-dirs", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-repair-dirs", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             directories: 2,
             ..Setup::DEFAULT
         };
-        let site = Site::in_sync(lab, setup);
+        let site = Site::start_in_sync(lab, setup);
         let files = [("small", SIZE), ("large", 8 << 20)];
         let primary = &site.nodes[0];
         for (dir, (name, size)) in primary.mounted_dirs().iter().zip(files) {
-            fs::write(dir.join(name), pattern(size)).expect("write");
+            fs::write(dir.join(name), patterned_bytes(size)).expect("write");
         }
         primary.run_cli(["sync", MODULE]);
         for (dir, (name, size)) in primary.backing_dirs().iter().zip(files) {
             corrupt_silently(&dir.join(name), size - 10);
         }
 
-        let (code, result) = verify(&site, 1, &["--repair", "--max-rate", "16MiB/s"]);
+        let (code, result) = run_verify(&site, 1, &["--repair", "--max-rate", "16MiB/s"]);
         assert_eq!(
             (code, result["left_count"].as_u64()),
             (Some(5), Some(0)),
@@ -113,7 +124,10 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
         );
         assert_eq!(result["source"], "a");
         for (name, size) in files {
-            assert!(preserved(&site, 1, name) == [pattern(size)], "{name}");
+            assert!(
+                read_preserved_versions(&site, 1, name) == [patterned_bytes(size)],
+                "{name}"
+            );
         }
         site.wait_roles(0);
         site.nodes[1].run_cli(["resync", MODULE, "--full"]);
@@ -123,23 +137,24 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
     });
 }
 
-/// The comparison after the swap takes longer than `settle`.
+/// The comparison after the switchover takes longer than the `settle` time after which failback
+/// would start.
 #[test]
 fn failback_waits_for_a_repair_from_the_other_node() {
-    scenario("c-repair-failback", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-repair-failback", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             failback: true,
             times: "settle = \"3s\"",
             ..Setup::DEFAULT
         };
-        let site = Site::in_sync(lab, setup);
-        let content = pattern(6 << 20);
+        let site = Site::start_in_sync(lab, setup);
+        let content = patterned_bytes(6 << 20);
         fs::write(site.nodes[0].mounted_dir().join("victim"), &content).expect("write");
         site.nodes[0].run_cli(["sync", MODULE]);
         corrupt_silently(&site.nodes[0].backing_dir().join("victim"), 70_000);
 
         let options = ["--repair", "--source", "b", "--max-rate", "1MiB/s"];
-        let (code, result) = verify(&site, 0, &options);
+        let (code, result) = run_verify(&site, 0, &options);
         assert_eq!(
             (code, result["left_count"].as_u64()),
             (Some(5), Some(0)),
@@ -148,7 +163,7 @@ fn failback_waits_for_a_repair_from_the_other_node() {
         site.wait_roles(0);
         assert!(
             site.nodes[1]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"failback".to_owned())
         );
         assert!(fs::read(site.nodes[0].mounted_dir().join("victim")).expect("read") == content);

@@ -5,18 +5,18 @@ use crate::WORK_TIMEOUT;
 use serde_json::json;
 use std::time::Duration;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 const SWAPS: usize = 20;
 
 fn swap_repeatedly(name: &'static str, setup: Setup) {
-    scenario(name, Duration::from_secs(600), move |lab| {
-        let site = Site::in_sync(lab, setup);
-        let (clients, vip_monitor) = (site.clients(name), site.watch());
+    run_scenario(name, Duration::from_secs(600), move |lab| {
+        let site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 50, WORK_TIMEOUT);
         for swap in 0..SWAPS {
             let next = 1 - swap % 2;
-            site.nodes[next].module_request("swap", json!({}));
+            site.nodes[next].send_module_request("swap", json!({}));
             clients.wait_for_acks_from(site.nodes[next].name, 50, WORK_TIMEOUT);
             site.wait_roles(next);
         }

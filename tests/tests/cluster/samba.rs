@@ -8,14 +8,15 @@ use std::process::{Command, Stdio};
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::scenario;
-use tests::rng::{Rng, seed};
+use tests::lab::run_scenario;
+use tests::rng::{Rng, choose_and_print_seed};
 use tests::tree::Ignore;
 
 /// Users that exist on every Debian system.
 const OWNER: &str = "daemon";
 const DENIED: &str = "games";
-/// More than the client buffers before it starts sending.
+/// The number of bytes fed to the client before the module moves. It exceeds what the client
+/// buffers before it starts sending.
 const BEFORE_CUT: usize = 24 << 20;
 
 /// Resumes a copy at the end of the existing file. `smbclient reput` is not used, because in Samba
@@ -38,13 +39,13 @@ while piece := source.read(1 << 20):
 share.close(copy)
 "#;
 
-fn boot(host: &Host) {
+fn mount_private_samba_dirs(host: &Host) {
     for dir in ["/run", "/var/log/samba", "/var/cache/samba"] {
         host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", dir]);
     }
 }
 
-fn client(site: &Site, program: &str, user: &str, args: &[&str]) -> Command {
+fn smb_client_command(site: &Site, program: &str, user: &str, args: &[&str]) -> Command {
     let mut command = site.hub.command(program);
     command
         .arg(format!("//{}/share", site.virtual_address()))
@@ -63,29 +64,34 @@ fn assert_prints(mut command: Command, expected: &str) {
     );
 }
 
-fn assert_same_server(site: &Site) {
+fn assert_streams_and_acls_are_preserved(site: &Site) {
     assert_prints(
-        client(site, "smbclient", OWNER, &["-c", "get letter:note -"]),
+        smb_client_command(site, "smbclient", OWNER, &["-c", "get letter:note -"]),
         "[share]",
     );
     assert_prints(
-        client(site, "smbcacls", OWNER, &["letter"]),
+        smb_client_command(site, "smbcacls", OWNER, &["letter"]),
         &format!("ACL:FILES\\{DENIED}:DENIED"),
     );
     assert_prints(
-        client(site, "smbclient", DENIED, &["-c", "get letter -"]),
+        smb_client_command(site, "smbclient", DENIED, &["-c", "get letter -"]),
         "NT_STATUS_ACCESS_DENIED opening",
     );
 }
 
 /// Runs `move_module` during a copy, and then resumes the copy. The client reads from a pipe that
 /// stays open, so the copy is in progress however long the move takes.
-fn copy_across(site: &mut Site, from: usize, source: &str, move_module: impl FnOnce(&mut Site)) {
+fn assert_copy_resumes_after_move(
+    site: &mut Site,
+    from: usize,
+    source: &str,
+    move_module: impl FnOnce(&mut Site),
+) {
     let (name, bytes) = (
         format!("copy{from}"),
         fs::read(source).expect("read the source"),
     );
-    let mut copy = client(site, "smbclient", OWNER, &["-c", &format!("put - {name}")])
+    let mut copy = smb_client_command(site, "smbclient", OWNER, &["-c", &format!("put - {name}")])
         .stdin(Stdio::piped())
         .spawn()
         .expect("run nsenter");
@@ -120,15 +126,15 @@ fn copy_across(site: &mut Site, from: usize, source: &str, move_module: impl FnO
         &name,
     ]);
     assert!(read_copy() == bytes, "the copy differs");
-    assert_same_server(site);
+    assert_streams_and_acls_are_preserved(site);
 }
 
 #[test]
-fn share_moves_during_a_copy() {
-    scenario("c-samba", SCENARIO_TIMEOUT, |lab| {
+fn interrupted_copy_resumes_after_failover_and_switchover() {
+    run_scenario("c-samba", SCENARIO_TIMEOUT, |lab| {
         let [share, config, source] =
             ["share", "smb.conf", "source"].map(|name| lab.dir.join(name).display().to_string());
-        let mut random = Rng::new(seed("c-samba"));
+        let mut random = Rng::new(choose_and_print_seed("c-samba"));
         fs::write(
             &source,
             (0..4 << 20)
@@ -152,9 +158,9 @@ fn share_moves_during_a_copy() {
                 ..Setup::default()
             },
             data,
-            Box::new(boot),
+            Box::new(mount_private_samba_dirs),
         );
-        boot(&site.hub);
+        mount_private_samba_dirs(&site.hub);
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
@@ -175,7 +181,7 @@ fn share_moves_during_a_copy() {
             ]);
         }
         assert_prints(
-            client(
+            smb_client_command(
                 &site,
                 "smbclient",
                 OWNER,
@@ -187,10 +193,10 @@ fn share_moves_during_a_copy() {
             "putting file",
         );
         assert_prints(
-            client(&site, "smbclient", DENIED, &["-c", "get letter -"]),
+            smb_client_command(&site, "smbclient", DENIED, &["-c", "get letter -"]),
             "root:",
         );
-        let deny = client(
+        let deny = smb_client_command(
             &site,
             "smbcacls",
             OWNER,
@@ -198,22 +204,22 @@ fn share_moves_during_a_copy() {
         )
         .status();
         assert!(deny.expect("run nsenter").success());
-        assert_same_server(&site);
+        assert_streams_and_acls_are_preserved(&site);
 
         // Test the power cut first, before any clean shutdown has flushed the passwords.
-        copy_across(&mut site, 0, &source, |site| {
+        assert_copy_resumes_after_move(&mut site, 0, &source, |site| {
             site.power_off(0);
             site.nodes[1].wait_state("ALONE", WORK_TIMEOUT);
             site.power_on(0);
             site.wait_roles(1);
         });
-        copy_across(&mut site, 1, &source, |site| {
-            site.nodes[1].local_module_request("swap");
+        assert_copy_resumes_after_move(&mut site, 1, &source, |site| {
+            site.nodes[1].send_local_module_request("swap");
             site.wait_roles(0);
         });
         assert!(
             !site.nodes[1]
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"directory_in_use".to_owned()),
             "`stop` left Samba processes running"
         );

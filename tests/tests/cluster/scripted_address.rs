@@ -6,12 +6,12 @@ use serde_json::json;
 use std::fs;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn address_script_follows_the_primary() {
-    scenario("c-scripted", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-scripted", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 scripted: true,
@@ -34,23 +34,23 @@ fn address_script_follows_the_primary() {
             );
         };
         expect_call("a", "add");
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         site.wait_roles(1);
         expect_call("a", "remove");
         expect_call("b", "add");
-        // The provider refuses `a`. As with an application that fails to start, `a` hands the
-        // module back.
+        // Make the address script fail on `a`. As with an application that fails to start, `a`
+        // hands the module back.
         fs::write(lab.dir.join("a.stuck"), "").expect("write a file");
         fs::remove_file(lab.dir.join("moves")).expect("remove");
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         expect_call("a", "add");
         expect_call("b", "add");
         site.nodes[1].wait_phase("Prim", REACTION_TIMEOUT);
         fs::remove_file(lab.dir.join("a.stuck")).expect("remove");
         fs::remove_file(lab.dir.join("moves")).expect("remove");
-        site.nodes[0].local_module_request("reset");
+        site.nodes[0].send_local_module_request("reset");
         site.wait_roles(1);
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         site.wait_roles(0);
         expect_call("a", "add");
     });

@@ -3,24 +3,24 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn application_survives_loss_of_the_secondary() {
-    scenario("c-second", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, Setup::default());
-        let (clients, watch) = (site.clients("c-second"), site.watch());
+    run_scenario("c-second", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, Setup::default());
+        let (clients, watch) = (site.start_clients("c-second"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let application = site.nodes[0].application_pid();
-        site.nodes[1].kill("engine");
+        site.nodes[1].kill_named_process("engine");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.wait_roles(0);
-        watch.exclude(1);
+        watch.exclude_host(1);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.boot(1);
-        watch.include(1, site.nodes[1].host.init_pid());
+        watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
         site.wait_roles(0);
         assert_eq!(site.nodes[0].application_pid(), application);

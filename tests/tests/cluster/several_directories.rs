@@ -7,11 +7,11 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::time::Duration;
-use tests::cluster::ledger_server::read_all;
+use tests::cluster::ledger_server::read_all_registers;
 use tests::cluster::{Setup, Site};
-use tests::hosts::kill;
-use tests::lab::scenario;
-use tests::ledger::{check_final, check_write_behind};
+use tests::hosts::send_signal;
+use tests::lab::run_scenario;
+use tests::ledger::{check_final_state, check_state_after_early_acks};
 
 const TWO_DIRECTORIES: Setup = Setup {
     directories: 2,
@@ -23,7 +23,7 @@ const WRITE_BEHIND: Setup = Setup {
 };
 const LONG_DEADLINE: Duration = Duration::from_secs(240);
 
-fn generations(site: &Site, index: usize) -> Vec<String> {
+fn query_directory_generations(site: &Site, index: usize) -> Vec<String> {
     let status = site.nodes[index].module_status();
     let directories = status["directory_states"]
         .as_array()
@@ -42,18 +42,18 @@ fn generations(site: &Site, index: usize) -> Vec<String> {
 
 /// Fails over, brings the old primary back, and switches over to it.
 fn fail_over_and_switch_back(name: &'static str, setup: Setup) {
-    scenario(name, LONG_DEADLINE, move |lab| {
-        let mut site = Site::in_sync(lab, setup);
-        let (clients, vip_monitor) = (site.clients(name), site.watch());
+    run_scenario(name, LONG_DEADLINE, move |lab| {
+        let mut site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
         fail_over_and_rejoin(&mut site, &clients, &vip_monitor, |site| {
-            let both = generations(site, 1);
+            let both = query_directory_generations(site, 1);
             assert!(
                 both.len() == 2 && both[0] == both[1],
                 "directories at different generations: {both:?}"
             );
         });
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
-        site.nodes[1].local_module_request("swap");
+        site.nodes[1].send_local_module_request("swap");
         site.wait_roles(0);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.finish_and_check(0, clients, Some(vip_monitor));
@@ -61,12 +61,12 @@ fn fail_over_and_switch_back(name: &'static str, setup: Setup) {
 }
 
 #[test]
-fn failover_keeps_prefix_across_directories() {
+fn failover_keeps_prefix_consistency_across_directories() {
     fail_over_and_switch_back("c-two-gone", TWO_DIRECTORIES);
 }
 
 #[test]
-fn failover_with_witness_keeps_prefix() {
+fn failover_with_witness_keeps_prefix_consistency() {
     fail_over_and_switch_back(
         "c-two-witness",
         Setup {
@@ -78,29 +78,29 @@ fn failover_with_witness_keeps_prefix() {
 
 /// The secondary's data is inspected before any application runs on it.
 #[test]
-fn secondary_holds_one_point_in_history() {
-    scenario("c-two-prefix", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, TWO_DIRECTORIES);
-        let clients = site.clients("c-two-prefix");
+fn secondary_is_prefix_consistent_across_directories() {
+    run_scenario("c-two-prefix", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, TWO_DIRECTORIES);
+        let clients = site.start_clients("c-two-prefix");
         clients.wait_for_acks_from("a", 500, WORK_TIMEOUT);
         site.power_off(0);
         site.power_off(1);
         let history = clients.stop();
-        check_final(
+        check_final_state(
             &history,
-            &read_all(
+            &read_all_registers(
                 &site.nodes[1].backing_dirs(),
                 tests::cluster::site::CLIENT_THREADS,
             ),
         )
-        .assert_clean();
+        .assert_no_problems();
     });
 }
 
 #[test]
 fn killing_one_engine_fails_over_the_module() {
     assert_fails_over("c-two-engine", TWO_DIRECTORIES, |_, site| {
-        site.nodes[0].kill("second engine")
+        site.nodes[0].kill_named_process("second engine")
     });
 }
 
@@ -108,19 +108,19 @@ fn killing_one_engine_fails_over_the_module() {
 /// continue degraded in both directories, and the secondary must not be promoted with its data,
 /// even if the primary dies.
 #[test]
-fn secondary_missing_one_session_is_not_promoted() {
-    scenario("c-two-session", LONG_DEADLINE, |lab| {
-        let mut site = Site::in_sync(
+fn secondary_with_one_disconnected_directory_is_not_promoted() {
+    run_scenario("c-two-session", LONG_DEADLINE, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..TWO_DIRECTORIES
             },
         );
-        let clients = site.clients("c-two-session");
+        let clients = site.start_clients("c-two-session");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        let before = generations(&site, 0);
-        kill(
+        let before = query_directory_generations(&site, 0);
+        send_signal(
             site.nodes[1]
                 .second_engine_pid()
                 .expect("the engine is running"),
@@ -128,7 +128,7 @@ fn secondary_missing_one_session_is_not_promoted() {
         );
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        let after = generations(&site, 0);
+        let after = query_directory_generations(&site, 0);
         assert!(
             after[0] == after[1] && after[0] != before[0],
             "before {before:?}, after {after:?}"
@@ -138,7 +138,7 @@ fn secondary_missing_one_session_is_not_promoted() {
             status["state"] == "WAIT"
         });
         if let Some(engine) = site.nodes[1].second_engine_pid() {
-            kill(engine, Signal::CONT);
+            send_signal(engine, Signal::CONT);
         }
         site.power_on(0);
         site.wait_roles(0);
@@ -153,22 +153,25 @@ fn secondary_missing_one_session_is_not_promoted() {
     });
 }
 
-/// The same with the secondary's consent: its second engine is killed, and all directories of the
-/// module resume replication together.
+/// The secondary's second engine is killed, and the secondary consents to the primary's new
+/// generation. All directories of the module then resume replication together.
 #[test]
 fn secondary_rejoins_with_all_directories() {
-    scenario("c-two-second", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, TWO_DIRECTORIES);
-        let clients = site.clients("c-two-second");
+    run_scenario("c-two-second", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, TWO_DIRECTORIES);
+        let clients = site.start_clients("c-two-second");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        let before = generations(&site, 0);
-        site.nodes[1].kill("second engine");
+        let before = query_directory_generations(&site, 0);
+        site.nodes[1].kill_named_process("second engine");
         site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
-            let current = generations(&site, 0);
+            let current = query_directory_generations(&site, 0);
             current.len() == 2 && current[0] == current[1] && current[0] != before[0]
         });
         site.wait_roles(0);
-        assert_eq!(generations(&site, 0), generations(&site, 1));
+        assert_eq!(
+            query_directory_generations(&site, 0),
+            query_directory_generations(&site, 1)
+        );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.finish_and_check(0, clients, None);
     });
@@ -177,9 +180,9 @@ fn secondary_rejoins_with_all_directories() {
 /// A restarted daemon adopts both running engines.
 #[test]
 fn restarted_daemon_adopts_both_engines() {
-    scenario("c-two-daemon", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::in_sync(lab, TWO_DIRECTORIES);
-        let clients = site.clients("c-two-daemon");
+    run_scenario("c-two-daemon", SCENARIO_TIMEOUT, |lab| {
+        let mut site = Site::start_in_sync(lab, TWO_DIRECTORIES);
+        let clients = site.start_clients("c-two-daemon");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let engines = (
             site.nodes[0].engine_pid(),
@@ -205,55 +208,55 @@ fn restarted_daemon_adopts_both_engines() {
 /// used to be killed.
 #[test]
 fn write_behind_keeps_prefix_and_flushed_writes() {
-    scenario("c-two-ahead", LONG_DEADLINE, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-two-ahead", LONG_DEADLINE, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 directories: 3,
                 ..WRITE_BEHIND
             },
         );
-        let clients = site.clients("c-two-ahead");
+        let clients = site.start_clients("c-two-ahead");
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        let before = generations(&site, 0);
-        site.nodes[1].kill("second engine");
+        let before = query_directory_generations(&site, 0);
+        site.nodes[1].kill_named_process("second engine");
         site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
-            generations(&site, 0)
+            query_directory_generations(&site, 0)
                 .iter()
                 .all(|current| *current != before[0])
         });
         site.wait_roles(0);
-        site.nodes[0].local_module_request("swap");
+        site.nodes[0].send_local_module_request("swap");
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         // With its daemon dead, this node can neither consent nor take over.
         site.nodes[0].kill_daemon();
-        kill(
+        send_signal(
             site.nodes[0].engine_pid().expect("the engine is running"),
             Signal::STOP,
         );
         site.nodes[1].freeze();
         site.power_off(1);
         site.power_off(0);
-        check_write_behind(
+        check_state_after_early_acks(
             &clients.stop(),
-            &read_all(
+            &read_all_registers(
                 &site.nodes[0].backing_dirs(),
                 tests::cluster::site::CLIENT_THREADS,
             ),
         )
-        .assert_clean();
+        .assert_no_problems();
     });
 }
 
 #[test]
 fn writes_stay_ordered_across_directories() {
-    scenario("c-two-overtake", LONG_DEADLINE, |lab| {
-        let mut site = Site::in_sync(lab, WRITE_BEHIND);
+    run_scenario("c-two-overtake", LONG_DEADLINE, |lab| {
+        let mut site = Site::start_in_sync(lab, WRITE_BEHIND);
         let mounted: Vec<_> = site.nodes[0]
             .data
             .iter()
-            .map(|path| site.nodes[0].host.view(path))
+            .map(|path| site.nodes[0].host.external_path(path))
             .collect();
         let replicas = site.nodes[1].backing_dirs();
         fs::write(mounted[1].join("covered"), "by a flush elsewhere").expect("write");
@@ -268,7 +271,7 @@ fn writes_stay_ordered_across_directories() {
 
         // Without its daemon, the secondary accepts no new session.
         site.nodes[1].kill_daemon();
-        kill(
+        send_signal(
             site.nodes[1]
                 .second_engine_pid()
                 .expect("the engine is running"),
@@ -285,15 +288,15 @@ fn writes_stay_ordered_across_directories() {
 /// not prevent the promotion.
 #[test]
 fn write_behind_does_not_block_failover() {
-    scenario("c-two-ahead-gone", LONG_DEADLINE, |lab| {
-        let mut site = Site::in_sync(
+    run_scenario("c-two-ahead-gone", LONG_DEADLINE, |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
                 ..WRITE_BEHIND
             },
         );
-        let clients = site.clients("c-two-ahead-gone");
+        let clients = site.start_clients("c-two-ahead-gone");
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.power_off(0);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);

@@ -6,9 +6,9 @@ use serde_json::Value;
 use std::fs;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::files::{copy_tree, pattern};
-use tests::lab::scenario;
-use tests::tree::{Ignore, differences};
+use tests::files::{copy_tree, patterned_bytes};
+use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
 
 const FILES: u8 = 16;
 const SIZE: usize = 1 << 20;
@@ -21,13 +21,13 @@ enum Outage {
     PrimaryLosesPower,
 }
 
-fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+fn assert_snapshot_restores_after_outage(name: &'static str, outage: Outage) {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let setup = Setup {
             resync_max_rate: Some("1MiB/s"),
             ..Setup::default()
         };
-        let mut site = Site::in_sync(lab, setup);
+        let mut site = Site::start_in_sync(lab, setup);
         let (survivor, lost) = match outage {
             Outage::PrimaryLosesPower => (0, 1),
             Outage::SecondaryReboots | Outage::SecondaryLosesPower => (1, 0),
@@ -36,7 +36,7 @@ fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
         let files = site.nodes[0].mounted_dir().join("files");
         fs::create_dir(&files).expect("mkdir");
         for n in 0..FILES {
-            fs::write(files.join(n.to_string()), pattern(SIZE)).expect("write");
+            fs::write(files.join(n.to_string()), patterned_bytes(SIZE)).expect("write");
         }
         site.nodes[0].run_cli(["sync", MODULE]);
 
@@ -73,7 +73,7 @@ fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
             REACTION_TIMEOUT,
             |status| status["phase"] == "Waiting" && status["data"] == "inconsistent",
         );
-        let torn = differences(
+        let torn = list_tree_differences(
             &expected,
             &node.backing_dir().join("files"),
             &Ignore::default(),
@@ -104,9 +104,12 @@ fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
         node.wait_state("ALONE", REACTION_TIMEOUT);
 
         let files = node.mounted_dir().join("files");
-        assert_eq!(differences(&expected, &files, &Ignore::default()), [""; 0]);
+        assert_eq!(
+            list_tree_differences(&expected, &files, &Ignore::default()),
+            [""; 0]
+        );
         for n in 0..FILES {
-            assert!(fs::read(files.join(n.to_string())).expect("read") == pattern(SIZE));
+            assert!(fs::read(files.join(n.to_string())).expect("read") == patterned_bytes(SIZE));
         }
         assert_eq!(node.module_status()["crash_consistent"], false);
     });
@@ -114,15 +117,15 @@ fn primary_is_lost_during_the_resync(name: &'static str, outage: Outage) {
 
 #[test]
 fn snapshot_restores_after_secondary_reboot() {
-    primary_is_lost_during_the_resync("c-snap-reboot", Outage::SecondaryReboots);
+    assert_snapshot_restores_after_outage("c-snap-reboot", Outage::SecondaryReboots);
 }
 
 #[test]
 fn snapshot_restores_after_secondary_power_cut() {
-    primary_is_lost_during_the_resync("c-snap-cut", Outage::SecondaryLosesPower);
+    assert_snapshot_restores_after_outage("c-snap-cut", Outage::SecondaryLosesPower);
 }
 
 #[test]
 fn snapshot_restores_after_primary_power_cut() {
-    primary_is_lost_during_the_resync("c-snap-primary", Outage::PrimaryLosesPower);
+    assert_snapshot_restores_after_outage("c-snap-primary", Outage::PrimaryLosesPower);
 }

@@ -7,15 +7,15 @@ use std::fs;
 use std::path::Path;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::files::{copy_tree, pattern};
-use tests::lab::scenario;
-use tests::tree::{Ignore, differences};
+use tests::files::{copy_tree, patterned_bytes};
+use tests::lab::run_scenario;
+use tests::tree::{Ignore, list_tree_differences};
 
 const FILES: usize = 16;
 const SIZE: usize = 1 << 20;
 
 fn assert_trees_equal(left: &Path, right: &Path) {
-    let found = differences(left, right, &Ignore::default());
+    let found = list_tree_differences(left, right, &Ignore::default());
     assert!(
         found.is_empty(),
         "the tree differs from the snapshot:\n{}",
@@ -25,18 +25,18 @@ fn assert_trees_equal(left: &Path, right: &Path) {
 
 #[test]
 fn restored_pre_resync_snapshot_can_be_promoted() {
-    scenario("c-put-back", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-put-back", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             resync_max_rate: Some("1MiB/s"),
             ..Setup::default()
         };
-        let mut site = Site::in_sync(lab, setup);
+        let mut site = Site::start_in_sync(lab, setup);
         let mine = site.nodes[0].mounted_dir().join("mine");
         fs::create_dir(&mine).expect("mkdir");
         for n in 0..FILES {
-            fs::write(mine.join(format!("file {n}")), pattern(SIZE)).expect("write");
+            fs::write(mine.join(format!("file {n}")), patterned_bytes(SIZE)).expect("write");
         }
-        site.nodes[1].local_module_request("stop");
+        site.nodes[1].send_local_module_request("stop");
         site.nodes[1].wait_state("STOP", REACTION_TIMEOUT);
         site.nodes[0].wait_state("ALONE", REACTION_TIMEOUT);
         for n in 0..FILES {
@@ -49,7 +49,7 @@ fn restored_pre_resync_snapshot_can_be_promoted() {
         }
         let before = lab.dir.join("before");
         copy_tree(&site.nodes[1].backing_dir(), &before);
-        site.nodes[1].local_module_request("start");
+        site.nodes[1].send_local_module_request("start");
         site.nodes[1].wait_for_status("in the middle of a resync", REACTION_TIMEOUT, |status| {
             status["consistent"]["bytes"]
                 .as_u64()
@@ -74,12 +74,12 @@ fn restored_pre_resync_snapshot_can_be_promoted() {
             status["data"] == "outdated" && status["consistent"].is_null()
         });
         assert_trees_equal(&before, &b.backing_dir());
-        // It is not promoted without `--accept`.
+        // The restored node is outdated, so it is not promoted without `--accept`.
         assert_eq!(b.module_status()["phase"], "Waiting");
-        b.module_request("promote", json!({ "node": "b", "accept": "outdated" }));
+        b.send_module_request("promote", json!({ "node": "b", "accept": "outdated" }));
         b.wait_state("ALONE", REACTION_TIMEOUT);
         assert_trees_equal(&before.join("mine"), &b.mounted_dir().join("mine"));
-        b.local_module_request("stop");
+        b.send_local_module_request("stop");
         b.wait_state("STOP", REACTION_TIMEOUT);
     });
 }

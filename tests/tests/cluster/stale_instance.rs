@@ -9,10 +9,10 @@ use std::sync::Arc;
 use tests::cluster::{MODULE, PORT, Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::{Lab, hand, scenario};
+use tests::lab::{Lab, helper_binary, run_scenario};
 
-/// Reads its data once and keeps no file open. `/run/served` stands for its responses, and
-/// `/run/saved` for the state that it would save in a clean shutdown.
+/// A test application that reads its data once and keeps no file open. `/run/served` stands for its
+/// responses, and `/run/saved` for the state that it would save in a clean shutdown.
 const CACHE: &str = r#"#!/bin/sh
 trap 'touch /run/saved; exit' TERM
 cat "$1/value" > /run/served
@@ -23,30 +23,30 @@ const PROBE: &str = "probe = \"probe\"";
 const PRIVATE_LOG: (&str, &str) = ("APP_USER =", "APP_LOG = \"/run/app/log\"\nAPP_USER =");
 
 #[test]
-fn an_instance_reported_by_the_probe_is_replaced() {
-    swap_to_stale_instance("c-stale-probe", &[]);
+fn stale_instance_reported_by_the_probe_is_replaced() {
+    assert_switchover_replaces_stale_instance("c-stale-probe", &[]);
 }
 
 #[test]
-fn without_a_probe_an_instance_is_found_by_its_checks() {
+fn stale_instance_is_found_by_health_checks_without_a_probe() {
     let check = "[[check]]\nkind = \"process\"\nprocess = \"stale-cache\"\n\n[variables]";
-    swap_to_stale_instance(
+    assert_switchover_replaces_stale_instance(
         "c-stale-checks",
         &[(PROBE, ""), ("\n[variables]", &format!("\n{check}"))],
     );
 }
 
-fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
+fn assert_switchover_replaces_stale_instance(name: &str, edits: &[(&str, &str)]) {
     let edits: Vec<(String, String)> = edits
         .iter()
         .map(|&(old, new)| (old.to_owned(), new.to_owned()))
         .collect();
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let (data, program) = (lab.dir.join("data"), lab.dir.join("stale-cache"));
         fs::write(&program, CACHE).expect("write the application");
         fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).expect("chmod it");
         let command = format!("{} {}", program.display(), data.display());
-        let mut site = site_with_private_run(lab, &data);
+        let mut site = create_site_with_private_run_dir(lab, &data);
         fs::write(site.nodes[0].mounted_dir().join("value"), "old").expect("write the data");
         let mut edits: Vec<(&str, &str)> = edits.iter().map(|(a, b)| (&**a, &**b)).collect();
         edits.push(PRIVATE_LOG);
@@ -65,24 +65,24 @@ fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
             "APP_LOG=/run/app/log".to_owned(),
             format!("{}/config/modules/{MODULE}/start", host.dir.display()),
         ]);
-        wait_served(host, "old");
+        wait_for_served_value(host, "old");
         fs::write(primary.mounted_dir().join("value"), "new").expect("change the data");
 
         primary.run_cli(["swap", MODULE]);
         site.wait_roles(1);
-        wait_served(host, "new");
+        wait_for_served_value(host, "new");
         assert!(
-            !host.view(Path::new("/run/saved")).exists(),
+            !host.external_path(Path::new("/run/saved")).exists(),
             "the stale instance was allowed to save its state"
         );
         assert!(
             secondary
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"stale_instance".to_owned())
         );
         assert!(
             !primary
-                .reason_codes()
+                .logged_reason_codes()
                 .contains(&"stale_instance".to_owned())
         );
     });
@@ -90,12 +90,12 @@ fn swap_to_stale_instance(name: &str, edits: &[(&str, &str)]) {
 
 /// The stop script cannot stop a server that was started by hand, so that node must not serve.
 #[test]
-fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
-    scenario("c-stale-port", SCENARIO_TIMEOUT, |lab| {
+fn stale_instance_that_cannot_be_stopped_prevents_promotion() {
+    run_scenario("c-stale-port", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
-        let mut site = site_with_private_run(lab, &data);
+        let mut site = create_site_with_private_run_dir(lab, &data);
         let server = |directory: &Path| {
-            let (hand, directory) = (hand(), directory.display());
+            let (hand, directory) = (helper_binary(), directory.display());
             format!("{} till 0.0.0.0:{PORT} {directory}", hand.display())
         };
         let settings = [
@@ -116,19 +116,21 @@ fn an_instance_that_cannot_be_stopped_prevents_the_promotion() {
         let cause = format!("a process that listens on port {PORT}) and could not be stopped");
         let is_logged = || secondary.run_cli(["log", MODULE]).contains(&cause);
         assert!(wait_for(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
-        let codes = secondary.reason_codes();
+        let codes = secondary.logged_reason_codes();
         assert!(!codes.contains(&"starting_application".to_owned()));
     });
 }
 
-/// The scripts keep their PID files in `/run`, so each node needs its own.
-fn site_with_private_run(lab: &Arc<Lab>, data: &Path) -> Site {
+/// Creates a test cluster in which each node has its own `/run`, because the module's scripts keep
+/// their PID files there.
+fn create_site_with_private_run_dir(lab: &Arc<Lab>, data: &Path) -> Site {
     let on_boot = |host: &Host| drop(host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]));
     Site::for_template(lab, Setup::default(), vec![data.into()], Box::new(on_boot))
 }
 
-fn wait_served(host: &Host, expected: &str) {
-    let served = || fs::read_to_string(host.view(Path::new("/run/served"))).unwrap_or_default();
+fn wait_for_served_value(host: &Host, expected: &str) {
+    let served =
+        || fs::read_to_string(host.external_path(Path::new("/run/served"))).unwrap_or_default();
     let found = wait_for(WORK_TIMEOUT, || (served() == expected).then_some(()));
     assert!(found.is_some(), "serves `{}`, not `{expected}`", served());
 }

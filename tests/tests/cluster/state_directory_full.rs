@@ -6,14 +6,14 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
-use tests::cluster::node::fill;
+use tests::cluster::node::fill_file_system;
 use tests::cluster::{Setup, Site};
-use tests::engine::{closed_pipe, full_disk};
-use tests::lab::scenario;
+use tests::engine::{closed_pipe_output, full_disk_output};
+use tests::lab::run_scenario;
 
 #[test]
 fn survivor_serves_with_full_run_directories() {
-    scenario("c-run-full", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-run-full", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -24,10 +24,10 @@ fn survivor_serves_with_full_run_directories() {
         site.nodes
             .iter()
             .for_each(|node| node.mount_small_run_dir());
-        site.nodes[0].log = Some(full_disk);
-        site.nodes[1].log = Some(closed_pipe);
-        site.first_start();
-        site.nodes.iter().for_each(|node| node.fill_run());
+        site.nodes[0].log = Some(full_disk_output);
+        site.nodes[1].log = Some(closed_pipe_output);
+        site.perform_first_start();
+        site.nodes.iter().for_each(|node| node.fill_run_dir());
         let (text, (code, check)) = (
             site.nodes[0].run_cli(["status"]),
             site.nodes[0].try_run_cli(["status", "--check"]),
@@ -38,24 +38,24 @@ fn survivor_serves_with_full_run_directories() {
             "{code:?} {check}"
         );
 
-        let (clients, watch) = (site.clients("c-run-full"), site.watch());
+        let (clients, watch) = (site.start_clients("c-run-full"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        watch.exclude(1);
+        watch.exclude_host(1);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.boot(1);
-        watch.include(1, site.nodes[1].host.init_pid());
+        watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].mount_small_run_dir();
         site.nodes[1].start_daemon();
         site.wait_roles(0);
 
-        site.nodes[1].fill_run();
-        watch.exclude(0);
+        site.nodes[1].fill_run_dir();
+        watch.exclude_host(0);
         site.power_off(0);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.boot(0);
-        watch.include(0, site.nodes[0].host.init_pid());
+        watch.include_host(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
         site.wait_roles(1);
         site.finish_and_check(1, clients, Some(watch));
@@ -63,9 +63,9 @@ fn survivor_serves_with_full_run_directories() {
 }
 
 /// Returns the epoch of a daemon's last start, as stored on its disk.
-fn epoch(site: &Site, which: usize) -> u64 {
+fn read_daemon_epoch(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
-    std::fs::read_to_string(host.view(&host.dir.join("state/epoch")))
+    std::fs::read_to_string(host.external_path(&host.dir.join("state/epoch")))
         .expect("read")
         .trim()
         .parse()
@@ -78,7 +78,7 @@ fn epoch(site: &Site, which: usize) -> u64 {
 /// granted nothing.
 #[test]
 fn survivor_serves_with_full_state_directories() {
-    scenario("c-state-full", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-state-full", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(
             lab,
             Setup {
@@ -87,64 +87,66 @@ fn survivor_serves_with_full_state_directories() {
             },
         );
         site.kill_witness();
-        let witness_disk = site.hub.small_disk("state", "ext4", 8);
+        let witness_disk = site.hub.create_small_disk("state", "ext4", 8);
         site.start_witness();
         site.nodes
             .iter()
             .for_each(|node| node.mount_small_state_dir());
-        site.first_start();
-        site.nodes.iter().for_each(|node| node.fill("state"));
-        fill(&site.hub.view(&witness_disk));
+        site.perform_first_start();
+        site.nodes
+            .iter()
+            .for_each(|node| node.fill_file_system("state"));
+        fill_file_system(&site.hub.external_path(&witness_disk));
         let text = site.nodes[0].run_cli(["status"]);
         assert!(text.contains("state is nearly full"), "{text}");
 
-        let (clients, watch) = (site.clients("c-state-full"), site.watch());
+        let (clients, watch) = (site.start_clients("c-state-full"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         for (lost, survivor) in [(1, 0), (0, 1)] {
-            let before = epoch(&site, lost);
-            watch.exclude(lost);
+            let before = read_daemon_epoch(&site, lost);
+            watch.exclude_host(lost);
             site.power_off(lost);
             clients.wait_for_acks_from(["a", "b"][survivor], 200, WORK_TIMEOUT);
             site.nodes[survivor].wait_phase("Alone", WORK_TIMEOUT);
             site.boot(lost);
-            watch.include(lost, site.nodes[lost].host.init_pid());
+            watch.include_host(lost, site.nodes[lost].host.init_pid());
             site.nodes[lost].mount_small_state_dir();
             site.nodes[lost].start_daemon();
             site.wait_roles(survivor);
             assert!(
-                epoch(&site, lost) > before,
+                read_daemon_epoch(&site, lost) > before,
                 "the epoch was not stored, so the next start would look older if the clock \
                  stepped back"
             );
         }
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         site.wait_roles(0);
-        site.nodes[1].local_module_request("stop");
+        site.nodes[1].send_local_module_request("stop");
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
-        watch.exclude(1);
+        watch.exclude_host(1);
         site.power_off(1);
         site.boot(1);
-        watch.include(1, site.nodes[1].host.init_pid());
+        watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].mount_small_state_dir();
         site.nodes[1].start_daemon();
         site.nodes[1].wait_state("STOP", WORK_TIMEOUT);
-        site.nodes[1].local_module_request("start");
+        site.nodes[1].send_local_module_request("start");
         site.wait_roles(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         // Once there is space again, new events are appended after those that could not be written.
         let state = site.nodes[0]
             .host
-            .view(&site.nodes[0].host.dir.join("state"));
+            .external_path(&site.nodes[0].host.dir.join("state"));
         std::fs::remove_file(state.join("filler")).expect("free space");
-        site.nodes[0].module_request("swap", json!({}));
+        site.nodes[0].send_module_request("swap", json!({}));
         site.wait_roles(1);
         assert!(
             site.nodes[0]
-                .reason_codes()
+                .logged_reason_codes()
                 .iter()
                 .any(|code| code == "in_sync"),
             "{:?}",
-            site.nodes[0].reason_codes()
+            site.nodes[0].logged_reason_codes()
         );
         site.finish_and_check(1, clients, Some(watch));
     });

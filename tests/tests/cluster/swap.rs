@@ -3,19 +3,19 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 fn swap_under_load(name: &'static str, setup: Setup) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let transport = setup.transport.unwrap_or("io_uring");
-        let site = Site::in_sync(lab, setup);
-        let (clients, vip_monitor) = (site.clients(name), site.watch());
+        let site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         // The request is sent to the secondary, which forwards it to the primary.
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.wait_roles(1);
-        site.nodes[1].module_request("swap", json!({}));
+        site.nodes[1].send_module_request("swap", json!({}));
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         site.wait_roles(0);
         site.nodes[0].wait_for_status("reporting both transports", WORK_TIMEOUT, |module| {

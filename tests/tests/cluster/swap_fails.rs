@@ -7,7 +7,7 @@ use serde_json::json;
 use std::net::TcpListener;
 use tests::cluster::client::enter_namespace;
 use tests::cluster::{PORT, Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// Occupies the application's port on the host whose init process is `init_pid`, until the listener
 /// is dropped.
@@ -22,15 +22,15 @@ fn occupy_port(init_pid: i32) -> TcpListener {
 
 #[test]
 fn failed_switchover_returns_to_original_node() {
-    scenario("c-swap-fails", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(
+    run_scenario("c-swap-fails", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(
             lab,
             Setup {
                 max_restarts: 0,
                 ..Setup::default()
             },
         );
-        let (clients, vip_monitor) = (site.clients("c-swap-fails"), site.watch());
+        let (clients, vip_monitor) = (site.start_clients("c-swap-fails"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let [a, b] = &site.nodes;
         let port = occupy_port(b.host.init_pid());
@@ -44,7 +44,7 @@ fn failed_switchover_returns_to_original_node() {
         a.wait_phase("Prim", WORK_TIMEOUT);
         b.wait_phase("Second", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        let codes = b.reason_codes();
+        let codes = b.logged_reason_codes();
         let count = |code: &str| codes.iter().filter(|logged| *logged == code).count();
         assert_eq!(
             (
@@ -58,9 +58,9 @@ fn failed_switchover_returns_to_original_node() {
         // The application failed too often on `b`, so `b` is not a failover target now.
         assert_eq!(a.module_status()["can_fail_over"]["now"], false);
         drop(port);
-        b.local_module_request("reset");
+        b.send_local_module_request("reset");
         site.wait_roles(0);
-        a.module_request("swap", json!({}));
+        a.send_module_request("swap", json!({}));
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.wait_roles(1);
         site.finish_and_check(1, clients, Some(vip_monitor));

@@ -4,21 +4,21 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn primary_isolated_from_tiebreaker_stops() {
-    scenario("c-tiebreaker", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-tiebreaker", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             tiebreaker: true,
             times: "hold = \"4s\"",
             ..Setup::default()
         };
-        let site = Site::in_sync(lab, setup);
-        let (clients, vip_monitor) = (site.clients("c-tiebreaker"), site.watch());
+        let site = Site::start_in_sync(lab, setup);
+        let (clients, vip_monitor) = (site.start_clients("c-tiebreaker"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         // While `a` is isolated, no client can reach the virtual address that it still holds.
-        vip_monitor.exclude(0);
+        vip_monitor.exclude_host(0);
         site.set_links_up(0, false);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         let a = &site.nodes[0];
@@ -26,11 +26,12 @@ fn primary_isolated_from_tiebreaker_stops() {
             status["state"] == "WAIT" && a.application_pid().is_none()
         });
         assert!(
-            a.reason_codes().contains(&"held_too_long".to_owned()),
+            a.logged_reason_codes()
+                .contains(&"held_too_long".to_owned()),
             "{:?}",
-            a.reason_codes()
+            a.logged_reason_codes()
         );
-        vip_monitor.include(0, a.host.init_pid());
+        vip_monitor.include_host(0, a.host.init_pid());
         site.set_links_up(0, true);
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);

@@ -6,19 +6,19 @@ use serde_json::json;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 #[test]
 fn removed_mount_is_restored_and_logged() {
-    scenario("c-unmounted", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::in_sync(lab, Setup::default());
-        let (clients, vip_monitor) = (site.clients("c-unmounted"), site.watch());
+    run_scenario("c-unmounted", SCENARIO_TIMEOUT, |lab| {
+        let site = Site::start_in_sync(lab, Setup::default());
+        let (clients, vip_monitor) = (site.start_clients("c-unmounted"), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         for node in &site.nodes {
             node.host
                 .run(["umount", "-l", node.data[0].to_str().expect("UTF-8 path")]);
             let is_logged = || {
-                node.reason_codes()
+                node.logged_reason_codes()
                     .iter()
                     .any(|code| code == "mount_put_back")
                     .then_some(())
@@ -27,11 +27,11 @@ fn removed_mount_is_restored_and_logged() {
                 wait_for(REACTION_TIMEOUT, is_logged).is_some(),
                 "{}: {:?}",
                 node.name,
-                node.reason_codes()
+                node.logged_reason_codes()
             );
         }
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.nodes[0].module_request("swap", json!({}));
+        site.nodes[0].send_module_request("swap", json!({}));
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.finish_and_check(1, clients, Some(vip_monitor));

@@ -3,11 +3,11 @@
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
-    scenario(name, SCENARIO_TIMEOUT, move |lab| {
-        let mut site = Site::in_sync(
+    run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
+        let mut site = Site::start_in_sync(
             lab,
             Setup {
                 witness: true,
@@ -15,7 +15,7 @@ fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
                 ..Setup::default()
             },
         );
-        let clients = site.clients(name);
+        let clients = site.start_clients(name);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.kill_witness();
         let is_witness_down =

@@ -1,5 +1,5 @@
-//! Shows that each check detects what it exists for: first with real daemons, then with prepared
-//! histories.
+//! Negative controls: shows that each checker of the fault injection detects the violation that it
+//! exists for, first with real daemons, then with prepared histories.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -8,16 +8,16 @@ use std::path::Path;
 use std::time::Duration;
 use tests::fault_injection::check::AckMode::{Async, Disk, Fsync, Memory};
 use tests::fault_injection::check::{
-    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability, check_settled,
-    check_single_primary,
+    Ack, AckMode, Exposure, Impact, Survivors, Violation, check_durability,
+    check_earlier_records_present, check_single_primary,
 };
 use tests::fault_injection::driver::{Driver, Options};
 use tests::fault_injection::fault::{Fault, Partition, Role};
 use tests::fault_injection::record::{
-    Contents, Instance, RECORD_SIZE, Record, Storage, encode, round_directory,
+    Contents, Instance, RECORD_SIZE, Record, Storage, generate_record_content, round_directory,
 };
 use tests::fault_injection::schedule::{Event, Step, generate_round};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 const LIMIT: Duration = Duration::from_secs(600);
 
@@ -32,13 +32,13 @@ macro_rules! assert_reports {
     }};
 }
 
-fn await_ack(role: Role) -> Step {
+fn await_ack_step(role: Role) -> Step {
     Step::Await(Event::Ack(role), Duration::from_secs(60))
 }
 
 #[test]
 fn a_split_brain_without_a_witness_is_detected() {
-    scenario("faults-split", LIMIT, |lab| {
+    run_scenario("faults-split", LIMIT, |lab| {
         let options = Options {
             has_witness: false,
             ..Options::new(Memory, 0, 0)
@@ -46,9 +46,9 @@ fn a_split_brain_without_a_witness_is_detected() {
         let partition = Fault::Partition(Partition::Peers);
         let violations = Driver::start(lab, options).run_round(&[
             Step::Inject(partition),
-            await_ack(Role::Secondary),
-            await_ack(Role::Primary),
-            await_ack(Role::Secondary),
+            await_ack_step(Role::Secondary),
+            await_ack_step(Role::Primary),
+            await_ack_step(Role::Secondary),
             Step::Heal(partition),
         ]);
         assert_reports!(violations, Violation::TwoPrimaries { .. });
@@ -56,11 +56,11 @@ fn a_split_brain_without_a_witness_is_detected() {
     });
 }
 
-/// `ack = "memory"` does not keep the promise of `ack = "disk"`. This also shows that a simulated
-/// power cut really loses unflushed data.
+/// Runs with `ack = "memory"` but checks the guarantee of `ack = "disk"`, which must fail. This
+/// also shows that a simulated power cut really loses unflushed data.
 #[test]
-fn records_lost_in_a_blackout_are_detected() {
-    scenario("faults-blackout", LIMIT, |lab| {
+fn records_lost_when_both_nodes_lose_power_are_detected() {
+    run_scenario("faults-blackout", LIMIT, |lab| {
         let options = Options {
             promised_ack: Disk,
             ..Options::new(Memory, 0, 0)
@@ -69,7 +69,8 @@ fn records_lost_in_a_blackout_are_detected() {
         let blackout = Fault::Blackout {
             boots_first: Role::Primary,
         };
-        // A checkpoint just before the blackout can have flushed everything.
+        // Try several times, because a checkpoint just before both nodes lose power can have
+        // flushed everything.
         let violations = (0..5)
             .map(|_| driver.run_round(&[Step::Inject(blackout), Step::Heal(blackout)]))
             .find(|violations| !violations.is_empty())
@@ -80,12 +81,12 @@ fn records_lost_in_a_blackout_are_detected() {
 
 #[test]
 fn a_damaged_replica_and_a_failed_recovery_are_detected() {
-    scenario("faults-damage", LIMIT, |lab| {
+    run_scenario("faults-damage", LIMIT, |lab| {
         let mut driver = Driver::start(lab, Options::new(Memory, 0, 0));
         let violations = driver.run_round(&[]);
         assert!(violations.is_empty(), "{violations:?}");
 
-        let replica = &driver.rig.replicas(driver.rig.primary)[0];
+        let replica = &driver.rig.replica_paths(driver.rig.primary)[0];
         let path = round_directory(replica, 1).join("log-1");
         let log = File::options().write(true).open(path).unwrap();
         let modified = log.metadata().unwrap().modified().unwrap();
@@ -104,7 +105,7 @@ fn a_damaged_replica_and_a_failed_recovery_are_detected() {
 }
 
 /// Returns an unflushed record of `node` that was sent at second `id` and acknowledged at once.
-fn ack(id: u64, node: char) -> Ack {
+fn unflushed_ack(id: u64, node: char) -> Ack {
     Ack {
         record: Record {
             id,
@@ -119,12 +120,12 @@ fn ack(id: u64, node: char) -> Ack {
     }
 }
 
-fn flushed(mut ack: Ack) -> Ack {
+fn mark_flushed(mut ack: Ack) -> Ack {
     ack.record.flush = true;
     ack
 }
 
-fn contents(ids: &[u64]) -> Contents {
+fn contents_with_ids(ids: &[u64]) -> Contents {
     Contents {
         ids: ids.iter().copied().collect(),
         corrupt: Vec::new(),
@@ -132,13 +133,18 @@ fn contents(ids: &[u64]) -> Contents {
 }
 
 /// Checks `acks` after faults with `impacts` hit a synchronised pair at second 10.
-fn check(mode: AckMode, acks: &[Ack], impacts: &[Impact], live: &[u64]) -> Vec<Violation> {
+fn check_durability_after_faults(
+    mode: AckMode,
+    acks: &[Ack],
+    impacts: &[Impact],
+    live: &[u64],
+) -> Vec<Violation> {
     let mut exposure = Exposure::default();
     for &impact in impacts {
-        exposure.add(impact, Duration::from_secs(10), true);
+        exposure.record_fault(impact, Duration::from_secs(10), true);
     }
     let survivors = Survivors {
-        live: contents(live),
+        live: contents_with_ids(live),
         preserved: Contents::default(),
     };
     check_durability(mode, acks, &exposure, &survivors)
@@ -158,7 +164,9 @@ fn an_unflushed_record_may_be_lost_only_as_the_mode_permits() {
     ];
     for (impacts, permitted) in cases {
         for mode in [Fsync, Memory, Disk, Async] {
-            let is_accepted = check(mode, &[ack(1, 'a')], impacts, &[]).is_empty();
+            let is_accepted =
+                check_durability_after_faults(mode, &[unflushed_ack(1, 'a')], impacts, &[])
+                    .is_empty();
             assert_eq!(
                 is_accepted,
                 permitted.contains(&mode),
@@ -166,9 +174,9 @@ fn an_unflushed_record_may_be_lost_only_as_the_mode_permits() {
             );
         }
     }
-    let after_the_fault = [ack(11, 'a')];
+    let after_the_fault = [unflushed_ack(11, 'a')];
     assert_reports!(
-        check(Memory, &after_the_fault, &[DoubleCacheLoss], &[]),
+        check_durability_after_faults(Memory, &after_the_fault, &[DoubleCacheLoss], &[]),
         Violation::Lost(_)
     );
 }
@@ -176,22 +184,32 @@ fn an_unflushed_record_may_be_lost_only_as_the_mode_permits() {
 #[test]
 fn a_flush_protects_its_record_and_earlier_records_in_the_same_file() {
     let impacts = [Impact::DoubleCacheLoss];
-    let mut acks = [ack(1, 'a'), flushed(ack(2, 'a'))];
+    let mut acks = [unflushed_ack(1, 'a'), mark_flushed(unflushed_ack(2, 'a'))];
     for mode in [Fsync, Memory, Disk] {
-        assert_reports!(check(mode, &acks, &impacts, &[1]), Violation::Lost(_));
-        assert_reports!(check(mode, &acks, &impacts, &[2]), Violation::Lost(_));
+        assert_reports!(
+            check_durability_after_faults(mode, &acks, &impacts, &[1]),
+            Violation::Lost(_)
+        );
+        assert_reports!(
+            check_durability_after_faults(mode, &acks, &impacts, &[2]),
+            Violation::Lost(_)
+        );
     }
     acks[0].record.storage = Storage::Log(1);
-    assert!(check(Fsync, &acks, &impacts, &[2]).is_empty());
+    assert!(check_durability_after_faults(Fsync, &acks, &impacts, &[2]).is_empty());
 }
 
 #[test]
-fn records_may_be_missing_only_from_the_end_of_a_term() {
-    let acks = [ack(1, 'a'), ack(2, 'a'), ack(3, 'b')];
+fn only_the_last_records_of_a_primary_may_be_lost() {
+    let acks = [
+        unflushed_ack(1, 'a'),
+        unflushed_ack(2, 'a'),
+        unflushed_ack(3, 'b'),
+    ];
     for mode in [Fsync, Async] {
-        assert!(check(mode, &acks, &[Impact::Abrupt], &[1, 3]).is_empty());
+        assert!(check_durability_after_faults(mode, &acks, &[Impact::Abrupt], &[1, 3]).is_empty());
         assert_reports!(
-            check(mode, &acks, &[Impact::Abrupt], &[2, 3]),
+            check_durability_after_faults(mode, &acks, &[Impact::Abrupt], &[2, 3]),
             Violation::NotAPrefix { .. }
         );
     }
@@ -199,36 +217,40 @@ fn records_may_be_missing_only_from_the_end_of_a_term() {
 
 #[test]
 fn async_must_preserve_a_flushed_record_in_a_conflict_copy() {
-    let acks = [flushed(ack(1, 'a'))];
+    let acks = [mark_flushed(unflushed_ack(1, 'a'))];
     let mut exposure = Exposure::default();
-    exposure.add(Impact::CacheLoss, Duration::from_secs(10), true);
+    exposure.record_fault(Impact::CacheLoss, Duration::from_secs(10), true);
     let mut survivors = Survivors::default();
     assert_reports!(
         check_durability(Async, &acks, &exposure, &survivors),
         Violation::NotPreserved(_)
     );
-    survivors.preserved = contents(&[1]);
+    survivors.preserved = contents_with_ids(&[1]);
     assert!(check_durability(Async, &acks, &exposure, &survivors).is_empty());
     assert_reports!(
         check_durability(Fsync, &acks, &exposure, &survivors),
         Violation::Lost(_)
     );
     assert_reports!(
-        check_settled(&acks, &survivors.live),
+        check_earlier_records_present(&acks, &survivors.live),
         Violation::LostLater(_)
     );
 }
 
 #[test]
 fn a_stale_acknowledgement_is_detected_but_a_delayed_one_is_accepted() {
-    let mut acks = [ack(1, 'a'), ack(3, 'b'), ack(4, 'a')];
+    let mut acks = [
+        unflushed_ack(1, 'a'),
+        unflushed_ack(3, 'b'),
+        unflushed_ack(4, 'a'),
+    ];
     assert_reports!(
         check_single_primary(Memory, &acks),
         Violation::TwoPrimaries { .. }
     );
     assert!(check_single_primary(Fsync, &acks).is_empty());
     assert_reports!(
-        check_single_primary(Fsync, &acks.map(flushed)),
+        check_single_primary(Fsync, &acks.map(mark_flushed)),
         Violation::TwoPrimaries { .. }
     );
     acks[2].sent = Duration::from_secs(2);
@@ -237,11 +259,11 @@ fn a_stale_acknowledgement_is_detected_but_a_delayed_one_is_accepted() {
 
 #[test]
 fn the_reader_accepts_zeros_but_not_damaged_records() {
-    let mut damaged = encode(2);
+    let mut damaged = generate_record_content(2);
     damaged[RECORD_SIZE - 1] ^= 1;
     let mut found = Contents::default();
-    let log = [encode(1), vec![0; RECORD_SIZE], damaged].concat();
-    found.add_file(Path::new("log"), &log);
+    let log = [generate_record_content(1), vec![0; RECORD_SIZE], damaged].concat();
+    found.add_records_from_file(Path::new("log"), &log);
     assert_eq!(found.ids, BTreeSet::from([1]));
     assert_eq!(found.corrupt, ["log at 1024"]);
 }

@@ -32,8 +32,8 @@ pub struct Attacker<'a> {
 }
 
 impl<'a> Attacker<'a> {
-    /// Sets up the targets and starts decoy processes. `user` runs the application, whose
-    /// executable is named `program`.
+    /// Creates the root-owned files that the attacks aim at, and starts decoy processes. `user`
+    /// runs the application, whose executable is named `program`.
     pub fn set_up(host: &'a Host, user: &'static str, program: &str) -> Attacker<'a> {
         host.run(["chmod", "755", path_arg(&host.dir)]);
         let (secret, protected_dir) = (host.dir.join("secret"), host.dir.join("roots"));
@@ -60,7 +60,7 @@ impl<'a> Attacker<'a> {
         fs::create_dir_all(program.parent().unwrap()).unwrap();
         self.host.run(["cp", "/bin/sleep", path_arg(&program)]);
         let mut child = self
-            .shell(OTHER_USER, "echo $$; exec \"$0\" 600")
+            .build_shell_command(OTHER_USER, "echo $$; exec \"$0\" 600")
             .arg(&program)
             .stdout(Stdio::piped())
             .spawn()
@@ -86,17 +86,17 @@ impl<'a> Attacker<'a> {
     }
 
     /// Runs `script` as the application's user. Failures are ignored.
-    pub fn plant(&self, script: &str) {
+    pub fn run_as_application_user(&self, script: &str) {
         self.run_as(self.user, script);
     }
 
     /// Runs `script` as the unrelated user. Failures are ignored.
-    pub fn plant_as_other_user(&self, script: &str) {
+    pub fn run_as_other_user(&self, script: &str) {
         self.run_as(OTHER_USER, script);
     }
 
     fn run_as(&self, user: &str, script: &str) {
-        let output = self.shell(user, script).output().unwrap();
+        let output = self.build_shell_command(user, script).output().unwrap();
         eprintln!(
             "--- planted: {script}\n{}",
             String::from_utf8_lossy(&output.stderr)
@@ -104,7 +104,7 @@ impl<'a> Attacker<'a> {
     }
 
     /// Returns a shell command that has only the privileges of `user`.
-    fn shell(&self, user: &str, script: &str) -> Command {
+    fn build_shell_command(&self, user: &str, script: &str) -> Command {
         let mut command = self.host.command("env");
         for (name, path) in [
             ("SECRET", self.secret.as_path()),
@@ -137,7 +137,7 @@ impl<'a> Attacker<'a> {
             self.decoys[0].1,
             "$(sed 's/.*) //' /proc/$V/stat | cut -d' ' -f20)",
         );
-        self.plant(&format!(
+        self.run_as_application_user(&format!(
             "cd \"$RUN\" || exit; for n in {STATE_FILE_NAMES}; do ln -sfn \"$SECRET\" $n; done; \
              V={victim}; rm -f server.pid; echo $V {start_time} > server.pid"
         ));

@@ -4,7 +4,7 @@ use crate::LIMIT;
 use crate::attacker::Attacker;
 use crate::rig::{Rig, create_owned_dir, path_arg};
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// A script that builds an image from a shell and its libraries.
 const BUILD_IMAGE: &str = r#"set -e
@@ -26,8 +26,8 @@ const APPLICATION: &str =
 
 #[test]
 fn podman_container_starts_is_checked_and_stops() {
-    scenario("module-podman", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("module-podman", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let (data, storage, root) = (
             create_owned_dir(&host, "data", "root"),
             create_owned_dir(&host, "storage", "root"),
@@ -51,40 +51,40 @@ fn podman_container_starts_is_checked_and_stops() {
         std::fs::write(data.join("application"), APPLICATION).unwrap();
         let limits =
             "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled --network=none";
-        rig.set("CONTAINER", "tried");
-        rig.set("IMAGE", "understudy-test:2");
-        rig.set(
+        rig.set_variable("CONTAINER", "tried");
+        rig.set_variable("IMAGE", "understudy-test:2");
+        rig.set_variable(
             "CONTAINER_OPTIONS",
             &format!("{limits} --volume {}:/data", data.display()),
         );
-        rig.set("CONTAINER_COMMAND", "/bin/sh /data/application");
-        rig.set("CHECK_COMMAND", "/bin/cat /data/log");
-        rig.set("CHECK_SECONDS", "20");
-        rig.set_replicated(&[&data]);
-        rig.call("check-container")
+        rig.set_variable("CONTAINER_COMMAND", "/bin/sh /data/application");
+        rig.set_variable("CHECK_COMMAND", "/bin/cat /data/log");
+        rig.set_variable("CHECK_SECONDS", "20");
+        rig.set_replicated_directories(&[&data]);
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("missing");
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("image understudy-test:2 is not on this node")
             .assert_contains("both nodes need the same one");
-        rig.set("IMAGE", "understudy-test:1");
-        rig.call("start")
+        rig.set_variable("IMAGE", "understudy-test:1");
+        rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
             .assert_lacks("WARNING");
-        rig.call("check-container").assert_success();
+        rig.run_script("check-container").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_probe_finds(false);
         rig.assert_not_running("sleep");
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("there is no container");
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         // The check already passes with the line from the first start, so wait for the second line.
         let has_restarted = || {
             (std::fs::read_to_string(data.join("log"))
@@ -101,25 +101,25 @@ fn podman_container_starts_is_checked_and_stops() {
             std::fs::read_to_string(data.join("log")).unwrap(),
             "started\nstarted\n"
         );
-        rig.set_replicated(&[]);
-        rig.call("start")
+        rig.set_replicated_directories(&[]);
+        rig.run_script("start")
             .assert_success()
             .assert_contains("which is not replicated")
             .assert_contains(path_arg(&data));
-        rig.set("CHECK_COMMAND", "/bin/cat /data/nothing");
-        rig.call("check-container")
+        rig.set_variable("CHECK_COMMAND", "/bin/cat /data/nothing");
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("'/bin/cat /data/nothing' failed");
         rig.force_stop().assert_success();
         // A container can replace a writable path with a symlink. The next container must not be
         // given the symlink's target as a volume.
         let options = format!("{limits} --volume {}/sub:/data", data.display());
-        rig.set("CONTAINER_OPTIONS", &options);
-        rig.set_replicated(&[&data]);
-        let mut siege = Attacker::set_up(rig.host, "root", "podman");
-        std::os::unix::fs::symlink(&siege.protected_dir, data.join("sub")).unwrap();
-        siege.assert_attack_failed(
-            &rig.call("start")
+        rig.set_variable("CONTAINER_OPTIONS", &options);
+        rig.set_replicated_directories(&[&data]);
+        let mut attacker = Attacker::set_up(rig.host, "root", "podman");
+        std::os::unix::fs::symlink(&attacker.protected_dir, data.join("sub")).unwrap();
+        attacker.assert_attack_failed(
+            &rig.run_script("start")
                 .assert_failure()
                 .assert_contains("is a link that leads out of")
                 .text,

@@ -5,14 +5,14 @@ use crate::attacker::Attacker;
 use crate::rig::{Rig, path_arg};
 use std::fs;
 use std::path::Path;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 const DATABASE: &str = "/var/lib/firebird/3.0/data/shop.fdb";
 
 /// Runs `body` on a host with private copies of a fresh Firebird installation's directories.
 fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
-    scenario(name, LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario(name, LIMIT, |lab| {
+        let host = lab.start_host("a");
         for dir in ["/var/lib/firebird", "/etc/firebird"] {
             let private_copy = host.dir.join(Path::new(dir).strip_prefix("/").unwrap());
             fs::create_dir_all(private_copy.parent().unwrap()).unwrap();
@@ -48,8 +48,8 @@ fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
             "/var/lib/firebird/3.0",
             "/tmp/firebird",
         ]);
-        rig.set("FB_DATABASES", DATABASE);
-        rig.set_replicated(&[
+        rig.set_variable("FB_DATABASES", DATABASE);
+        rig.set_replicated_directories(&[
             Path::new("/var/lib/firebird/3.0/data"),
             Path::new("/var/lib/firebird/3.0/system"),
         ]);
@@ -57,7 +57,7 @@ fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
     });
 }
 
-fn sql(rig: &Rig<'_>, statement: &str) -> String {
+fn run_sql(rig: &Rig<'_>, statement: &str) -> String {
     let script = format!(
         "printf 'SET HEADING OFF;\\n{statement};\\n' | isql-fb -q -bail -user sysdba -password \
          secret localhost:{DATABASE}"
@@ -68,28 +68,28 @@ fn sql(rig: &Rig<'_>, statement: &str) -> String {
 #[test]
 fn recovers_after_forced_stop() {
     with_firebird("module-firebird", |rig| {
-        rig.call("check-sql")
+        rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("is not running");
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("Firebird is ready")
             .assert_lacks("WARNING");
-        rig.call("check-sql").assert_success();
+        rig.run_script("check-sql").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
-        assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
-        sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
+        assert_eq!(run_sql(&rig, "SELECT n FROM t"), "7");
+        run_sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
         rig.force_stop().assert_success();
         rig.assert_probe_finds(false);
         rig.assert_not_running("firebird");
-        rig.call("start").assert_success();
-        assert_eq!(sql(&rig, "SELECT MAX(n) FROM t"), "8");
-        rig.call("stop").assert_success();
+        rig.run_script("start").assert_success();
+        assert_eq!(run_sql(&rig, "SELECT MAX(n) FROM t"), "8");
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("firebird");
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
     });
@@ -98,10 +98,10 @@ fn recovers_after_forced_stop() {
 #[test]
 fn hung_server_fails_check_and_can_be_killed() {
     with_firebird("module-firebird-hangs", |mut rig| {
-        rig.set("CHECK_SECONDS", "1");
-        rig.call("start").assert_success();
-        rig.signal("STOP", &rig.processes("firebird"));
-        rig.call("check-sql")
+        rig.set_variable("CHECK_SECONDS", "1");
+        rig.run_script("start").assert_success();
+        rig.send_signal("STOP", &rig.find_pids_by_name("firebird"));
+        rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("did not respond");
         rig.force_stop().assert_success();
@@ -114,16 +114,16 @@ fn hung_server_fails_check_and_can_be_killed() {
 #[test]
 fn ignored_sigterm_escalates_to_sigkill() {
     with_firebird("module-firebird-deaf", |mut rig| {
-        rig.set("STOP_SECONDS", "1");
-        rig.call("start").assert_success();
-        rig.signal("STOP", &rig.processes("firebird"));
-        rig.call("stop")
+        rig.set_variable("STOP_SECONDS", "1");
+        rig.run_script("start").assert_success();
+        rig.send_signal("STOP", &rig.find_pids_by_name("firebird"));
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("has not exited 1 s after SIGTERM")
             .assert_contains("Firebird has stopped");
         rig.assert_not_running("firebird");
-        rig.call("start").assert_success();
-        assert_eq!(sql(&rig, "SELECT n FROM t"), "7");
+        rig.run_script("start").assert_success();
+        assert_eq!(run_sql(&rig, "SELECT n FROM t"), "7");
         rig.force_stop().assert_success();
     });
 }
@@ -139,14 +139,14 @@ fn reports_dangerous_settings_and_unreplicated_paths() {
             "-c",
             &format!("echo 'other = /srv/other/other.fdb' >> {aliases}"),
         ]);
-        let output = rig.call("start").assert_success();
+        let output = rig.run_script("start").assert_success();
         output
             .assert_contains("DANGEROUS SETTING forced writes")
             .assert_contains("gfix -write sync")
             .assert_contains("is in /srv/other, which is not replicated");
-        rig.call("stop").assert_success();
-        rig.set("STRICT", "yes");
-        rig.call("start").assert_failure();
+        rig.run_script("stop").assert_success();
+        rig.set_variable("STRICT", "yes");
+        rig.run_script("start").assert_failure();
         rig.assert_not_running("firebird");
     });
 }
@@ -158,23 +158,23 @@ fn other_users_cannot_block_the_start() {
     with_firebird("module-firebird-siege", |mut rig| {
         let log = rig.host.dir.join("firebird.log");
         std::os::unix::fs::symlink(rig.host.dir.join("secret"), &log).unwrap();
-        rig.set("FB_LOG", path_arg(&log));
-        rig.set("PROGRESS", "0");
-        let mut siege = Attacker::set_up(rig.host, "firebird", "firebird");
+        rig.set_variable("FB_LOG", path_arg(&log));
+        rig.set_variable("PROGRESS", "0");
+        let mut attacker = Attacker::set_up(rig.host, "firebird", "firebird");
         let run = format!(
             "echo 'touch {}/made' >> /etc/firebird/3.0/SYSDBA.password",
-            siege.protected_dir.display()
+            attacker.protected_dir.display()
         );
         rig.host.run(["sh", "-c", &run]);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
-        siege.plant_as_other_user("ln -s \"$ROOTS\" /tmp/firebird");
-        siege.plant_state_files();
-        siege.assert_attack_failed(&rig.call("start").assert_success().text);
-        rig.call("check-sql").assert_success();
-        siege.assert_attack_failed(&rig.call("stop").assert_success().text);
+        attacker.run_as_other_user("ln -s \"$ROOTS\" /tmp/firebird");
+        attacker.plant_state_files();
+        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
+        rig.run_script("check-sql").assert_success();
+        attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
-        siege.plant_as_other_user("mkdir -m 777 /tmp/firebird; ln -s \"$ROOTS\" /tmp/firebird/x");
-        siege.assert_attack_failed(&rig.call("start").assert_success().text);
-        siege.assert_attack_failed(&rig.force_stop().assert_success().text);
+        attacker.run_as_other_user("mkdir -m 777 /tmp/firebird; ln -s \"$ROOTS\" /tmp/firebird/x");
+        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
+        attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
     });
 }

@@ -6,7 +6,7 @@ use crate::attacker::Attacker;
 use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 /// A fake `systemctl` with the subcommands that the scripts use. A unit is a program in `units/`,
 /// and its PID is stored in `pids/`.
@@ -35,7 +35,7 @@ esac
 "#;
 
 /// Makes systemd appear to the scripts to be running on the host, with the given units enabled.
-pub fn fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
+pub fn install_fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
     rig.host.run(["mkdir", "-p", "/run/systemd/system"]);
     rig.install_stub("systemctl", SYSTEMCTL);
     fs::create_dir_all(rig.stub_state_dir().join("enabled")).unwrap();
@@ -46,8 +46,8 @@ pub fn fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
 }
 
 fn with_template(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
-    scenario(name, LIMIT, move |lab| {
-        let host = lab.host("a");
+    run_scenario(name, LIMIT, move |lab| {
+        let host = lab.start_host("a");
         host.run(["chmod", "755", path_arg(&host.dir)]);
         body(Rig::new(&host, template));
     });
@@ -59,30 +59,30 @@ fn command_starts_is_checked_and_stops() {
         with_template(&format!("module-{template}"), template, |mut rig| {
             let stale = rig.host.dir.join("stale.pid");
             fs::write(&stale, "1").unwrap();
-            rig.set("APP_COMMAND", "sh -c 'sleep 600 & exec sleep 601'");
-            rig.set("APP_USER", "nobody");
-            rig.set("APP_CLEAR", path_arg(&stale));
-            rig.call("check-running")
+            rig.set_variable("APP_COMMAND", "sh -c 'sleep 600 & exec sleep 601'");
+            rig.set_variable("APP_USER", "nobody");
+            rig.set_variable("APP_CLEAR", path_arg(&stale));
+            rig.run_script("check-running")
                 .assert_failure()
                 .assert_contains("is not running");
-            rig.call("start").assert_success();
+            rig.run_script("start").assert_success();
             assert!(!stale.exists());
-            rig.call("check-running").assert_success();
-            rig.call("start")
+            rig.run_script("check-running").assert_success();
+            rig.run_script("start")
                 .assert_success()
                 .assert_contains("already running");
-            rig.call("stop").assert_success();
+            rig.run_script("stop").assert_success();
             rig.assert_not_running("sleep");
-            rig.call("stop")
+            rig.run_script("stop")
                 .assert_success()
                 .assert_contains("is not running");
             // An application that ignores SIGTERM and forks faster than one scan can find its
             // children. Regression test: a child forked after the scan survived the forced stop.
-            rig.set(
+            rig.set_variable(
                 "APP_COMMAND",
                 "sh -c 'trap \"\" TERM; while :; do sleep 60 & sleep 0.01; done'",
             );
-            rig.call("start").assert_success();
+            rig.run_script("start").assert_success();
             rig.force_stop().assert_success();
             rig.assert_not_running("sleep");
         });
@@ -92,13 +92,13 @@ fn command_starts_is_checked_and_stops() {
 #[test]
 fn immediate_exit_fails_start_or_check() {
     with_template("module-mirror-ends", "mirror", |mut rig| {
-        rig.set("APP_COMMAND", "sh -c 'echo out of luck; sleep 0.3; exit 3'");
+        rig.set_variable("APP_COMMAND", "sh -c 'echo out of luck; sleep 0.3; exit 3'");
         // `start` may succeed if it sees the process before it exits. The check must then fail.
-        if !rig.call("start").success {
+        if !rig.run_script("start").success {
             return;
         }
         let check_failed = wait_for(crate::WAIT_TIMEOUT, || {
-            (!rig.call("check-running").success).then_some(())
+            (!rig.run_script("check-running").success).then_some(())
         });
         assert!(
             check_failed.is_some(),
@@ -110,13 +110,13 @@ fn immediate_exit_fails_start_or_check() {
 #[test]
 fn missing_command_or_user_fails_start() {
     with_template("module-mirror-nothing", "mirror", |mut rig| {
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("APP_UNIT")
             .assert_contains("APP_COMMAND");
-        rig.set("APP_COMMAND", "sleep 600");
-        rig.set("APP_USER", "nobody-of-this-name");
-        rig.call("start")
+        rig.set_variable("APP_COMMAND", "sleep 600");
+        rig.set_variable("APP_USER", "nobody-of-this-name");
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("there is no user 'nobody-of-this-name'");
     });
@@ -125,33 +125,33 @@ fn missing_command_or_user_fails_start() {
 #[test]
 fn a_unit_is_disabled_started_stopped_and_killed() {
     with_template("module-mirror-unit", "mirror", |mut rig| {
-        rig.set("APP_UNIT", "thing.service");
-        rig.call("start")
+        rig.set_variable("APP_UNIT", "thing.service");
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("systemd is not running");
-        fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
-        rig.set("APP_UNIT", "other.service");
-        rig.call("start")
+        install_fake_systemd(&rig, &[("thing.service", "exec sleep 600\n")]);
+        rig.set_variable("APP_UNIT", "other.service");
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("systemd unit 'other.service' was not found");
-        rig.set("APP_UNIT", "thing.service");
-        rig.call("start")
+        rig.set_variable("APP_UNIT", "thing.service");
+        rig.run_script("start")
             .assert_success()
             .assert_contains("disabled thing.service")
             .assert_contains("to undo: systemctl enable thing.service");
         rig.assert_running("sleep");
         rig.assert_probe_finds(true)
             .assert_contains("unit thing.service");
-        rig.call("check-running").assert_success();
-        rig.call("start")
+        rig.run_script("check-running").assert_success();
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already running")
             .assert_lacks("disabled");
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
         rig.assert_probe_finds(false)
             .assert_contains("unit thing.service");
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         rig.take_calls();
         rig.force_stop().assert_success();
         rig.assert_not_running("sleep");
@@ -174,7 +174,7 @@ fn unit_start_waits_for_port_and_manages_socket() {
     with_template("module-mirror-port", "mirror", |mut rig| {
         let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = \
              IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
-        fake_systemd(
+        install_fake_systemd(
             &rig,
             &[
                 ("thing.service", slow),
@@ -186,16 +186,16 @@ fn unit_start_waits_for_port_and_manages_socket() {
             ("APP_TRIGGERS", "thing.socket"),
             ("APP_PORT", "8080"),
         ] {
-            rig.set(name, value);
+            rig.set_variable(name, value);
         }
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("disabled thing.service")
             .assert_contains("disabled thing.socket");
         rig.host
             .run(["grep", "-q", ":1F90 00000000:0000 0A", "/proc/net/tcp"]);
         rig.assert_running("sleep");
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("perl");
         rig.assert_not_running("sleep");
     });
@@ -246,31 +246,31 @@ fn hostile_symlinks_and_process_names_are_harmless() {
     for template in ["mirror", "farm", "service"] {
         with_template(&format!("module-{template}-siege"), template, |mut rig| {
             let data = create_owned_dir(rig.host, "data", "nobody");
-            rig.set("APP_COMMAND", "sleep 601");
-            rig.set("APP_USER", "nobody");
-            rig.set("APP_CLEAR", &format!("{0}/cache/* {0}/old", data.display()));
-            let mut siege = Attacker::set_up(rig.host, "nobody", "sleep");
-            siege.plant_state_files();
-            siege.plant(&format!(
+            rig.set_variable("APP_COMMAND", "sleep 601");
+            rig.set_variable("APP_USER", "nobody");
+            rig.set_variable("APP_CLEAR", &format!("{0}/cache/* {0}/old", data.display()));
+            let mut attacker = Attacker::set_up(rig.host, "nobody", "sleep");
+            attacker.plant_state_files();
+            attacker.run_as_application_user(&format!(
                 "cd {}; ln -s \"$ROOTS\" cache; mkdir old; ln -s \"$ROOTS\" old/x",
                 data.display()
             ));
-            siege.assert_attack_failed(
-                &rig.call("start")
+            attacker.assert_attack_failed(
+                &rig.run_script("start")
                     .assert_success()
                     .assert_contains("a link leads to")
                     .text,
             );
             assert!(!data.join("old").exists());
-            rig.call("check-running").assert_success();
-            siege.assert_attack_failed(
-                &rig.call("stop")
+            rig.run_script("check-running").assert_success();
+            attacker.assert_attack_failed(
+                &rig.run_script("stop")
                     .assert_success()
                     .assert_contains("has stopped")
                     .text,
             );
-            rig.call("start").assert_success();
-            siege.assert_attack_failed(
+            rig.run_script("start").assert_success();
+            attacker.assert_attack_failed(
                 &rig.force_stop()
                     .assert_success()
                     .assert_contains("has stopped")

@@ -6,7 +6,7 @@ use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use std::path::Path;
 use tests::engine::wait_for;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::machines::GUESTS;
 
 /// A boot sector that increments the first byte of the disk's second sector through the BIOS. It
@@ -33,22 +33,22 @@ fn create_disk(path: &Path) {
 }
 
 /// Returns the boot count that the guest has stored on its disk.
-fn boot_count(disk: &Path) -> u8 {
+fn read_boot_count(disk: &Path) -> u8 {
     fs::read(disk).unwrap()[512]
 }
 
-fn wait_boots(disk: &Path, number: u8) {
+fn wait_for_boot_count(disk: &Path, number: u8) {
     let reached = wait_for(crate::WAIT_TIMEOUT, || {
-        (boot_count(disk) == number).then_some(())
+        (read_boot_count(disk) == number).then_some(())
     });
     assert!(
         reached.is_some(),
         "the guest has booted {} times, not {number}",
-        boot_count(disk)
+        read_boot_count(disk)
     );
 }
 
-fn qemu_arguments(disk: &Path, drive_options: &str) -> String {
+fn render_qemu_arguments(disk: &Path, drive_options: &str) -> String {
     let drive = format!(
         "file={},format=raw,if=ide,cache=writeback{drive_options}",
         disk.display()
@@ -63,61 +63,61 @@ fn guest_starts_is_checked_and_stops() {
     if !GUESTS.should_run() {
         return;
     }
-    scenario("module-kvm", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("module-kvm", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let images = host.dir.join("images");
         fs::create_dir(&images).unwrap();
         let (image, file) = (images.join("disk.raw"), images.join("qemu.arguments"));
         create_disk(&image);
-        fs::write(&file, qemu_arguments(&image, "")).unwrap();
+        fs::write(&file, render_qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
-        rig.set("KVM_GUEST", "tiny");
-        rig.set("KVM_ARGUMENTS", path_arg(&file));
-        rig.set("CHECK_SECONDS", "20");
-        rig.set_replicated(&[&images]);
-        rig.call("check-guest")
+        rig.set_variable("KVM_GUEST", "tiny");
+        rig.set_variable("KVM_ARGUMENTS", path_arg(&file));
+        rig.set_variable("CHECK_SECONDS", "20");
+        rig.set_replicated_directories(&[&images]);
+        rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("guest tiny is off");
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
             .assert_lacks("WARNING");
-        wait_boots(&image, 1);
-        rig.call("check-guest").assert_success();
+        wait_for_boot_count(&image, 1);
+        rig.run_script("check-guest").assert_success();
         rig.assert_probe_finds(true);
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
         // `stop` presses the power button, and the guest powers itself off.
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("guest tiny is off now");
         rig.assert_probe_finds(false);
         rig.assert_not_running("qemu-system-x86");
-        rig.call("start").assert_success();
-        wait_boots(&image, 2);
-        rig.set("CHECK_SECONDS", "1");
-        rig.signal("STOP", &rig.processes("qemu-system-x86"));
-        rig.call("check-guest")
+        rig.run_script("start").assert_success();
+        wait_for_boot_count(&image, 2);
+        rig.set_variable("CHECK_SECONDS", "1");
+        rig.send_signal("STOP", &rig.find_pids_by_name("qemu-system-x86"));
+        rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("unresponsive");
         rig.force_stop().assert_success();
         rig.assert_not_running("qemu-system-x86");
-        rig.set("CHECK_SECONDS", "20");
+        rig.set_variable("CHECK_SECONDS", "20");
         fs::write(
             &file,
-            qemu_arguments(&image, "").replace("cache=writeback", "cache=unsafe"),
+            render_qemu_arguments(&image, "").replace("cache=writeback", "cache=unsafe"),
         )
         .unwrap();
-        rig.set_replicated(&[]);
-        rig.call("start")
+        rig.set_replicated_directories(&[]);
+        rig.run_script("start")
             .assert_success()
             .assert_contains("DANGEROUS SETTING")
             .assert_contains("which is not replicated");
-        wait_boots(&image, 3);
+        wait_for_boot_count(&image, 3);
         rig.force_stop().assert_success();
-        rig.set("STRICT", "yes");
-        rig.call("start").assert_failure();
+        rig.set_variable("STRICT", "yes");
+        rig.run_script("start").assert_failure();
         rig.assert_not_running("qemu-system-x86");
     });
 }
@@ -128,22 +128,22 @@ fn guest_definition_writable_by_others_is_refused() {
     if !GUESTS.should_run() {
         return;
     }
-    scenario("module-kvm-siege", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("module-kvm-siege", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let images = create_owned_dir(&host, "images", "nobody");
         let (image, file) = (images.join("disk.raw"), images.join("guest"));
         create_disk(&image);
-        fs::write(&file, qemu_arguments(&image, "")).unwrap();
+        fs::write(&file, render_qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
-        rig.set("KVM_GUEST", "tiny");
-        rig.set_replicated(&[&images]);
+        rig.set_variable("KVM_GUEST", "tiny");
+        rig.set_replicated_directories(&[&images]);
         rig.install_stub("virsh", "exit 1\n");
-        let mut siege = Attacker::set_up(rig.host, "nobody", "qemu-system-x86_64");
+        let mut attacker = Attacker::set_up(rig.host, "nobody", "qemu-system-x86_64");
         for variable in ["KVM_ARGUMENTS", "KVM_XML"] {
-            rig.set(variable, path_arg(&file));
-            siege.plant_state_files();
-            siege.assert_attack_failed(
-                &rig.call("start")
+            rig.set_variable(variable, path_arg(&file));
+            attacker.plant_state_files();
+            attacker.assert_attack_failed(
+                &rig.run_script("start")
                     .assert_failure()
                     .assert_contains("controls commands that run as root")
                     .text,

@@ -6,7 +6,7 @@ use crate::rig::{Rig, ScriptResult, create_owned_dir, path_arg};
 use std::fs;
 use std::path::PathBuf;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::mysql::{Flavor, SOCKET, with_mysql};
 
 struct Database<'a> {
@@ -19,22 +19,22 @@ impl<'a> Database<'a> {
     fn new(host: &'a Host, flavor: Flavor) -> Database<'a> {
         let data = create_owned_dir(host, "data", "mysql");
         host.run(["chmod", "755", path_arg(&host.dir)]);
-        let mut rig = Rig::new(host, flavor.template());
-        flavor.install(host);
-        flavor.copy_initialised(host, &data);
-        rig.set("MYSQL_BIN", &flavor.server_dir());
-        rig.set("MYSQL_DATA", path_arg(&data));
-        rig.set("MYSQL_SOCKET", SOCKET);
-        rig.set("MYSQL_CONFIG", path_arg(&host.dir.join("my.cnf")));
-        rig.set("MYSQL_OPTIONS", &flavor.options().join(" "));
-        rig.set_replicated(&[&data]);
+        let mut rig = Rig::new(host, flavor.template_name());
+        flavor.prepare_host(host);
+        flavor.copy_initialised_data_dir(host, &data);
+        rig.set_variable("MYSQL_BIN", &flavor.server_dir());
+        rig.set_variable("MYSQL_DATA", path_arg(&data));
+        rig.set_variable("MYSQL_SOCKET", SOCKET);
+        rig.set_variable("MYSQL_CONFIG", path_arg(&host.dir.join("my.cnf")));
+        rig.set_variable("MYSQL_OPTIONS", &flavor.server_options().join(" "));
+        rig.set_replicated_directories(&[&data]);
         let database = Database { flavor, rig, data };
-        database.configure("skip-networking\n");
+        database.append_server_options("skip-networking\n");
         database
     }
 
     /// Appends `lines` to the `[mysqld]` section of the server's option file.
-    fn configure(&self, lines: &str) {
+    fn append_server_options(&self, lines: &str) {
         let path = self.rig.host.dir.join("my.cnf");
         let before = fs::read_to_string(&path).unwrap_or_else(|_| "[mysqld]\n".to_owned());
         fs::write(path, before + lines).unwrap();
@@ -43,20 +43,21 @@ impl<'a> Database<'a> {
     /// Runs `start`, which must succeed and must have started a server of the right flavor.
     #[track_caller]
     fn start(&self) -> ScriptResult {
-        let output = self.rig.call("start").assert_success();
-        self.flavor.assert_version(&self.sql("SELECT VERSION()"));
+        let output = self.rig.run_script("start").assert_success();
+        self.flavor
+            .assert_version(&self.run_sql("SELECT VERSION()"));
         output
     }
 
-    fn sql(&self, statements: &str) -> String {
+    fn run_sql(&self, statements: &str) -> String {
         self.flavor.query(self.rig.host, statements).unwrap()
     }
 }
 
 fn run(flavor: Flavor, name: &str, body: fn(Database<'_>)) {
-    let name = format!("module-{}-{name}", flavor.template());
-    scenario(&name, LIMIT, move |lab| {
-        let host = lab.host("a");
+    let name = format!("module-{}-{name}", flavor.template_name());
+    run_scenario(&name, LIMIT, move |lab| {
+        let host = lab.start_host("a");
         body(Database::new(&host, flavor));
     });
 }
@@ -90,18 +91,18 @@ test_both_flavors!(
 );
 
 fn recovers_after_forced_stop(database: Database<'_>) {
-    let (rig, process) = (&database.rig, database.flavor.process());
-    rig.call("check-sql").assert_failure();
+    let (rig, process) = (&database.rig, database.flavor.process_name());
+    rig.run_script("check-sql").assert_failure();
     rig.assert_probe_finds(false);
     database
         .start()
         .assert_contains("is ready")
         .assert_lacks("WARNING");
     rig.assert_running(process);
-    rig.call("check-sql").assert_success();
+    rig.run_script("check-sql").assert_success();
     rig.assert_probe_finds(true);
     database.start().assert_contains("already running");
-    database.sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
+    database.run_sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
     rig.force_stop()
         .assert_success()
         .assert_contains("has stopped");
@@ -109,31 +110,31 @@ fn recovers_after_forced_stop(database: Database<'_>) {
     fs::write(database.data.join("old.pid"), "1\n").unwrap();
     database.start();
     assert!(!database.data.join("old.pid").exists());
-    assert_eq!(database.sql("SELECT n FROM work.t"), "7");
-    rig.call("stop").assert_success();
+    assert_eq!(database.run_sql("SELECT n FROM work.t"), "7");
+    rig.run_script("stop").assert_success();
     rig.assert_not_running(process);
-    rig.call("stop")
+    rig.run_script("stop")
         .assert_success()
         .assert_contains("is not running");
 }
 
 fn hung_server_fails_check(mut database: Database<'_>) {
-    let process = database.flavor.process();
+    let process = database.flavor.process_name();
     database.start();
-    database.rig.set("CHECK_SECONDS", "1");
+    database.rig.set_variable("CHECK_SECONDS", "1");
     database
         .rig
-        .signal("STOP", &database.rig.processes(process));
+        .send_signal("STOP", &database.rig.find_pids_by_name(process));
     database
         .rig
-        .call("check-sql")
+        .run_script("check-sql")
         .assert_failure()
         .assert_contains("did not respond to 'SELECT 1' within 1 s");
     database.rig.force_stop().assert_success();
     database.rig.assert_not_running(process);
-    database.rig.set("CHECK_SECONDS", "4");
+    database.rig.set_variable("CHECK_SECONDS", "4");
     database.start();
-    database.rig.call("check-sql").assert_success();
+    database.rig.run_script("check-sql").assert_success();
 }
 
 fn forced_stop_needs_no_data(database: Database<'_>) {
@@ -143,12 +144,14 @@ fn forced_stop_needs_no_data(database: Database<'_>) {
         .host
         .run(["mount", "-t", "tmpfs", "tmpfs", path_arg(&database.data)]);
     database.rig.force_stop().assert_success();
-    database.rig.assert_not_running(database.flavor.process());
+    database
+        .rig
+        .assert_not_running(database.flavor.process_name());
 }
 
 fn reports_dangerous_settings(mut database: Database<'_>) {
     let logs = create_owned_dir(database.rig.host, "logs", "mysql");
-    database.configure(&format!(
+    database.append_server_options(&format!(
         "innodb_flush_log_at_trx_commit = 2\ninnodb_doublewrite = OFF\nsync_binlog = 0\n\
          innodb_flush_method = O_DIRECT_NO_FSYNC\nlog_bin = {}/bin\n",
         logs.display()
@@ -163,101 +166,109 @@ fn reports_dangerous_settings(mut database: Database<'_>) {
             "the binary log is in {}, which is not replicated",
             logs.display()
         ));
-    database.sql("CREATE TABLE work.fragile (n INT) ENGINE=MyISAM");
+    database.run_sql("CREATE TABLE work.fragile (n INT) ENGINE=MyISAM");
     database.start().assert_contains("work.fragile");
-    database.rig.call("stop").assert_success();
-    database.rig.set("STRICT", "yes");
+    database.rig.run_script("stop").assert_success();
+    database.rig.set_variable("STRICT", "yes");
     database
         .rig
-        .call("start")
+        .run_script("start")
         .assert_failure()
         .assert_contains("5 problem(s)");
-    database.rig.assert_not_running(database.flavor.process());
+    database
+        .rig
+        .assert_not_running(database.flavor.process_name());
 }
 
 fn reports_external_tables(mut database: Database<'_>) {
     let elsewhere = create_owned_dir(database.rig.host, "elsewhere", "mysql");
     if database.flavor == Flavor::Mysql {
         // MySQL accepts only directories that are listed here, and writes no `.isl` files.
-        database.configure(&format!("innodb_directories = {}\n", elsewhere.display()));
+        database.append_server_options(&format!("innodb_directories = {}\n", elsewhere.display()));
     }
     database.start();
-    database.sql(&format!(
+    database.run_sql(&format!(
         "CREATE TABLE work.t (n INT) ENGINE=InnoDB DATA DIRECTORY='{}'",
         elsewhere.display()
     ));
-    database.rig.call("stop").assert_success();
+    database.rig.run_script("stop").assert_success();
     database
         .start()
         .assert_contains("which is not replicated")
         .assert_contains(path_arg(&elsewhere));
-    database.rig.call("stop").assert_success();
+    database.rig.run_script("stop").assert_success();
     let data = database.data.clone();
-    database.rig.set_replicated(&[&data, &elsewhere]);
+    database
+        .rig
+        .set_replicated_directories(&[&data, &elsewhere]);
     database.start().assert_lacks("not replicated");
 }
 
 /// A refused login must not fail the check, which would restart a healthy server.
 fn reports_refused_login(mut database: Database<'_>) {
     database.start();
-    database.sql("ALTER USER root@localhost IDENTIFIED BY 'secret'");
+    database.run_sql("ALTER USER root@localhost IDENTIFIED BY 'secret'");
     database
         .rig
-        .call("check-sql")
+        .run_script("check-sql")
         .assert_success()
         .assert_contains("WARNING")
         .assert_contains("refused the login")
         .assert_contains("MYSQL_LOGIN");
     let login = database.rig.host.dir.join("login");
     fs::write(&login, "[client]\nuser = root\npassword = secret\n").unwrap();
-    database.rig.set("MYSQL_LOGIN", path_arg(&login));
+    database.rig.set_variable("MYSQL_LOGIN", path_arg(&login));
     database
         .rig
-        .call("check-sql")
+        .run_script("check-sql")
         .assert_success()
         .assert_lacks("WARNING");
-    database.rig.call("stop").assert_success();
+    database.rig.run_script("stop").assert_success();
 }
 
-/// With default settings, the server blocked both nodes after 100 runs of the `clients` check.
+/// Regression test: with default settings, the server blocked both nodes' addresses after 100 runs
+/// of the TCP port check.
 fn port_checks_do_not_block_the_nodes(mut database: Database<'_>) {
-    let options = database.flavor.options().join(" ");
+    let options = database.flavor.server_options().join(" ");
     let options = options.replace("--skip-name-resolve", "--skip-networking=0");
-    database.rig.set("MYSQL_OPTIONS", &options);
+    database.rig.set_variable("MYSQL_OPTIONS", &options);
     database
         .start()
         .assert_contains("raised max_connect_errors");
-    assert_eq!(database.sql("SELECT @@max_connect_errors"), "4294967295");
+    assert_eq!(
+        database.run_sql("SELECT @@max_connect_errors"),
+        "4294967295"
+    );
     database.start().assert_lacks("max_connect_errors");
-    database.sql("SET GLOBAL max_connect_errors = 7");
+    database.run_sql("SET GLOBAL max_connect_errors = 7");
     database
         .start()
         .assert_contains("will block the nodes' addresses after 7 port checks");
-    assert_eq!(database.sql("SELECT @@max_connect_errors"), "7");
-    database.rig.call("stop").assert_success();
+    assert_eq!(database.run_sql("SELECT @@max_connect_errors"), "7");
+    database.rig.run_script("stop").assert_success();
 }
 
 /// The scripts run as root, so they must not follow links that the server's user can plant.
 fn user_cannot_become_root(database: Database<'_>) {
     let (rig, data) = (&database.rig, database.data.display());
-    let mut siege = Attacker::set_up(rig.host, "mysql", database.flavor.process());
+    let mut attacker = Attacker::set_up(rig.host, "mysql", database.flavor.process_name());
     database.start();
-    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
-    siege.plant_state_files();
-    siege.assert_attack_failed(&database.start().text);
-    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
+    attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
+    attacker.plant_state_files();
+    attacker.assert_attack_failed(&database.start().text);
+    attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
     // If this name is read line by line, its second line is the path of the secret.
-    siege.plant(&format!(
+    attacker.run_as_application_user(&format!(
         "d='{data}/x\n'; mkdir -p \"$d${{SECRET%/*}}\"; ln -s q \"$d$SECRET\"; \
          ln -s \"$SECRET\" {data}/s.isl"
     ));
-    siege.assert_attack_failed(&database.start().text);
-    siege.assert_attack_failed(&rig.call("stop").assert_success().text);
-    siege.plant(&format!(
+    attacker.assert_attack_failed(&database.start().text);
+    attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
+    attacker.run_as_application_user(&format!(
         "mkfifo {data}/w.isl; ln -s \"$ROOTS\" '{data}/#innodb_temp'"
     ));
-    siege.assert_attack_failed(&database.start().text);
-    siege.assert_attack_failed(&rig.force_stop().assert_success().text);
+    attacker.assert_attack_failed(&database.start().text);
+    attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
 }
 
 #[test]
@@ -268,14 +279,14 @@ fn reports_risks_specific_to_mysql() {
             let [doublewrite, index] =
                 ["doublewrite", "index"].map(|name| create_owned_dir(host, name, "mysql"));
             // Without a value, `log_bin` names the binary log after the host.
-            database.configure(&format!(
+            database.append_server_options(&format!(
                 "log_bin\nlog_bin_index = {}/binlog.index\n\
                  innodb_doublewrite = DETECT_AND_RECOVER\ninnodb_doublewrite_dir = {}\n",
                 index.display(),
                 doublewrite.display()
             ));
             database.start();
-            database.sql("ALTER INSTANCE DISABLE INNODB REDO_LOG");
+            database.run_sql("ALTER INSTANCE DISABLE INNODB REDO_LOG");
             database
                 .start()
                 .assert_contains("the binary log is named after this host")
@@ -293,15 +304,15 @@ fn reports_risks_specific_to_mysql() {
 /// A wrong directory must not fall back to `PATH`, where `mysqld` may be MariaDB.
 #[test]
 fn program_directory_without_server_is_an_error() {
-    scenario("module-mysql-no-server", LIMIT, |lab| {
-        let host = lab.host("a");
+    run_scenario("module-mysql-no-server", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let data = create_owned_dir(&host, "data", "mysql");
         fs::create_dir(data.join("mysql")).unwrap();
         let mut rig = Rig::new(&host, "mysql");
-        rig.set("MYSQL_DATA", path_arg(&data));
-        rig.set("MYSQL_SOCKET", SOCKET);
-        rig.set("MYSQL_BIN", path_arg(&host.dir));
-        rig.call("start")
+        rig.set_variable("MYSQL_DATA", path_arg(&data));
+        rig.set_variable("MYSQL_SOCKET", SOCKET);
+        rig.set_variable("MYSQL_BIN", path_arg(&host.dir));
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("correct MYSQL_BIN");
     });

@@ -90,48 +90,48 @@ impl<'a> Rig<'a> {
             stub_dir,
             variables: Vec::new(),
         };
-        rig.set("UNDERSTUDY_MODULE", "tried");
-        rig.set(
+        rig.set_variable("UNDERSTUDY_MODULE", "tried");
+        rig.set_variable(
             "APP_LOG",
             &host.dir.join("application.log").display().to_string(),
         );
         rig
     }
 
-    pub fn set(&mut self, name: &str, value: &str) {
+    pub fn set_variable(&mut self, name: &str, value: &str) {
         self.variables.retain(|(known, _)| known != name);
         self.variables.push((name.to_owned(), value.to_owned()));
     }
 
-    pub fn set_replicated(&mut self, directories: &[&Path]) {
+    pub fn set_replicated_directories(&mut self, directories: &[&Path]) {
         let paths: Vec<_> = directories
             .iter()
             .map(|dir| dir.display().to_string())
             .collect();
-        self.set("UNDERSTUDY_DIRECTORIES", &paths.join(":"));
+        self.set_variable("UNDERSTUDY_DIRECTORIES", &paths.join(":"));
     }
 
     /// Runs a script and waits until its output is closed. A server that inherited the output would
     /// hang the daemon in the same way.
-    pub fn call(&self, script: &str) -> ScriptResult {
-        self.call_with(script, &[])
+    pub fn run_script(&self, script: &str) -> ScriptResult {
+        self.run_script_with_env(script, &[])
     }
 
     /// Runs `stop` with `UNDERSTUDY_FORCE=1`, as the daemon does after a clean stop has timed out.
     pub fn force_stop(&self) -> ScriptResult {
-        self.call_with("stop", &["UNDERSTUDY_FORCE=1"])
+        self.run_script_with_env("stop", &["UNDERSTUDY_FORCE=1"])
     }
 
     /// Asserts whether the `probe` script reports a running instance.
     #[track_caller]
     pub fn assert_probe_finds(&self, expected: bool) -> ScriptResult {
-        let result = self.call("probe").assert_success();
+        let result = self.run_script("probe").assert_success();
         let found = result.text.lines().any(|line| line.starts_with("running "));
         assert_eq!(found, expected, "{}", result.text);
         result
     }
 
-    fn call_with(&self, script: &str, extra_env: &[&str]) -> ScriptResult {
+    fn run_script_with_env(&self, script: &str, extra_env: &[&str]) -> ScriptResult {
         let mut command = self.host.command("env");
         command.arg(format!(
             "PATH={}:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -198,7 +198,7 @@ impl<'a> Rig<'a> {
 
     /// Returns the PIDs, within the host, of the live processes with this name. A process that is
     /// reaped between the two reads is omitted, because its state must have been read successfully.
-    pub fn processes(&self, name: &str) -> Vec<i32> {
+    pub fn find_pids_by_name(&self, name: &str) -> Vec<i32> {
         let script = format!(
             "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs \
              '^State:.[^ZX]' $p/status && echo ${{p#/proc/}}; done; true"
@@ -215,7 +215,7 @@ impl<'a> Rig<'a> {
     #[track_caller]
     pub fn assert_running(&self, name: &str) {
         let running = wait_for(crate::WAIT_TIMEOUT, || {
-            (!self.processes(name).is_empty()).then_some(())
+            (!self.find_pids_by_name(name).is_empty()).then_some(())
         });
         assert!(running.is_some(), "{name} is not running");
     }
@@ -224,7 +224,7 @@ impl<'a> Rig<'a> {
     #[track_caller]
     pub fn assert_not_running(&self, name: &str) {
         if wait_for(crate::WAIT_TIMEOUT, || {
-            self.processes(name).is_empty().then_some(())
+            self.find_pids_by_name(name).is_empty().then_some(())
         })
         .is_some()
         {
@@ -241,7 +241,7 @@ impl<'a> Rig<'a> {
 
     /// Sends a signal to processes of the host, of which at least one must exist. A worker that
     /// served a single client may have exited since it was listed.
-    pub fn signal(&self, signal: &str, pids: &[i32]) {
+    pub fn send_signal(&self, signal: &str, pids: &[i32]) {
         let pids = pids
             .iter()
             .map(i32::to_string)

@@ -6,19 +6,19 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::generic::fake_systemd;
+use crate::generic::install_fake_systemd;
 use crate::rig::{Rig, create_owned_dir, path_arg};
 use std::fs;
 use std::path::Path;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
 fn run_with_stubs(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
-    scenario(name, LIMIT, move |lab| {
-        let host = lab.host("a");
+    run_scenario(name, LIMIT, move |lab| {
+        let host = lab.start_host("a");
         host.run(["chmod", "755", path_arg(&host.dir)]);
         let mut rig = Rig::new(&host, template);
         // Each call to a stub starts several processes, which can be slow.
-        rig.set("CHECK_SECONDS", "20");
+        rig.set_variable("CHECK_SECONDS", "20");
         body(rig);
     });
 }
@@ -64,63 +64,65 @@ fn set_up_docker(rig: &mut Rig<'_>) {
     )
     .unwrap();
     fs::write(rig.stub_state_dir().join("works"), "").unwrap();
-    rig.set_replicated(&[Path::new("/srv/shop")]);
-    rig.set("CONTAINER", "shop");
+    rig.set_replicated_directories(&[Path::new("/srv/shop")]);
+    rig.set_variable("CONTAINER", "shop");
 }
 
 #[test]
 fn docker_container_lifecycle() {
     run_with_stubs("module-docker", "docker", |mut rig| {
         set_up_docker(&mut rig);
-        rig.set("IMAGE", "shop:2");
-        rig.call("start")
+        rig.set_variable("IMAGE", "shop:2");
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("image shop:2 is not on this node");
-        rig.set("IMAGE", "shop:1");
-        rig.set("CONTAINER_OPTIONS", "--volume /srv/shop:/data");
-        rig.set("CHECK_COMMAND", "ask shop");
+        rig.set_variable("IMAGE", "shop:1");
+        rig.set_variable("CONTAINER_OPTIONS", "--volume /srv/shop:/data");
+        rig.set_variable("CHECK_COMMAND", "ask shop");
         rig.take_calls();
-        rig.call("start").assert_success().assert_lacks("WARNING");
+        rig.run_script("start")
+            .assert_success()
+            .assert_lacks("WARNING");
         assert!(
             rig.take_calls()
                 .contains("docker create --name shop --volume /srv/shop:/data shop:1\n")
         );
-        rig.call("check-container").assert_success();
+        rig.run_script("check-container").assert_success();
         fs::write(rig.stub_state_dir().join("silent"), "").unwrap();
         for script in ["start", "check-container", "stop"] {
-            rig.call(script)
+            rig.run_script(script)
                 .assert_failure()
                 .assert_contains("docker is not responding");
         }
         fs::remove_file(rig.stub_state_dir().join("silent")).unwrap();
         fs::remove_file(rig.stub_state_dir().join("works")).unwrap();
-        rig.call("check-container")
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("'ask shop' failed");
         fs::write(rig.stub_state_dir().join("health"), "unhealthy\n").unwrap();
-        rig.call("check-container")
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("unhealthy");
         fs::remove_file(rig.stub_state_dir().join("health")).unwrap();
         rig.take_calls();
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         let calls = rig.take_calls();
         assert!(
             calls.contains("docker stop --time 30 shop\n")
                 && calls.contains("docker rm --force shop\n"),
             "{calls}"
         );
-        rig.call("check-container")
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("missing");
-        rig.set("CHECK_COMMAND", "");
+        rig.set_variable("CHECK_COMMAND", "");
         fs::write(
             rig.stub_state_dir().join("mounts"),
             "volume true /var/lib/docker/volumes/x/_data\n",
         )
         .unwrap();
         fs::write(rig.stub_state_dir().join("policy"), "always\n").unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("in a docker volume")
             .assert_contains("restart policy 'always'");
@@ -128,17 +130,17 @@ fn docker_container_lifecycle() {
         rig.force_stop().assert_success();
         assert!(rig.take_calls().contains("docker kill shop\n"));
         let data = create_owned_dir(rig.host, "data", "nobody");
-        rig.set_replicated(&[&data]);
+        rig.set_replicated_directories(&[&data]);
         let mut attacker = Attacker::set_up(rig.host, "nobody", "docker");
         attacker.plant_state_files();
-        attacker.plant(&format!("ln -s \"$ROOTS\" {}/sub", data.display()));
+        attacker.run_as_application_user(&format!("ln -s \"$ROOTS\" {}/sub", data.display()));
         fs::write(
             rig.stub_state_dir().join("mounts"),
             format!("bind true {}/sub\n", data.display()),
         )
         .unwrap();
         attacker.assert_attack_failed(
-            &rig.call("start")
+            &rig.run_script("start")
                 .assert_failure()
                 .assert_contains("is a link that leads out of")
                 .text,
@@ -152,23 +154,23 @@ fn docker_compose_project_lifecycle() {
         set_up_docker(&mut rig);
         let file = rig.host.dir.join("compose.yaml");
         fs::write(&file, "services: {}\n").unwrap();
-        rig.set("COMPOSE_FILE_OF_MODULE", path_arg(&file));
-        rig.call("check-container")
+        rig.set_variable("COMPOSE_FILE_OF_MODULE", path_arg(&file));
+        rig.run_script("check-container")
             .assert_failure()
             .assert_contains("has no containers");
-        rig.call("start").assert_success();
-        rig.call("check-container").assert_success();
+        rig.run_script("start").assert_success();
+        rig.run_script("check-container").assert_success();
         rig.take_calls();
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         let calls = rig.take_calls();
         assert!(
             calls.contains("stop --timeout 30") && calls.contains("down"),
             "{calls}"
         );
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         rig.force_stop().assert_success();
         assert!(rig.take_calls().contains("kill"));
         fs::write(
@@ -176,7 +178,7 @@ fn docker_compose_project_lifecycle() {
             format!("bind true {}\n", rig.host.dir.display()),
         )
         .unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("which controls commands that run as root");
     });
@@ -220,16 +222,16 @@ fn oracle_lifecycle() {
         fs::write(rig.stub_state_dir().join("mode"), "READ WRITE\n").unwrap();
         let oratab = rig.host.dir.join("oratab");
         fs::write(&oratab, format!("SHOP:{}:Y\n", home.display())).unwrap();
-        rig.set("ORACLE_SID", "SHOP");
-        rig.set("ORACLE_HOME", path_arg(&home));
-        rig.set("ORACLE_USER", "nobody");
-        rig.set("ORATAB", path_arg(&oratab));
-        rig.set_replicated(&[Path::new("/u01/oradata")]);
-        rig.call("check-sql")
+        rig.set_variable("ORACLE_SID", "SHOP");
+        rig.set_variable("ORACLE_HOME", path_arg(&home));
+        rig.set_variable("ORACLE_USER", "nobody");
+        rig.set_variable("ORATAB", path_arg(&oratab));
+        rig.set_replicated_directories(&[Path::new("/u01/oradata")]);
+        rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("ORA-01034");
         let result = rig
-            .call("start")
+            .run_script("start")
             .assert_success()
             .assert_contains("the database is open")
             .assert_contains("change the Y");
@@ -240,26 +242,26 @@ fn oracle_lifecycle() {
             .assert_contains("NOWAIT");
         assert!(!home.join("dbs/lkSHOP").exists());
         rig.assert_running("ora_pmon_SHOP");
-        rig.call("check-sql").assert_success();
-        rig.call("start")
+        rig.run_script("check-sql").assert_success();
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already open");
         fs::write(rig.stub_state_dir().join("mode"), "READ ONLY\n").unwrap();
-        rig.call("check-sql")
+        rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("not READ WRITE");
         fs::write(rig.stub_state_dir().join("hangs"), "").unwrap();
-        rig.set("CHECK_SECONDS", "1");
-        rig.call("check-sql")
+        rig.set_variable("CHECK_SECONDS", "1");
+        rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("did not respond within 1 s");
-        rig.set("CHECK_SECONDS", "20");
-        rig.call("stop").assert_success();
+        rig.set_variable("CHECK_SECONDS", "20");
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("ora_pmon_SHOP");
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         rig.force_stop()
             .assert_success()
             .assert_contains("aborting");
@@ -267,20 +269,20 @@ fn oracle_lifecycle() {
         let mut attacker = Attacker::set_up(rig.host, "nobody", "ora_pmon_SHOP");
         attacker.plant_state_files();
         attacker.assert_attack_failed(
-            &rig.call("start")
+            &rig.run_script("start")
                 .assert_success()
                 .assert_lacks("aborting it first")
                 .text,
         );
         attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
         // Regression test: another process of the same user with an instance's name was mistaken
         // for the instance and killed.
         let other = rig.host.dir.join("ora_smon_SHOP");
         fs::copy("/bin/sleep", &other).unwrap();
-        attacker.plant(&format!(
+        attacker.run_as_application_user(&format!(
             "setsid {} 600 < /dev/null > /dev/null 2>&1 &",
             path_arg(&other)
         ));
@@ -290,7 +292,7 @@ fn oracle_lifecycle() {
             .assert_contains("is not running");
         rig.assert_running("ora_smon_SHOP");
         fs::write(rig.stub_state_dir().join("broken"), "").unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("ORA-01157");
     });
@@ -322,21 +324,21 @@ fn sqlserver_lifecycle() {
         rig.install_stub("sqlcmd", SQLCMD);
         fs::create_dir_all(data.join("data")).unwrap();
         rig.write_stub(&server, "echo $$ > \"$STAND_IN/server\"\nexec sleep 600\n");
-        rig.set("MSSQL_SERVER", path_arg(&server));
-        rig.set("MSSQL_USER", "nobody");
-        rig.set("MSSQL_LOGIN", path_arg(&login));
-        rig.set("MSSQL_DATA", path_arg(&data));
-        rig.set_replicated(&[&data, Path::new("/var/opt/mssql")]);
-        rig.call("start")
+        rig.set_variable("MSSQL_SERVER", path_arg(&server));
+        rig.set_variable("MSSQL_USER", "nobody");
+        rig.set_variable("MSSQL_LOGIN", path_arg(&login));
+        rig.set_variable("MSSQL_DATA", path_arg(&data));
+        rig.set_replicated_directories(&[&data, Path::new("/var/opt/mssql")]);
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("cannot read")
             .assert_contains("PASSWORD=password");
         rig.force_stop().assert_success();
         fs::write(&login, "LOGIN=watcher\nPASSWORD=secret\n").unwrap();
-        rig.call("check-sql").assert_failure();
-        rig.set("PROGRESS", "0");
+        rig.run_script("check-sql").assert_failure();
+        rig.set_variable("PROGRESS", "0");
         let result = rig
-            .call("start")
+            .run_script("start")
             .assert_success()
             .assert_contains("SQL Server is not ready yet after")
             .assert_contains("shop RECOVERING");
@@ -344,12 +346,12 @@ fn sqlserver_lifecycle() {
             .assert_contains("SQL Server is ready")
             .assert_contains("/srv/far, which is not replicated");
         result.assert_contains("DANGEROUS SETTING delayed durability of shop = FORCED");
-        rig.call("check-sql").assert_success();
+        rig.run_script("check-sql").assert_success();
         assert!(
             !rig.take_calls().contains("secret"),
             "the password appeared on a command line"
         );
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "sqlservr");
         attacker.plant_state_files();
@@ -361,7 +363,7 @@ fn sqlserver_lifecycle() {
             ),
         )
         .unwrap();
-        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
+        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         attacker.assert_attack_failed(
             &rig.force_stop()
                 .assert_success()
@@ -396,24 +398,24 @@ fn k3s_lifecycle() {
         let data = rig.host.dir.join("k3s");
         fs::create_dir_all(data.join("server/db")).unwrap();
         fs::write(data.join("server/db/state.db-shm"), "").unwrap();
-        rig.set("K3S_DATA", path_arg(&data));
-        rig.set("K3S_NODE", "one");
-        rig.set_replicated(&[&data.join("server")]);
-        rig.call("check-api")
+        rig.set_variable("K3S_DATA", path_arg(&data));
+        rig.set_variable("K3S_NODE", "one");
+        rig.set_replicated_directories(&[&data.join("server")]);
+        rig.run_script("check-api")
             .assert_failure()
             .assert_contains("refused");
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("k3s is ready")
             .assert_lacks("WARNING");
         assert!(!data.join("server/db/state.db-shm").exists());
         assert!(rig.take_calls().contains("k3s kubectl uncordon one\n"));
-        rig.call("check-api").assert_success();
+        rig.run_script("check-api").assert_success();
         fs::write(rig.stub_state_dir().join("node"), "False").unwrap();
-        rig.call("check-api")
+        rig.run_script("check-api")
             .assert_failure()
             .assert_contains("node one is not Ready");
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
         let calls = rig.take_calls();
         let drained = calls.find("kubectl drain one").expect("drained");
@@ -426,7 +428,7 @@ fn k3s_lifecycle() {
         );
         fs::write(rig.stub_state_dir().join("node"), "True").unwrap();
         fs::create_dir_all(data.join("server/db/etcd")).unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("embedded etcd");
         rig.take_calls();
@@ -440,8 +442,8 @@ fn k3s_lifecycle() {
         let mut attacker = Attacker::set_up(rig.host, "nobody", "k3s");
         attacker.plant_state_files();
         fs::remove_dir_all(data.join("server/db/etcd")).unwrap();
-        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
-        attacker.assert_attack_failed(&rig.call("stop").assert_success().text);
+        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
+        attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
         rig.assert_not_running("sleep");
     });
 }
@@ -486,14 +488,14 @@ fn nfs_lifecycle() {
         values
             .iter()
             .chain(&options)
-            .for_each(|(name, value)| rig.set(&format!("NFS_{name}"), value));
+            .for_each(|(name, value)| rig.set_variable(&format!("NFS_{name}"), value));
         let state = rig.stub_state_dir();
-        rig.set("NFS_CONTROL", path_arg(&state));
-        rig.set_replicated(&[&share]);
-        rig.call("check-server")
+        rig.set_variable("NFS_CONTROL", path_arg(&state));
+        rig.set_replicated_directories(&[&share]);
+        rig.run_script("check-server")
             .assert_failure()
             .assert_contains("is not running");
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
             .assert_contains("the list of clients is in");
@@ -506,29 +508,29 @@ fn nfs_lifecycle() {
             "nfs-tried\n",
             "both nodes must present the same server name"
         );
-        rig.call("check-server").assert_success();
+        rig.run_script("check-server").assert_success();
         fs::write(state.join("etab"), "").unwrap();
-        rig.call("check-server")
+        rig.run_script("check-server")
             .assert_failure()
             .assert_contains("not exported any more");
         rig.assert_probe_finds(true);
-        rig.call("start")
+        rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("has stopped");
         rig.assert_probe_finds(false);
         rig.assert_not_running("sleep");
         rig.assert_not_running("tail");
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is not running");
         fs::write(state.join("threads"), "8").unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("another NFS server is running");
-        rig.call("stop").assert_success();
+        rig.run_script("stop").assert_success();
         assert_eq!(
             fs::read_to_string(state.join("threads")).unwrap(),
             "8",
@@ -536,7 +538,7 @@ fn nfs_lifecycle() {
         );
         fs::write(state.join("threads"), "0").unwrap();
         rig.host.run(["chmod", "777", path_arg(&clients)]);
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("users other than root can write");
         rig.assert_not_running("sleep");
@@ -568,16 +570,16 @@ fn libvirt_guest_lifecycle() {
         let xml = "<domain><os><nvram template='x'>/var/lib/libvirt/qemu/nvram/win.fd</nvram></os><driver cache='unsafe'/></domain>\n";
         fs::write(images.join("domain.xml"), xml).unwrap();
         rig.install_stub("virsh", VIRSH);
-        rig.set("IMAGES", path_arg(&images));
-        rig.set("KVM_GUEST", "win");
-        rig.set("KVM_XML", path_arg(&images.join("domain.xml")));
-        rig.set("KVM_AGENT", "yes");
+        rig.set_variable("IMAGES", path_arg(&images));
+        rig.set_variable("KVM_GUEST", "win");
+        rig.set_variable("KVM_XML", path_arg(&images.join("domain.xml")));
+        rig.set_variable("KVM_AGENT", "yes");
         fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
-        rig.set_replicated(&[&images]);
-        rig.call("check-guest")
+        rig.set_replicated_directories(&[&images]);
+        rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("guest win is");
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("has no <uuid>");
         fs::write(
@@ -586,7 +588,7 @@ fn libvirt_guest_lifecycle() {
         )
         .unwrap();
         let result = rig
-            .call("start")
+            .run_script("start")
             .assert_success()
             .assert_contains("is ready")
             .assert_contains("DANGEROUS SETTING cache of a disk of win = unsafe");
@@ -601,17 +603,17 @@ fn libvirt_guest_lifecycle() {
         ] {
             assert!(calls.contains(expected_call), "{expected_call}: {calls}");
         }
-        rig.call("check-guest").assert_success();
+        rig.run_script("check-guest").assert_success();
         fs::remove_file(rig.stub_state_dir().join("agent")).unwrap();
-        rig.call("check-guest")
+        rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("its agent did not respond");
         fs::write(rig.stub_state_dir().join("guest"), "paused\n").unwrap();
-        rig.call("check-guest")
+        rig.run_script("check-guest")
             .assert_failure()
             .assert_contains("guest win is paused");
         fs::write(rig.stub_state_dir().join("guest"), "running\n").unwrap();
-        rig.call("stop")
+        rig.run_script("stop")
             .assert_success()
             .assert_contains("is off now");
         assert!(
@@ -619,7 +621,7 @@ fn libvirt_guest_lifecycle() {
             "the shutdown request must be repeated"
         );
         fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         rig.force_stop().assert_success();
         assert!(rig.take_calls().contains("destroy win"));
     });
@@ -643,16 +645,16 @@ echo $! > "$STAND_IN/pids/$unit"
 #[test]
 fn command_runs_in_transient_unit_under_systemd() {
     run_with_stubs("module-systemd-run", "mirror", |mut rig| {
-        fake_systemd(&rig, &[]);
+        install_fake_systemd(&rig, &[]);
         rig.install_stub("systemd-run", SYSTEMD_RUN);
-        rig.set("APP_COMMAND", "sleep 600");
-        rig.call("start").assert_success();
+        rig.set_variable("APP_COMMAND", "sleep 600");
+        rig.run_script("start").assert_success();
         let calls = rig.take_calls();
         assert!(calls.contains("--unit=understudy-app-tried-application.service --uid=root --property=KillMode=mixed"), "{calls}");
-        rig.call("check-running").assert_success();
-        rig.call("stop").assert_success();
+        rig.run_script("check-running").assert_success();
+        rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         rig.force_stop().assert_success();
         rig.assert_not_running("sleep");
     });

@@ -6,9 +6,9 @@ use crate::rig::{Rig, path_arg};
 use std::fs;
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 
-fn nginx_config(host: &Host) -> String {
+fn render_nginx_config(host: &Host) -> String {
     let dir = host.dir.display();
     format!(
         "pid {dir}/nginx.pid;\n\
@@ -24,7 +24,7 @@ fn nginx_config(host: &Host) -> String {
     )
 }
 
-fn apache_config(host: &Host) -> String {
+fn render_apache_config(host: &Host) -> String {
     let dir = host.dir.display();
     let modules = ["mpm_event", "authz_core", "dir", "alias"];
     let modules: String = modules
@@ -54,26 +54,26 @@ fn test_web_module(
     process: &'static str,
     configuration: fn(&Host) -> String,
 ) {
-    scenario(&format!("module-{template}"), LIMIT, move |lab| {
-        let host = lab.host("a");
+    run_scenario(&format!("module-{template}"), LIMIT, move |lab| {
+        let host = lab.start_host("a");
         host.run(["chmod", "755", path_arg(&host.dir)]);
         let file = host.dir.join("server.conf");
         fs::write(&file, configuration(&host)).unwrap();
         let mut rig = Rig::new(&host, template);
-        rig.set("WEB_CONFIG", path_arg(&file));
-        rig.set("CHECK_URL", "http://127.0.0.1:8080/");
+        rig.set_variable("WEB_CONFIG", path_arg(&file));
+        rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/");
         run_lifecycle(&mut rig, process);
         let mut attacker = Attacker::set_up(rig.host, "www-data", process);
-        attacker.plant_as_other_user("ln -s \"$ROOTS\" /run/lock/apache2");
+        attacker.run_as_other_user("ln -s \"$ROOTS\" /run/lock/apache2");
         attacker.plant_state_files();
-        attacker.assert_attack_failed(&rig.call("start").assert_success().text);
+        attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         attacker.assert_attack_failed(
-            &rig.call("stop")
+            &rig.run_script("stop")
                 .assert_success()
                 .assert_contains("has stopped")
                 .text,
         );
-        rig.call("start").assert_success();
+        rig.run_script("start").assert_success();
         attacker.assert_attack_failed(
             &rig.force_stop()
                 .assert_success()
@@ -81,16 +81,16 @@ fn test_web_module(
                 .text,
         );
         drop(attacker);
-        rig.set("CHECK_SECONDS", "1");
-        rig.call("start").assert_success();
-        rig.signal("STOP", &rig.processes(process));
-        rig.call("check-http")
+        rig.set_variable("CHECK_SECONDS", "1");
+        rig.run_script("start").assert_success();
+        rig.send_signal("STOP", &rig.find_pids_by_name(process));
+        rig.run_script("check-http")
             .assert_failure()
             .assert_contains("timeout: 1 s");
         rig.force_stop().assert_success();
         rig.assert_not_running(process);
         fs::write(&file, "nonsense\n").unwrap();
-        rig.call("start")
+        rig.run_script("start")
             .assert_failure()
             .assert_contains("does not accept its configuration");
         rig.assert_not_running(process);
@@ -98,44 +98,44 @@ fn test_web_module(
 }
 
 fn run_lifecycle(rig: &mut Rig<'_>, process: &str) {
-    rig.call("check-http").assert_failure();
-    rig.call("start")
+    rig.run_script("check-http").assert_failure();
+    rig.run_script("start")
         .assert_success()
         .assert_contains("is ready");
-    rig.call("check-http").assert_success();
-    rig.call("start")
+    rig.run_script("check-http").assert_success();
+    rig.run_script("start")
         .assert_success()
         .assert_contains("already running");
-    rig.set("CHECK_URL", "http://127.0.0.1:8080/broken");
-    rig.call("check-http")
+    rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/broken");
+    rig.run_script("check-http")
         .assert_failure()
         .assert_contains("503");
-    rig.set("CHECK_URL", "http://127.0.0.1:8080/");
-    rig.call("stop").assert_success();
+    rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/");
+    rig.run_script("stop").assert_success();
     rig.assert_not_running(process);
-    rig.call("stop")
+    rig.run_script("stop")
         .assert_success()
         .assert_contains("is not running");
     // Workers outlive a killed master and keep its port open.
-    rig.call("start").assert_success();
-    let master = *rig.processes(process).iter().min().unwrap();
-    rig.signal("KILL", &[master]);
+    rig.run_script("start").assert_success();
+    let master = *rig.find_pids_by_name(process).iter().min().unwrap();
+    rig.send_signal("KILL", &[master]);
     wait_for(crate::WAIT_TIMEOUT, || {
-        (!rig.processes(process).contains(&master)).then_some(())
+        (!rig.find_pids_by_name(process).contains(&master)).then_some(())
     })
     .expect("the master exits");
-    rig.call("start").assert_success();
-    rig.call("check-http").assert_success();
+    rig.run_script("start").assert_success();
+    rig.run_script("check-http").assert_success();
     rig.force_stop().assert_success();
     rig.assert_not_running(process);
 }
 
 #[test]
 fn nginx_start_check_and_stop() {
-    test_web_module("nginx", "nginx", nginx_config);
+    test_web_module("nginx", "nginx", render_nginx_config);
 }
 
 #[test]
 fn apache_start_check_and_stop() {
-    test_web_module("apache", "apache2", apache_config);
+    test_web_module("apache", "apache2", render_apache_config);
 }

@@ -6,17 +6,17 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
 use tests::engine::EngineBuilder;
-use tests::lab::{Lab, scenario};
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::{Lab, run_scenario};
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::{PORT, Pair};
-use tests::rng::{Rng, seed};
+use tests::rng::{Rng, choose_and_print_seed};
 
 fn start_pair(lab: &std::sync::Arc<Lab>) -> Pair {
     let mut pair = Pair::prepare(lab);
-    pair.secondary = Some(pair.receive().spawn());
+    pair.secondary = Some(pair.receive_command().spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount()
+        pair.mount_command()
             .args(["--ack", "async", "--peer-timeout", "60s"])
             .spawn(),
     );
@@ -27,24 +27,24 @@ fn start_pair(lab: &std::sync::Arc<Lab>) -> Pair {
 
 #[test]
 fn unreplicated_flushed_write_becomes_conflict_copy() {
-    scenario("ack-async-kept", LIMIT, |lab| {
+    run_scenario("ack-async-kept", LIMIT, |lab| {
         let mut pair = start_pair(lab);
-        fs::write(pair.mounted().join("before"), "there").expect("write");
+        fs::write(pair.mount_path().join("before"), "there").expect("write");
         pair.sync();
         pair.b.block_incoming(pair.link.second.0);
-        let mut file = File::create(pair.mounted().join("late")).expect("create");
+        let mut file = File::create(pair.mount_path().join("late")).expect("create");
         file.write_all(b"flushed here").expect("write");
         file.sync_all()
             .expect("the flush does not wait for the secondary");
         drop(file);
         pair.primary.take().expect("the engine is running").kill();
         pair.secondary.take().expect("the engine is running").kill();
-        assert!(!pair.replica().join("late").exists());
+        assert!(!pair.replica_path().join("late").exists());
 
         // Fail over manually: the secondary becomes primary, and the old primary returns as
         // secondary.
         pair.b.unblock_incoming(pair.link.second.0);
-        let address = pair.link.first_socket(PORT).to_string();
+        let address = pair.link.first_host_socket_addr(PORT).to_string();
         let with_common_args = |builder: EngineBuilder| {
             builder
                 .args(["--name", "pair"])
@@ -56,7 +56,7 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
         )
         .spawn();
         new_primary.wait_ready();
-        fs::write(pair.replica().join("after"), "it went on").expect("write");
+        fs::write(pair.replica_path().join("after"), "it went on").expect("write");
         let new_secondary = with_common_args(
             EngineBuilder::with_wrapper(&pair.a, &[], "receive", &pair.dir_a)
                 .args(["--listen", &address]),
@@ -64,7 +64,9 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
         .spawn();
         new_secondary.wait_ready();
         new_secondary.wait_state("SECOND", "uptodate");
-        assert!(!pair.mounted().join("late").exists() && pair.mounted().join("after").exists());
+        assert!(
+            !pair.mount_path().join("late").exists() && pair.mount_path().join("after").exists()
+        );
         let conflict_copy = fs::read_dir(pair.dir_a.join(".understudy/kept"))
             .expect("the conflict copy directory exists")
             .flatten()
@@ -80,16 +82,17 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
 
 #[test]
 fn primary_failure_loses_only_latest_writes() {
-    scenario("ack-async-cut", LIMIT, |lab| {
-        let mut rng = Rng::new(seed("ack-async-cut"));
+    run_scenario("ack-async-cut", LIMIT, |lab| {
+        let mut rng = Rng::new(choose_and_print_seed("ack-async-cut"));
         for _ in 0..3 {
             let mut pair = start_pair(lab);
-            let workload = Workload::start(&pair.mounted(), THREADS, rng.next_u64(), true);
-            workload.wait_acknowledged(200 + rng.below(2000), WORK);
+            let workload = Workload::start(&pair.mount_path(), THREADS, rng.next_u64(), true);
+            workload.wait_acknowledged(200 + rng.random_below(2000), WORK);
             pair.a.power_off();
             let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
-            let result = check_final(&history, &read_all(&pair.replica(), THREADS));
+            let result =
+                check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS));
             assert!(result.violations.is_empty(), "{result:?}");
             eprintln!(
                 "{} registers lack their latest writes, out of {} operations",
@@ -97,7 +100,7 @@ fn primary_failure_loses_only_latest_writes() {
                 result.acknowledged
             );
             pair.secondary.take().expect("the engine is running").stop();
-            lab.clear();
+            lab.clear_scratch_dir();
         }
     });
 }
@@ -105,12 +108,18 @@ fn primary_failure_loses_only_latest_writes() {
 /// After a clean shutdown, the secondary has all acknowledged writes.
 #[test]
 fn clean_shutdown_loses_nothing() {
-    scenario("ack-async-leaves", LIMIT, |lab| {
+    run_scenario("ack-async-leaves", LIMIT, |lab| {
         let mut pair = start_pair(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-async-leaves"), true);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("ack-async-leaves"),
+            true,
+        );
         workload.wait_acknowledged(500, WORK);
         let history = workload.stop();
         pair.primary.take().expect("the engine is running").stop();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
     });
 }

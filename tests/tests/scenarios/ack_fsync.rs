@@ -6,25 +6,33 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
-use tests::lab::{Lab, scenario};
-use tests::ledger::{Workload, check_final, check_live, check_write_behind, read_all};
+use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::lab::{Lab, run_scenario};
+use tests::ledger::{
+    Workload, check_changing_tree, check_final_state, check_state_after_early_acks,
+    read_all_registers,
+};
 use tests::pair::Pair;
-use tests::rng::{Rng, seed};
+use tests::rng::{Rng, choose_and_print_seed};
 
 fn start_pair(lab: &Arc<Lab>, options: &[&str]) -> Pair {
     let mut pair = Pair::prepare(lab);
-    pair.secondary = Some(pair.receive().args(options).spawn());
+    pair.secondary = Some(pair.receive_command().args(options).spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().args(["--ack", "fsync"]).args(options).spawn());
+    pair.primary = Some(
+        pair.mount_command()
+            .args(["--ack", "fsync"])
+            .args(options)
+            .spawn(),
+    );
     pair.primary().wait_ready();
     pair.wait_in_sync();
     pair
 }
 
 /// Returns one of the primary's counters, from `status`.
-fn counter(pair: &Pair, name: &str) -> f64 {
-    let output = command(&pair.a)
+fn read_primary_counter(pair: &Pair, name: &str) -> f64 {
+    let output = understudy_command(&pair.a)
         .args(["status", "pair", "--json"])
         .output()
         .expect("run nsenter");
@@ -36,18 +44,19 @@ fn counter(pair: &Pair, name: &str) -> f64 {
 
 #[test]
 fn only_flush_waits_for_secondary() {
-    scenario("ack-fsync-waits", LIMIT, |lab| {
+    run_scenario("ack-fsync-waits", LIMIT, |lab| {
         let pair = start_pair(lab, &["--peer-timeout", "60s"]);
-        let mut file = File::create(pair.mounted().join("file")).expect("create");
+        let mut file = File::create(pair.mount_path().join("file")).expect("create");
         pair.secondary().freeze();
         file.write_all(b"on its way").expect("write");
         assert!(
-            counter(&pair, "on_way_operations") >= 1.0 && counter(&pair, "on_way_bytes") >= 10.0
+            read_primary_counter(&pair, "on_way_operations") >= 1.0
+                && read_primary_counter(&pair, "on_way_bytes") >= 10.0
         );
-        let written = counter(&pair, "sequence");
+        let written = read_primary_counter(&pair, "sequence");
         let flush = std::thread::spawn(move || file.sync_all());
         wait_for(DEFAULT_TIMEOUT, || {
-            (counter(&pair, "sequence") > written).then_some(())
+            (read_primary_counter(&pair, "sequence") > written).then_some(())
         })
         .expect("the flush is sent");
         assert!(
@@ -56,7 +65,7 @@ fn only_flush_waits_for_secondary() {
         );
         pair.secondary().thaw();
         flush.join().expect("no panic").expect("fsync");
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -64,14 +73,19 @@ fn only_flush_waits_for_secondary() {
 /// loss in a crash.
 #[test]
 fn writers_block_when_lag_exceeds_limit() {
-    scenario("ack-fsync-ahead", LIMIT, |lab| {
+    run_scenario("ack-fsync-ahead", LIMIT, |lab| {
         let pair = start_pair(lab, &["--peer-timeout", "60s"]);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-fsync-ahead"), false);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("ack-fsync-ahead"),
+            false,
+        );
         workload.wait_acknowledged(200, WORK);
         pair.secondary().freeze();
         let wait_age = |age: f64| {
             wait_for(DEFAULT_TIMEOUT, || {
-                (counter(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
+                (read_primary_counter(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
             })
             .expect("the replication lag grows")
         };
@@ -87,50 +101,56 @@ fn writers_block_when_lag_exceeds_limit() {
         workload.wait_acknowledged(acknowledged + 200, WORK);
         let history = workload.stop();
         pair.sync();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
-        pair.finish();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn reader_on_secondary_sees_consistent_prefix() {
-    scenario("ack-fsync-live", LIMIT, |lab| {
+    run_scenario("ack-fsync-live", LIMIT, |lab| {
         let pair = start_pair(lab, &[]);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("ack-fsync-live"), true);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("ack-fsync-live"),
+            true,
+        );
         for round in 1..=60 {
             workload.wait_acknowledged(round * 60, WORK);
-            let observed = read_all(&pair.replica(), THREADS);
-            check_live(&workload.history(), &observed).assert_clean();
+            let observed = read_all_registers(&pair.replica_path(), THREADS);
+            check_changing_tree(&workload.history(), &observed).assert_no_problems();
         }
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn primary_failure_loses_only_unflushed_suffix() {
-    scenario("ack-fsync-cut", LIMIT, |lab| {
-        let mut rng = Rng::new(seed("ack-fsync-cut"));
+    run_scenario("ack-fsync-cut", LIMIT, |lab| {
+        let mut rng = Rng::new(choose_and_print_seed("ack-fsync-cut"));
         let mut missing = 0;
         for round in 0..5 {
             let mut pair = start_pair(lab, &[]);
-            let workload = Workload::start(&pair.mounted(), THREADS, rng.next_u64(), true);
-            workload.wait_acknowledged(200 + rng.below(2000), WORK);
+            let workload = Workload::start(&pair.mount_path(), THREADS, rng.next_u64(), true);
+            workload.wait_acknowledged(200 + rng.random_below(2000), WORK);
             // Sleep for a random time, so that the failure hits operations in flight.
-            std::thread::sleep(Duration::from_micros(rng.below(3000)));
+            std::thread::sleep(Duration::from_micros(rng.random_below(3000)));
             pair.a.power_off();
             let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
-            let observed = read_all(&pair.replica(), THREADS);
-            let result = check_write_behind(&history, &observed);
-            result.assert_clean();
-            missing += check_final(&history, &observed).lost.len();
+            let observed = read_all_registers(&pair.replica_path(), THREADS);
+            let result = check_state_after_early_acks(&history, &observed);
+            result.assert_no_problems();
+            missing += check_final_state(&history, &observed).lost.len();
             pair.secondary.take().expect("the engine is running").stop();
             eprintln!(
                 "round {round}: all {} required operations are present",
                 result.acknowledged
             );
-            lab.clear();
+            lab.clear_scratch_dir();
         }
         eprintln!("{missing} registers lacked their latest writes");
     });
@@ -139,21 +159,22 @@ fn primary_failure_loses_only_unflushed_suffix() {
 /// After a clean shutdown, the secondary has all acknowledged writes, whether flushed or not.
 #[test]
 fn clean_shutdown_loses_nothing() {
-    scenario("ack-fsync-leaves", LIMIT, |lab| {
+    run_scenario("ack-fsync-leaves", LIMIT, |lab| {
         for round in 0..3 {
             let mut pair = start_pair(lab, &[]);
             let workload = Workload::start(
-                &pair.mounted(),
+                &pair.mount_path(),
                 THREADS,
-                seed("ack-fsync-leaves") + round,
+                choose_and_print_seed("ack-fsync-leaves") + round,
                 false,
             );
             workload.wait_acknowledged(500, WORK);
             let history = workload.stop();
             pair.primary.take().expect("the engine is running").stop();
-            check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
+            check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+                .assert_no_problems();
             pair.secondary.take().expect("the engine is running").stop();
-            lab.clear();
+            lab.clear_scratch_dir();
         }
     });
 }
@@ -162,20 +183,20 @@ fn clean_shutdown_loses_nothing() {
 /// shut down cleanly.
 #[test]
 fn shutdown_outdates_unresponsive_secondary() {
-    scenario("ack-fsync-lacks", LIMIT, |lab| {
+    run_scenario("ack-fsync-lacks", LIMIT, |lab| {
         let mut pair = start_pair(lab, &[]);
         pair.secondary().freeze();
-        let mark = pair.primary().mark();
-        std::fs::write(pair.mounted().join("file"), "on its way").expect("write");
+        let mark = pair.primary().event_count();
+        std::fs::write(pair.mount_path().join("file"), "on its way").expect("write");
         let mut primary = pair.primary.take().expect("the engine is running");
         primary.stop();
         // The last output lines may be read after the engine has exited.
-        primary.wait_since(mark, "ALONE", DEFAULT_TIMEOUT, |event| {
+        primary.wait_for_event_since(mark, "ALONE", DEFAULT_TIMEOUT, |event| {
             event.is_state("ALONE")
         });
         pair.secondary().thaw();
-        pair.primary = Some(pair.mount().args(["--ack", "fsync"]).spawn());
+        pair.primary = Some(pair.mount_command().args(["--ack", "fsync"]).spawn());
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

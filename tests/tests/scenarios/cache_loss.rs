@@ -4,54 +4,60 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, understudy_command, wait_for};
 use tests::fault_injection::loop_disk::LoopDisk;
-use tests::files::pattern;
+use tests::files::patterned_bytes;
 use tests::hosts::Host;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
-use tests::survivors::conflict_copies;
+use tests::survivors::list_conflict_copies;
 
 const CRASH_AT: &str = "UNDERSTUDY_TEST_FAIL";
 const CONTENT: &str = "acknowledged";
 
 /// Returns a pair that is in sync and has a file that neither node has flushed. `hook` is an
 /// environment variable for the primary's engine.
-fn with_unflushed_file(lab: &Arc<Lab>, ack: &str, hook: Option<(&str, &str)>) -> (Pair, LoopDisk) {
-    let (a, b) = (lab.host("a"), lab.host("b"));
+fn start_pair_with_unflushed_file(
+    lab: &Arc<Lab>,
+    ack: &str,
+    hook: Option<(&str, &str)>,
+) -> (Pair, LoopDisk) {
+    let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
     let (dir_a, dir_b) = (disk.mount_point().join("data"), b.dir.join("data"));
     let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
-    pair.secondary = Some(pair.receive().spawn());
+    pair.secondary = Some(pair.receive_command().spawn());
     pair.secondary().wait_ready();
-    let mount = pair.mount().args(["--ack", ack]);
+    let mount = pair.mount_command().args(["--ack", ack]);
     let (variable, value) = hook.unwrap_or((CRASH_AT, ""));
     pair.primary = Some(mount.env(variable, value).spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
-    fs::write(pair.mounted().join("unflushed"), CONTENT).expect("write a file");
-    let is_replicated = || fs::read(pair.replica().join("unflushed")).ok()?.pop();
+    fs::write(pair.mount_path().join("unflushed"), CONTENT).expect("write a file");
+    let is_replicated = || fs::read(pair.replica_path().join("unflushed")).ok()?.pop();
     wait_for(DEFAULT_TIMEOUT, is_replicated).expect("the secondary receives the file");
     (pair, disk)
 }
 
-fn remount(pair: &Pair, disk: &LoopDisk) {
+fn remount_primary_disk(pair: &Pair, disk: &LoopDisk) {
     let unmount = [Path::new("umount"), Path::new("--lazy"), disk.mount_point()];
     pair.a.run(unmount);
     disk.mount(&pair.a);
 }
 
-/// The engine is killed, so nothing can have recorded the failure.
+/// The primary's engine is killed, so nothing can have recorded the loss of its unflushed writes.
 #[test]
 fn a_remounted_primary_does_not_overwrite_the_secondary() {
-    scenario("cache-loss", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", None);
+    run_scenario("cache-loss", LIMIT, |lab| {
+        let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
-        remount(&pair, &disk);
-        pair.mount().spawn().assert_refuses(&["only here"]);
-        let content = fs::read_to_string(pair.replica().join("unflushed"));
+        remount_primary_disk(&pair, &disk);
+        pair.mount_command()
+            .spawn()
+            .assert_refuses_to_start(&["only here"]);
+        let content = fs::read_to_string(pair.replica_path().join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
     });
 }
@@ -59,14 +65,17 @@ fn a_remounted_primary_does_not_overwrite_the_secondary() {
 /// The primary has the newer generation, but the secondary has the only durable copy of the file.
 #[test]
 fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
-    scenario("cache-loss-degraded", LIMIT, |lab| {
-        let (mut pair, disk) =
-            with_unflushed_file(lab, "memory", Some((CRASH_AT, "alone-after-identity:1")));
+    run_scenario("cache-loss-degraded", LIMIT, |lab| {
+        let (mut pair, disk) = start_pair_with_unflushed_file(
+            lab,
+            "memory",
+            Some((CRASH_AT, "alone-after-identity:1")),
+        );
         pair.secondary.take().expect("the secondary runs").stop();
         let mut primary = pair.primary.take().expect("the primary runs");
         primary.wait_exit(DEFAULT_TIMEOUT);
         disk.shut_down(&pair.a);
-        remount(&pair, &disk);
+        remount_primary_disk(&pair, &disk);
         pair.start();
         assert_unflushed_file_is_preserved(&pair);
     });
@@ -75,14 +84,14 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
 /// An inconsistent secondary makes no conflict copy, so the resync must wait for the flush.
 #[test]
 fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
-    scenario("cache-loss-slow-flush", LIMIT, |lab| {
+    run_scenario("cache-loss-slow-flush", LIMIT, |lab| {
         let delay = ("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY", "4s");
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", Some(delay));
-        let mark = pair.primary().mark();
+        let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", Some(delay));
+        let mark = pair.primary().event_count();
         pair.secondary.take().expect("the secondary runs").kill();
         pair.wait_alone_since(mark);
-        pair.secondary = Some(pair.receive().spawn());
-        pair.secondary().wait_since(
+        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary().wait_for_event_since(
             0,
             "the resync",
             DEFAULT_TIMEOUT,
@@ -90,27 +99,34 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
         );
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
-        remount(&pair, &disk);
-        let content = fs::read_to_string(pair.a.view(&pair.dir_a).join("unflushed"));
+        remount_primary_disk(&pair, &disk);
+        let content = fs::read_to_string(pair.a.external_path(&pair.dir_a).join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
     });
 }
 
 fn assert_unflushed_file_is_preserved(pair: &Pair) {
-    let copy = conflict_copies(&pair.dir_b).pop().expect("a conflict copy");
+    let copy = list_conflict_copies(&pair.dir_b)
+        .pop()
+        .expect("a conflict copy");
     let content = fs::read_to_string(copy.join("unflushed"));
     assert_eq!(content.expect("read the file"), CONTENT);
 }
 
-/// No acknowledgement promised the file, but the secondary has its only copy.
+/// With `async`, the file was never guaranteed to survive, but the secondary has its only copy and
+/// must preserve it.
 #[test]
 fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
-    scenario("cache-loss-async", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "async", None);
+    run_scenario("cache-loss-async", LIMIT, |lab| {
+        let (mut pair, disk) = start_pair_with_unflushed_file(lab, "async", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
-        remount(&pair, &disk);
-        pair.primary = Some(pair.mount().args(["--ack", "async", "--alone"]).spawn());
+        remount_primary_disk(&pair, &disk);
+        pair.primary = Some(
+            pair.mount_command()
+                .args(["--ack", "async", "--alone"])
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_unflushed_file_is_preserved(&pair);
@@ -120,16 +136,18 @@ fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
 /// Both nodes crash, and only the secondary's kernel had written the file back.
 #[test]
 fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
-    scenario("cache-loss-both", LIMIT, |lab| {
-        let (mut pair, disk) = with_unflushed_file(lab, "memory", None);
+    run_scenario("cache-loss-both", LIMIT, |lab| {
+        let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", None);
         disk.shut_down(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         pair.secondary.take().expect("the secondary runs").kill();
-        remount(&pair, &disk);
-        let rebooted = pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", "next");
+        remount_primary_disk(&pair, &disk);
+        let rebooted = pair
+            .receive_command()
+            .env("UNDERSTUDY_TEST_BOOT_ID", "next");
         pair.secondary = Some(rebooted.spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_unflushed_file_is_preserved(&pair);
@@ -145,37 +163,39 @@ const CREATE_THIN_DISK: &str = "
 /// Makes writes to unused blocks fail. The rejected pages stay in the cache and look clean.
 const FILL_POOL: &str = "fstrim -m 1M disk; dd if=/dev/zero of=pool/filler bs=4k 2> /dev/null || :";
 
-fn shell(host: &Host, script: &str) {
+fn run_shell_script(host: &Host, script: &str) {
     host.run(["sh", "-ec", &format!("cd {}; {script}", host.dir.display())]);
 }
 
 /// A resync must not make the primary forget that its disk lacks pages that are in its cache.
 #[test]
 fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
-    scenario("cache-loss-primary", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        shell(&a, CREATE_THIN_DISK);
+    run_scenario("cache-loss-primary", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        run_shell_script(&a, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("disk/data"), b.dir.join("data"));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with(&["--ack", "memory"]);
-        let content = pattern(4 << 20);
-        fs::write(pair.mounted().join("file"), "").expect("create the file");
+        let content = patterned_bytes(4 << 20);
+        fs::write(pair.mount_path().join("file"), "").expect("create the file");
         pair.sync();
-        shell(&pair.a, FILL_POOL);
-        fs::write(pair.mounted().join("file"), &content).expect("write the file");
-        let sync = command(&pair.a).args(["sync", "pair"]).output();
+        run_shell_script(&pair.a, FILL_POOL);
+        fs::write(pair.mount_path().join("file"), &content).expect("write the file");
+        let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
         assert!(!sync.expect("run sync").status.success());
-        shell(&pair.a, "rm pool/filler");
+        run_shell_script(&pair.a, "rm pool/filler");
 
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         pair.secondary.take().expect("the secondary runs").stop();
         pair.wait_alone_since(mark);
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         pair.primary.take().expect("the primary runs").stop();
-        pair.mount().spawn().assert_refuses(&["only here"]);
-        let replica = fs::read(pair.replica().join("file")).expect("read the file");
+        pair.mount_command()
+            .spawn()
+            .assert_refuses_to_start(&["only here"]);
+        let replica = fs::read(pair.replica_path().join("file")).expect("read the file");
         assert!(replica == content, "the secondary's copy differs");
     });
 }
@@ -183,24 +203,24 @@ fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
 /// The secondary's thin-provisioned storage runs out of space.
 #[test]
 fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
-    scenario("cache-loss-secondary", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        shell(&b, CREATE_THIN_DISK);
+    run_scenario("cache-loss-secondary", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        run_shell_script(&b, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("disk/data"));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start_with(&["--ack", "memory"]);
-        let content = pattern(4 << 20);
-        fs::write(pair.mounted().join("file"), "").expect("create the file");
+        let content = patterned_bytes(4 << 20);
+        fs::write(pair.mount_path().join("file"), "").expect("create the file");
         pair.sync();
-        let mark = pair.primary().mark();
-        shell(&pair.b, FILL_POOL);
-        fs::write(pair.mounted().join("file"), &content).expect("write the file");
-        let _ = command(&pair.a).args(["sync", "pair"]).output();
+        let mark = pair.primary().event_count();
+        run_shell_script(&pair.b, FILL_POOL);
+        fs::write(pair.mount_path().join("file"), &content).expect("write the file");
+        let _ = understudy_command(&pair.a).args(["sync", "pair"]).output();
         pair.wait_alone_since(mark);
-        shell(&pair.b, "rm pool/filler");
+        run_shell_script(&pair.b, "rm pool/filler");
         pair.wait_in_sync();
         pair.sync();
-        shell(
+        run_shell_script(
             &pair.b,
             "dd if=disk/data/file of=on-disk iflag=direct bs=1M",
         );

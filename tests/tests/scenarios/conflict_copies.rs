@@ -3,62 +3,63 @@
 use crate::LIMIT;
 use std::fs;
 use std::path::Path;
-use tests::engine::{DEFAULT_TIMEOUT, command};
-use tests::lab::scenario;
+use tests::engine::{DEFAULT_TIMEOUT, understudy_command};
+use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::survivors::{Versions, conflict_copies, write_files};
+use tests::survivors::{Versions, list_conflict_copies, write_labelled_files};
 
-/// Prepares a first start in which both nodes have data, and returns the secondary's.
+/// Prepares a first start in which both nodes have data, and returns the secondary's original file
+/// versions.
 fn prepare_first_start(pair: &Pair) -> Versions {
-    write_files(&pair.dir_a, "primary", &["shared"]);
-    write_files(&pair.dir_b, "secondary", &["shared", "dir/one", "dir/two"]);
-    Versions::read(&pair.dir_b)
+    write_labelled_files(&pair.dir_a, "primary", &["shared"]);
+    write_labelled_files(&pair.dir_b, "secondary", &["shared", "dir/one", "dir/two"]);
+    Versions::read_from_tree(&pair.dir_b)
 }
 
 fn complete_first_start(pair: &mut Pair) {
-    pair.secondary = Some(pair.receive().args(["--discard-local"]).spawn());
+    pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().spawn());
+    pair.primary = Some(pair.mount_command().spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
 }
 
-fn id_of(tree: &Path) -> String {
+fn conflict_copy_id(tree: &Path) -> String {
     let id = tree.parent().and_then(Path::file_name).expect("an ID");
     id.to_string_lossy().into_owned()
 }
 
 #[test]
-fn a_pending_move_cannot_be_removed() {
-    scenario("copies-pending", LIMIT, |lab| {
+fn conflict_copy_with_unfinished_move_cannot_be_removed() {
+    run_scenario("copies-pending", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         let local = prepare_first_start(&pair);
-        let receive = pair.receive().args(["--discard-local"]);
+        let receive = pair.receive_command().args(["--discard-local"]);
         let mut secondary = receive
             .env("UNDERSTUDY_TEST_STEP", "move-name:1:crash")
             .spawn();
         secondary.wait_ready();
-        let mut primary = pair.mount().spawn();
+        let mut primary = pair.mount_command().spawn();
         secondary.wait_exit(DEFAULT_TIMEOUT);
         primary.kill();
 
-        let mut secondary = pair.receive().spawn();
+        let mut secondary = pair.receive_command().spawn();
         secondary.wait_ready();
-        let id = id_of(&conflict_copies(&pair.dir_b)[0]);
-        let removal = command(&pair.b)
+        let id = conflict_copy_id(&list_conflict_copies(&pair.dir_b)[0]);
+        let removal = understudy_command(&pair.b)
             .args(["kept", "pair", "remove", &id])
             .output();
         assert_eq!(removal.expect("run nsenter").status.code(), Some(3));
         secondary.stop();
         pair.start();
-        local.assert_preserved(&pair.replica());
-        pair.finish();
+        local.assert_preserved(&pair.replica_path());
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn release_refuses_when_conflict_copies_cannot_be_listed() {
-    scenario("copies-unlisted", LIMIT, |lab| {
+    run_scenario("copies-unlisted", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         let local = prepare_first_start(&pair);
         complete_first_start(&mut pair);
@@ -66,7 +67,10 @@ fn release_refuses_when_conflict_copies_cannot_be_listed() {
         pair.secondary.take().expect("the secondary runs").stop();
         fs::write(pair.dir_b.join(".understudy/kept/notes.txt"), "x").expect("write");
         let release = |args: &[&str]| {
-            let output = command(&pair.b).arg("release").args(args).output();
+            let output = understudy_command(&pair.b)
+                .arg("release")
+                .args(args)
+                .output();
             output.expect("run nsenter").status.success()
         };
         assert!(!release(&[]));

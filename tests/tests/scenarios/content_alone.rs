@@ -6,13 +6,13 @@ use serde_json::Value;
 use std::fs::File;
 use std::io::Write;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
-use tests::lab::scenario;
+use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// Returns the number of directories that a resync would compare, according to the primary.
-fn dirty_directories(pair: &Pair) -> Option<u64> {
-    let output = command(&pair.a)
+fn count_dirty_directories(pair: &Pair) -> Option<u64> {
+    let output = understudy_command(&pair.a)
         .args(["resync", "pair", "--estimate", "--json"])
         .output()
         .expect("run nsenter");
@@ -21,18 +21,18 @@ fn dirty_directories(pair: &Pair) -> Option<u64> {
 
 #[test]
 fn resync_of_content_only_changes_completes() {
-    scenario("content-alone", LIMIT, |lab| {
+    run_scenario("content-alone", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount()
+            pair.mount_command()
                 .env("UNDERSTUDY_TEST_CHECKPOINT", "100ms")
                 .spawn(),
         );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let path = pair.mounted().join("slot");
+        let path = pair.mount_path().join("slot");
         std::fs::write(&path, "before").expect("write");
         // Dirty regions are cleared only by checkpoints that follow some replicated activity.
         let cleared = wait_for(DEFAULT_TIMEOUT, || {
@@ -42,12 +42,12 @@ fn resync_of_content_only_changes_completes() {
                 .and_then(|mut file| file.write_all(b"BEFORE"));
             file.expect("write");
             std::thread::sleep(Duration::from_millis(50));
-            (dirty_directories(&pair) == Some(0)).then_some(())
+            (count_dirty_directories(&pair) == Some(0)).then_some(())
         });
         assert!(
             cleared.is_some(),
             "the directory is still dirty: {:?}",
-            dirty_directories(&pair)
+            count_dirty_directories(&pair)
         );
         for round in 0..2 {
             pair.lose_secondary();
@@ -58,6 +58,6 @@ fn resync_of_content_only_changes_completes() {
             file.expect("write");
             pair.restart_secondary();
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,19 +4,19 @@
 use crate::LIMIT;
 use std::fs::{self, File};
 use std::io::Write;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn primary_degrades_on_full_disk() {
-    scenario("lonely-and-full", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let dir_a = a.small_disk("disk", "ext4", 96).join("data");
+    run_scenario("lonely-and-full", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let dir_a = a.create_small_disk("disk", "ext4", 96).join("data");
         let dir_b = b.dir.join("data");
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        fs::write(pair.mounted().join("slot"), "before").expect("write");
-        let mut big = File::create(pair.mounted().join("big")).expect("create");
+        fs::write(pair.mount_path().join("slot"), "before").expect("write");
+        let mut big = File::create(pair.mount_path().join("big")).expect("create");
         while big.write_all(&[7; 65536]).is_ok() {}
         while big.write_all(&[7; 512]).is_ok() {}
         drop(big);
@@ -25,11 +25,11 @@ fn primary_degrades_on_full_disk() {
             // Overwriting needs no free space.
             fs::File::options()
                 .write(true)
-                .open(pair.mounted().join("slot"))
+                .open(pair.mount_path().join("slot"))
                 .and_then(|mut f| f.write_all(b"behind"))
                 .expect("write");
             pair.restart_secondary();
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

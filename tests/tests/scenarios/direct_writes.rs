@@ -5,14 +5,14 @@
 use crate::LIMIT;
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn direct_writes_leave_no_stale_cached_pages() {
-    scenario("direct-writes", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let file = pair.mounted().join("file");
+    run_scenario("direct-writes", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let file = pair.mount_path().join("file");
         fs::write(&file, vec![0; 4 << 20]).expect("write");
         for round in 1..=8 {
             let finished = AtomicBool::new(false);
@@ -52,7 +52,7 @@ fn direct_writes_leave_no_stale_cached_pages() {
             });
             let (on_mount, on_replica) = (
                 fs::read(&file).expect("read"),
-                fs::read(pair.replica().join("file")).expect("read"),
+                fs::read(pair.replica_path().join("file")).expect("read"),
             );
             let stale_pages = on_mount
                 .chunks(4096)
@@ -61,6 +61,6 @@ fn direct_writes_leave_no_stale_cached_pages() {
                 .count();
             assert_eq!(stale_pages, 0, "stale pages after round {round}");
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,12 +4,12 @@
 use crate::LIMIT;
 use std::process::{Child, Stdio};
 use tests::engine::wait_for;
-use tests::hosts::only_child;
-use tests::lab::scenario;
+use tests::hosts::find_only_child_pid;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// Starts a process on host `a` that has a file in the directory open for writing.
-fn spawn_holder(pair: &Pair) -> Child {
+fn spawn_process_with_open_file(pair: &Pair) -> Child {
     let script = format!(
         "exec 3>>{}; exec sleep 1000",
         pair.dir_a.join("open").display()
@@ -21,17 +21,19 @@ fn spawn_holder(pair: &Pair) -> Child {
         .stdin(Stdio::null())
         .spawn()
         .expect("run bash");
-    wait_for(LIMIT, || pair.mounted().join("open").exists().then_some(()))
-        .expect("the file appears");
+    wait_for(LIMIT, || {
+        pair.mount_path().join("open").exists().then_some(())
+    })
+    .expect("the file appears");
     holder
 }
 
 #[test]
 fn mount_refuses_directory_in_use() {
-    scenario("in-use", LIMIT, |lab| {
+    run_scenario("in-use", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let mut holder = spawn_holder(&pair);
-        let pid = only_child(holder.id()).expect("nsenter forks");
+        let mut holder = spawn_process_with_open_file(&pair);
+        let pid = find_only_child_pid(holder.id()).expect("nsenter forks");
         let inner =
             std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the holder is running");
         let inner = inner
@@ -40,26 +42,28 @@ fn mount_refuses_directory_in_use() {
             .expect("NSpid")
             .to_owned();
         let inner = inner.split_whitespace().last().expect("a number");
-        let receive = pair.receive().spawn();
+        let receive = pair.receive_command().spawn();
         receive.wait_ready();
-        pair.mount().spawn().assert_refuses(&["use", inner]);
+        pair.mount_command()
+            .spawn()
+            .assert_refuses_to_start(&["use", inner]);
 
-        tests::hosts::kill(pid, rustix::process::Signal::KILL);
+        tests::hosts::send_signal(pid, rustix::process::Signal::KILL);
         let _ = holder.wait();
         pair.secondary = Some(receive);
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn directory_in_use_is_reported_at_shutdown() {
-    scenario("in-use-at-end", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let mut holder = spawn_holder(&pair);
-        tests::hosts::kill(pair.primary().pid(), rustix::process::Signal::TERM);
+    run_scenario("in-use-at-end", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let mut holder = spawn_process_with_open_file(&pair);
+        tests::hosts::send_signal(pair.primary().pid(), rustix::process::Signal::TERM);
         let reported = wait_for(tests::engine::DEFAULT_TIMEOUT, || {
             let output = format!(
                 "{:?} {}",

@@ -8,16 +8,16 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Barrier;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn directory_attributes_are_never_stale_after_change() {
-    scenario("directory-times", LIMIT, |lab| {
+    run_scenario("directory-times", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         // Early acknowledgement makes it more likely that a change overtakes the stat reply.
         pair.start_with(&["--ack", "fsync"]);
-        let dir = pair.mounted().join("dir");
+        let dir = pair.mount_path().join("dir");
         fs::create_dir(&dir).expect("create");
         // Check the link count. It is cached together with the time, but differs after every
         // change.
@@ -53,6 +53,6 @@ fn directory_attributes_are_never_stale_after_change() {
             0,
             "changes after which the directory's attributes were stale"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -7,20 +7,20 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
 use tests::engine::{DEFAULT_TIMEOUT, wait_for};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn full_primary_disk_returns_enospc_and_stays_in_sync() {
-    scenario("disk-full-primary", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let dir_a = a.small_disk("disk", "ext4", 96).join("data");
+    run_scenario("disk-full-primary", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let dir_a = a.create_small_disk("disk", "ext4", 96).join("data");
         let dir_b = b.dir.join("data");
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
 
-        let mut big = File::create(pair.mounted().join("big")).expect("create");
+        let mut big = File::create(pair.mount_path().join("big")).expect("create");
         let error = loop {
             if let Err(error) = big.write_all(&[7; 65536]) {
                 break error;
@@ -28,21 +28,21 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
         };
         assert_eq!(error.kind(), ErrorKind::StorageFull);
         let small = (0..100_000)
-            .map(|n| fs::write(pair.mounted().join(format!("small{n}")), vec![1; 8192]));
+            .map(|n| fs::write(pair.mount_path().join(format!("small{n}")), vec![1; 8192]));
         let error = small.take_while(|result| result.is_ok()).count();
         assert!(error < 100_000, "a full disk accepted 100,000 files");
         drop(big);
         pair.assert_equal();
 
-        fs::remove_file(pair.mounted().join("big")).expect("remove a file to free space");
-        fs::write(pair.mounted().join("after"), vec![3; 1 << 20])
+        fs::remove_file(pair.mount_path().join("big")).expect("remove a file to free space");
+        fs::write(pair.mount_path().join("after"), vec![3; 1 << 20])
             .expect("write after freeing space");
         let events = pair.primary().events_since(mark);
         assert!(
             !events.iter().any(|events| events.is_state("ALONE")),
             "an error on the primary disconnected the secondary: {events:?}"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -51,16 +51,17 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
 #[test]
 fn failed_calls_leave_mount_and_both_copies_equal() {
     for (kind, megabytes) in [("ext4", 64), ("xfs", 320)] {
-        scenario(&format!("disk-full-partial-{kind}"), LIMIT, move |lab| {
-            let (a, b) = (lab.host("a"), lab.host("b"));
+        run_scenario(&format!("disk-full-partial-{kind}"), LIMIT, move |lab| {
+            let (a, b) = (lab.start_host("a"), lab.start_host("b"));
             let (dir_a, dir_b) = (
-                a.small_disk("disk", kind, megabytes).join("data"),
+                a.create_small_disk("disk", kind, megabytes).join("data"),
                 b.dir.join("data"),
             );
             let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
             pair.start();
-            let mark = pair.primary().mark();
-            let create = |name: &str| File::create_new(pair.mounted().join(name)).expect("create");
+            let mark = pair.primary().event_count();
+            let create =
+                |name: &str| File::create_new(pair.mount_path().join(name)).expect("create");
             let (zeroed, sparse, filler) = (create("zeroed"), create("sparse"), create("filler"));
             zeroed.write_all_at(&[7; 300_000], 0).expect("write");
             zeroed.sync_all().expect("fsync");
@@ -81,17 +82,17 @@ fn failed_calls_leave_mount_and_both_copies_equal() {
             // The pages of a failed write are dropped just after the call returns.
             let read = |dir: &std::path::Path| fs::read(dir.join("sparse")).expect("read");
             wait_for(DEFAULT_TIMEOUT, || {
-                (read(&pair.mounted()) == read(&pair.replica())).then_some(())
+                (read(&pair.mount_path()) == read(&pair.replica_path())).then_some(())
             })
             .expect("the mount returns data that was not stored");
             drop((zeroed, sparse, filler));
-            fs::remove_file(pair.mounted().join("filler")).expect("remove");
+            fs::remove_file(pair.mount_path().join("filler")).expect("remove");
             let events = pair.primary().events_since(mark);
             assert!(
                 !events.iter().any(|event| event.is_state("ALONE")),
                 "{events:?}"
             );
-            pair.finish();
+            pair.stop_and_compare();
         });
     }
 }

@@ -6,17 +6,18 @@ use crate::LIMIT;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use std::fs;
 use std::time::Duration;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn exchanged_directories_keep_equal_times() {
-    scenario("exchange", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "xfs", 320).join("data"));
+    run_scenario("exchange", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let [dir_a, dir_b] =
+            [&a, &b].map(|host| host.create_small_disk("disk", "xfs", 320).join("data"));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        let root = pair.mounted();
+        let root = pair.mount_path();
         for name in ["one/inner", "two/inner"] {
             fs::create_dir_all(root.join(name)).expect("create");
         }
@@ -36,6 +37,6 @@ fn exchanged_directories_keep_equal_times() {
                 .expect("exchange");
             }
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -5,33 +5,33 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// Saves a file as editors and databases do, by writing a temporary file and renaming it over the
 /// old one.
-fn save(root: &Path, text: &str) {
+fn save_via_rename(root: &Path, text: &str) {
     fs::write(root.join("x.tmp"), text).expect("write the temporary file");
     fs::rename(root.join("x.tmp"), root.join("x")).expect("rename over the old file");
 }
 
 #[test]
 fn rename_from_excluded_name_is_replicated_before_reply() {
-    scenario("excluded-names", LIMIT, |lab| {
+    run_scenario("excluded-names", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount()
+            pair.mount_command()
                 .args(["--exclude", "/**/*.tmp", "--exclude", "/cache/**"])
                 .spawn(),
         );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let (root, replica) = (pair.mounted(), pair.replica());
+        let (root, replica) = (pair.mount_path(), pair.replica_path());
         for n in 0..100 {
             let text = format!("saved {n}");
-            save(&root, &text);
+            save_via_rename(&root, &text);
             assert_eq!(
                 fs::read_to_string(replica.join("x")).expect("read the replica"),
                 text
@@ -44,7 +44,7 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
                 let mut n = 0;
                 while !finished.load(SeqCst) {
                     n += 1;
-                    save(&root, &format!("saved meanwhile {n}"));
+                    save_via_rename(&root, &format!("saved meanwhile {n}"));
                 }
                 n
             });
@@ -60,7 +60,7 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
         // Renaming a whole directory triggers a resync, which transfers its files.
         fs::create_dir_all(root.join("cache/deep")).expect("mkdir");
         fs::write(root.join("cache/deep/file"), "content").expect("write");
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         fs::rename(root.join("cache"), root.join("data")).expect("rename");
         pair.wait_alone_since(mark);
         pair.wait_in_sync();
@@ -68,6 +68,6 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
             fs::read_to_string(replica.join("data/deep/file")).expect("the file was replicated"),
             "content"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::Stdio;
 use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder};
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::{PORT, Pair};
 
 const FILES: usize = 1000;
@@ -98,9 +98,9 @@ fn assert_handles_resolve(when: &str, host: &Host, dir: &Path, handles: &str, ex
 
 #[test]
 fn handles_survive_eviction_restart_and_failover() {
-    scenario("handles", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let path_of = |name: &str| pair.mounted().join(name);
+    run_scenario("handles", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let path_of = |name: &str| pair.mount_path().join(name);
         let mut expected = Expected::new();
         for dir in ["one", "two", "one/deep", "one/deep/deeper"] {
             fs::create_dir(path_of(dir)).expect("create a directory");
@@ -135,26 +135,26 @@ fn handles_survive_eviction_restart_and_failover() {
 
         assert_handles_resolve("without caches", &pair.a, &pair.dir_a, &handles, &expected);
         pair.primary.take().expect("the engine is running").stop();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_handles_resolve("after a restart", &pair.a, &pair.dir_a, &handles, &expected);
 
         // Create a file after the last checkpoint, then kill the primary and promote the other
         // node.
-        fs::write(pair.mounted().join("young"), "young").expect("write");
+        fs::write(pair.mount_path().join("young"), "young").expect("write");
         expected.insert("young".into(), "young".into());
         let handles = handles + &run_handle_script(&pair.a, "take", &pair.dir_a, "young\n");
-        let mark = pair.secondary().mark();
+        let mark = pair.secondary().event_count();
         pair.primary.take().expect("the engine is running").kill();
         // Wait until the secondary has detected the loss. If it were stopped earlier, it would
         // assume that the primary continues without it.
         pair.secondary()
-            .wait_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+            .wait_for_event_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
         pair.secondary.take().expect("the engine is running").stop();
-        let address_a = pair.link.first_socket(PORT).to_string();
+        let address_a = pair.link.first_host_socket_addr(PORT).to_string();
         let start = |host: &Host, verb: &str, dir: &Path, address_option: &str| {
             EngineBuilder::new(host, verb, dir)
                 .args([address_option, &address_a, "--name", "pair", "--key"])
@@ -191,21 +191,21 @@ fn handles_survive_eviction_restart_and_failover() {
 /// could have written to the wrong file.
 #[test]
 fn pre_crash_handle_never_resolves_to_another_file() {
-    scenario("handles-crash", LIMIT, |lab| {
+    run_scenario("handles-crash", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let mount = |pair: &Pair| pair.mount().args(["--alone"]).spawn();
+        let mount = |pair: &Pair| pair.mount_command().args(["--alone"]).spawn();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
         let names: String = (0..100).map(|n| format!("old{n}\n")).collect();
         names
             .lines()
-            .for_each(|name| fs::write(pair.mounted().join(name), name).expect("write"));
+            .for_each(|name| fs::write(pair.mount_path().join(name), name).expect("write"));
         let handles = run_handle_script(&pair.a, "take", &pair.dir_a, &names);
         pair.primary.take().expect("the engine is running").kill();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
         (0..200).for_each(|n| {
-            fs::write(pair.mounted().join(format!("new{n}")), "another").expect("write")
+            fs::write(pair.mount_path().join(format!("new{n}")), "another").expect("write")
         });
         fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
         let found = run_handle_script(&pair.a, "open", &pair.dir_a, &handles);

@@ -4,26 +4,35 @@
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;
-use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
 use tests::files::create_varied_tree;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 /// Regression test: an operation was always in flight when the checkpoint started, so the tree
 /// stayed dirty for further checkpoints.
 #[test]
 fn first_checkpoint_clears_initial_sync_regions() {
-    scenario("first-checkpoint", LIMIT, |lab| {
+    run_scenario("first-checkpoint", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         create_varied_tree(&pair.dir_a.join("tree"));
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
         // Disable periodic checkpoints, leaving only the one that runs when the pair gets in sync.
-        pair.primary = Some(pair.mount().env("UNDERSTUDY_TEST_CHECKPOINT", "1h").spawn());
+        pair.primary = Some(
+            pair.mount_command()
+                .env("UNDERSTUDY_TEST_CHECKPOINT", "1h")
+                .spawn(),
+        );
         pair.primary().wait_ready();
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("first-checkpoint"), false);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("first-checkpoint"),
+            false,
+        );
         pair.wait_in_sync();
         let cleared = wait_for(DEFAULT_TIMEOUT, || (!is_fully_dirty(&pair)).then_some(()));
         assert!(
@@ -32,13 +41,13 @@ fn first_checkpoint_clears_initial_sync_regions() {
             pair.primary().stderr()
         );
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Returns true if a resync would compare all files.
 fn is_fully_dirty(pair: &Pair) -> bool {
-    let output = command(&pair.a)
+    let output = understudy_command(&pair.a)
         .args(["resync", "pair", "--estimate", "--json"])
         .output()
         .expect("run nsenter");

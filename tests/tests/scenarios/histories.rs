@@ -4,8 +4,8 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use tests::disk::configured_fs_type;
-use tests::history::{Faults, History, history_count, seeds, time_limit};
-use tests::lab::{Lab, scenario};
+use tests::history::{Faults, History, consecutive_seeds, history_count, time_limit_for_histories};
+use tests::lab::{Lab, run_scenario};
 
 const ROUNDS: u64 = 4;
 
@@ -14,21 +14,21 @@ fn run_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Faults, rounds:
     for _ in 0..rounds {
         history.run_round();
     }
-    history.finish(|_| {});
-    lab.clear();
+    history.stop_and_compare_replicas(|_| {});
+    lab.clear_scratch_dir();
 }
 
 fn run_histories(name: &'static str, default_count: u64, faults: Faults) {
     let count = history_count(default_count);
-    scenario(name, time_limit(count), move |lab| {
-        for seed in seeds(name, count) {
+    run_scenario(name, time_limit_for_histories(count), move |lab| {
+        for seed in consecutive_seeds(name, count) {
             run_history(lab, seed, &configured_fs_type(), faults, ROUNDS);
         }
     });
 }
 
 #[test]
-fn histories_with_kills_and_cuts() {
+fn histories_with_kills_and_link_cuts() {
     run_histories(
         "histories-kills",
         2,
@@ -66,10 +66,10 @@ fn histories_with_resyncs_killed_at_fail_points() {
 
 #[test]
 fn histories_on_other_file_systems() {
-    scenario("histories-kinds", time_limit(2), |lab| {
+    run_scenario("histories-kinds", time_limit_for_histories(2), |lab| {
         for (fs_type, seed) in ["xfs", "btrfs"]
             .into_iter()
-            .zip(seeds("histories-kinds", 2))
+            .zip(consecutive_seeds("histories-kinds", 2))
         {
             run_history(
                 lab,
@@ -90,12 +90,12 @@ fn histories_on_other_file_systems() {
 #[test]
 #[should_panic(expected = "content at byte")]
 fn history_check_detects_one_changed_byte() {
-    scenario("histories-control", time_limit(1), |lab| {
-        let seed = seeds("histories-control", 1)
+    run_scenario("histories-control", time_limit_for_histories(1), |lab| {
+        let seed = consecutive_seeds("histories-control", 1)
             .next()
             .expect("one seed was requested");
         let history = History::begin(lab, seed, &configured_fs_type(), Faults::default());
-        history.finish(|root| {
+        history.stop_and_compare_replicas(|root| {
             let path = root.join("durable/victim");
             let victim = [path, root.join("calm1/big")]
                 .into_iter()

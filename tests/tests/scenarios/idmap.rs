@@ -2,7 +2,7 @@
 //! UID 100000 outside, and 0 on both disks.
 
 use crate::LIMIT;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// A Perl script that creates an idmapped mount of `$ARGV[0]` at `/mnt`. Debian 12's mount(8)
@@ -39,7 +39,7 @@ const ON_DISK: &str = "open 33:0 777\n\
 /// user could write to a set-UID program and keep the bit.
 #[test]
 fn owners_are_mapped_without_privilege_escalation() {
-    scenario("idmap", LIMIT, |lab| {
+    run_scenario("idmap", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.start_with(&["--idmap"]);
         let mounted = pair.a.try_run([
@@ -73,6 +73,6 @@ fn owners_are_mapped_without_privilege_escalation() {
                 .trim_end(),
             ON_DISK
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,14 +4,14 @@
 use crate::{LIMIT, THREADS, WORK};
 use std::fs;
 use tests::files::create_varied_tree;
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn initial_copy_completes_under_load() {
-    scenario("initial-copy", LIMIT, |lab| {
+    run_scenario("initial-copy", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         create_varied_tree(&pair.dir_a.join("tree"));
         for n in 0..3000 {
@@ -21,26 +21,32 @@ fn initial_copy_completes_under_load() {
             )
             .expect("write");
         }
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("initial-copy"), false);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("initial-copy"),
+            false,
+        );
         pair.wait_in_sync();
         workload.wait_acknowledged(200, WORK);
         let history = workload.stop();
         pair.sync();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
         assert!(
-            !pair.mounted().join(".understudy").exists(),
+            !pair.mount_path().join(".understudy").exists(),
             "the metadata directory is visible in the mount"
         );
         assert!(
-            !fs::read_dir(pair.mounted())
+            !fs::read_dir(pair.mount_path())
                 .expect("list")
                 .flatten()
                 .any(|e| e.file_name() == ".understudy")
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -2,22 +2,28 @@
 //! secondary, and the stale mount is removed at the next start.
 
 use crate::{LIMIT, THREADS, WORK};
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn killed_primary_loses_no_acknowledged_writes() {
-    scenario("kill9-primary", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("kill9-primary"), false);
+    run_scenario("kill9-primary", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("kill9-primary"),
+            false,
+        );
         workload.wait_acknowledged(1000, WORK);
         pair.primary.take().expect("running").kill();
         let history = workload.stop_after_crash();
         pair.secondary().wait_state("WAIT", "uptodate");
-        let result = check_final(&history, &read_all(&pair.replica(), THREADS));
-        result.assert_clean();
+        let result =
+            check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS));
+        result.assert_no_problems();
         assert!(result.acknowledged >= 1000);
 
         // Attributes may come from the kernel's cache, but `statfs` always reaches the engine.
@@ -30,10 +36,11 @@ fn killed_primary_loses_no_acknowledged_writes() {
             !stale.status.success(),
             "a killed engine must leave a dead mount behind"
         );
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        check_final(&history, &read_all(&pair.mounted(), THREADS)).assert_clean();
-        pair.finish();
+        check_final_state(&history, &read_all_registers(&pair.mount_path(), THREADS))
+            .assert_no_problems();
+        pair.stop_and_compare();
     });
 }

@@ -2,16 +2,21 @@
 //! when the engine returns.
 
 use crate::{LIMIT, THREADS, WORK};
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn killed_secondary_is_resynced_on_return() {
-    scenario("kill9-secondary", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("kill9-secondary"), true);
+    run_scenario("kill9-secondary", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("kill9-secondary"),
+            true,
+        );
         workload.wait_acknowledged(500, WORK);
         pair.lose_secondary();
         workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
@@ -19,7 +24,8 @@ fn killed_secondary_is_resynced_on_return() {
         workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
         let history = workload.stop();
         pair.sync();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
-        pair.finish();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
+        pair.stop_and_compare();
     });
 }

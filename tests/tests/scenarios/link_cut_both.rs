@@ -2,21 +2,26 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use tests::engine::DEFAULT_TIMEOUT;
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
-fn cut_and_restore(name: &'static str, cut: fn(&Pair), restore: fn(&Pair)) {
-    scenario(name, LIMIT, move |lab| {
-        let pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed(name), false);
+fn assert_recovery_after_link_cut(name: &'static str, cut: fn(&Pair), restore: fn(&Pair)) {
+    run_scenario(name, LIMIT, move |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed(name),
+            false,
+        );
         workload.wait_acknowledged(500, WORK);
-        let (mark_a, mark_b) = (pair.primary().mark(), pair.secondary().mark());
+        let (mark_a, mark_b) = (pair.primary().event_count(), pair.secondary().event_count());
         cut(&pair);
         pair.wait_alone_since(mark_a);
         pair.secondary()
-            .wait_since(mark_b, "WAIT", DEFAULT_TIMEOUT, |event| {
+            .wait_for_event_since(mark_b, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
         workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
@@ -24,8 +29,9 @@ fn cut_and_restore(name: &'static str, cut: fn(&Pair), restore: fn(&Pair)) {
         pair.wait_in_sync();
         let history = workload.stop();
         pair.sync();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
-        pair.finish();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
+        pair.stop_and_compare();
     });
 }
 
@@ -39,14 +45,14 @@ fn pair_recovers_from_packet_loss_in_both_directions() {
         pair.a.unblock_incoming(pair.link.first.0);
         pair.b.unblock_incoming(pair.link.second.0);
     };
-    cut_and_restore("link-cut-both", cut, restore);
+    assert_recovery_after_link_cut("link-cut-both", cut, restore);
 }
 
 #[test]
 fn pair_recovers_from_interface_down() {
-    cut_and_restore(
+    assert_recovery_after_link_cut(
         "link-down",
-        |p| p.a.set_link(p.link.first.0, false),
-        |p| p.a.set_link(p.link.first.0, true),
+        |p| p.a.set_link_up(p.link.first.0, false),
+        |p| p.a.set_link_up(p.link.first.0, true),
     );
 }

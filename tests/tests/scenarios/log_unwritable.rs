@@ -6,24 +6,33 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use std::process::Stdio;
-use tests::engine::{closed_pipe, full_disk};
-use tests::lab::scenario;
+use tests::engine::{closed_pipe_output, full_disk_output};
+use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
-fn assert_application_continues(name: &'static str, make_stderr: fn() -> Stdio) {
-    scenario(name, LIMIT, move |lab| {
+fn assert_writes_continue_with_unwritable_log(name: &'static str, make_stderr: fn() -> Stdio) {
+    run_scenario(name, LIMIT, move |lab| {
         let mut pair = Pair::prepare(lab);
         let start_secondary = |pair: &mut Pair| {
-            pair.secondary = Some(pair.receive().redirect_stderr(make_stderr()).spawn());
+            pair.secondary = Some(
+                pair.receive_command()
+                    .redirect_stderr(make_stderr())
+                    .spawn(),
+            );
             pair.secondary().wait_ready();
         };
         start_secondary(&mut pair);
-        pair.primary = Some(pair.mount().redirect_stderr(make_stderr()).spawn());
+        pair.primary = Some(pair.mount_command().redirect_stderr(make_stderr()).spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let workload = Workload::start(&pair.mounted(), THREADS, seed(name), true);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed(name),
+            true,
+        );
         workload.wait_acknowledged(300, WORK);
         pair.lose_secondary();
         workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
@@ -31,16 +40,16 @@ fn assert_application_continues(name: &'static str, make_stderr: fn() -> Stdio) 
         pair.wait_in_sync();
         workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn primary_degrades_with_log_on_full_disk() {
-    assert_application_continues("log-full", full_disk);
+    assert_writes_continue_with_unwritable_log("log-full", full_disk_output);
 }
 
 #[test]
 fn primary_degrades_with_log_in_closed_pipe() {
-    assert_application_continues("log-closed", closed_pipe);
+    assert_writes_continue_with_unwritable_log("log-closed", closed_pipe_output);
 }

@@ -4,8 +4,8 @@ use crate::LIMIT;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use tests::files::pattern;
-use tests::lab::scenario;
+use tests::files::patterned_bytes;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// The memory limit, including the page cache. The target for an engine under load is below 200 MB
@@ -42,7 +42,7 @@ impl Drop for MemoryCgroup {
 
 #[test]
 fn pair_stays_in_sync_under_memory_limit() {
-    scenario("low-memory", LIMIT, |lab| {
+    run_scenario("low-memory", LIMIT, |lab| {
         let group = MemoryCgroup::new();
         let mut pair = Pair::prepare(lab);
         pair.wrapper = match &group {
@@ -62,9 +62,9 @@ fn pair_stays_in_sync_under_memory_limit() {
             }
         );
         pair.start();
-        let mark = pair.primary().mark();
-        let mut file = File::create(pair.mounted().join("big")).expect("create");
-        let block = pattern(1 << 20);
+        let mark = pair.primary().event_count();
+        let mut file = File::create(pair.mount_path().join("big")).expect("create");
+        let block = patterned_bytes(1 << 20);
         for _ in 0..BYTES_WRITTEN >> 20 {
             file.write_all(&block).expect("write");
         }
@@ -75,7 +75,7 @@ fn pair_stays_in_sync_under_memory_limit() {
             "the pair fell out of sync"
         );
         drop(file);
-        pair.finish();
+        pair.stop_and_compare();
         drop(group);
     });
 }

@@ -3,18 +3,18 @@
 use crate::LIMIT;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 const FILES: usize = 700;
 
 #[test]
 fn open_files_may_exceed_engine_descriptor_limit() {
-    scenario("many-open", LIMIT, |lab| {
+    run_scenario("many-open", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.wrapper = vec!["prlimit".into(), "--nofile=256:256".into()];
         pair.start();
-        let path = |n: usize| pair.mounted().join(format!("file{n}"));
+        let path = |n: usize| pair.mount_path().join(format!("file{n}"));
         let open = |n| {
             File::options()
                 .read(true)
@@ -40,6 +40,6 @@ fn open_files_may_exceed_engine_descriptor_limit() {
             assert_eq!(read_back, text.as_bytes(), "file {n}");
         }
         drop(files);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -8,11 +8,11 @@ use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
-use tests::lab::{Lab, hand, scenario};
-use tests::model::{Op, Side, assert_equivalent, generate};
+use tests::lab::{Lab, helper_binary, run_scenario};
+use tests::model::{Op, Side, assert_equivalent, generate_ops};
 use tests::pair::Pair;
-use tests::rng::{Rng, seed};
-use tests::tree::{Ignore, differences};
+use tests::rng::{Rng, choose_and_print_seed};
+use tests::tree::{Ignore, list_tree_differences};
 
 const LIMIT: Duration = Duration::from_secs(300);
 /// The number of operations in one run.
@@ -21,7 +21,7 @@ const RUNS: u32 = 6;
 
 /// Creates two directories of the same name, one plain and one in the mount, and starts an actor
 /// process for each user in both.
-fn start_sides(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
+fn start_reference_and_mount_actors(pair: &Pair, plain: &Path, helper: &Path, n: u32) -> [Side; 2] {
     let name = format!("run{n}");
     let create_dir_in = |parent: &Path| {
         let dir = parent.join(&name);
@@ -29,18 +29,18 @@ fn start_sides(pair: &Pair, plain: &Path, hand: &Path, n: u32) -> [Side; 2] {
         fs::set_permissions(&dir, PermissionsExt::from_mode(0o777)).expect("chmod");
     };
     create_dir_in(plain);
-    create_dir_in(&pair.mounted());
+    create_dir_in(&pair.mount_path());
     let on_plain = |program: &Path| Command::new(program);
     let on_mount = |program: &Path| pair.a.command(program);
     [
-        Side::start(&on_plain, hand, &plain.join(&name)),
-        Side::start(&on_mount, hand, &pair.dir_a.join(&name)),
+        Side::start(&on_plain, helper, &plain.join(&name)),
+        Side::start(&on_mount, helper, &pair.dir_a.join(&name)),
     ]
 }
 
-fn copy_hand_binary(lab: &Lab) -> PathBuf {
+fn copy_helper_binary(lab: &Lab) -> PathBuf {
     let copy = lab.dir.join("hand");
-    fs::copy(hand(), &copy).expect("copy the hand binary");
+    fs::copy(helper_binary(), &copy).expect("copy the hand binary");
     copy
 }
 
@@ -54,7 +54,7 @@ enum SpaceMode {
 }
 
 impl SpaceMode {
-    fn restrict(self, op: Op) -> Op {
+    fn replace_unsupported_op(self, op: Op) -> Op {
         let punch = (FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE).bits();
         match (self, op) {
             (SpaceMode::Holes, Op::Allocate { slot, mode, .. }) if mode != punch => {
@@ -67,31 +67,31 @@ impl SpaceMode {
 }
 
 #[test]
-fn random_operations_match_plain_directory() {
-    compare_with_plain_directory("model", SpaceMode::Holes);
+fn random_operations_match_unreplicated_directory() {
+    compare_with_unreplicated_directory("model", SpaceMode::Holes);
 }
 
 #[test]
-fn random_operations_with_preallocation_match_plain_directory() {
-    compare_with_plain_directory("model-allocated", SpaceMode::Allocated);
+fn random_operations_with_preallocation_match_unreplicated_directory() {
+    compare_with_unreplicated_directory("model-allocated", SpaceMode::Allocated);
 }
 
-fn compare_with_plain_directory(name: &'static str, space: SpaceMode) {
-    scenario(name, LIMIT, move |lab| {
-        let pair = Pair::in_sync(lab);
-        let hand = copy_hand_binary(lab);
+fn compare_with_unreplicated_directory(name: &'static str, space: SpaceMode) {
+    run_scenario(name, LIMIT, move |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let helper = copy_helper_binary(lab);
         let plain = lab.dir.join("plain");
         fs::create_dir(&plain).expect("create");
-        let mut rng = Rng::new(seed(name));
+        let mut rng = Rng::new(choose_and_print_seed(name));
         let mut n = 0;
         for _ in 0..RUNS {
-            let ops: Vec<_> = generate(&mut rng, OPERATIONS)
+            let ops: Vec<_> = generate_ops(&mut rng, OPERATIONS)
                 .into_iter()
-                .map(|(user, op)| (user, space.restrict(op)))
+                .map(|(user, op)| (user, space.replace_unsupported_op(op)))
                 .collect();
             assert_equivalent(&ops, || {
                 n += 1;
-                start_sides(&pair, &plain, &hand, n)
+                start_reference_and_mount_actors(&pair, &plain, &helper, n)
             });
         }
         let holes = Ignore {
@@ -105,7 +105,7 @@ fn compare_with_plain_directory(name: &'static str, space: SpaceMode) {
             mtime: true,
             ..holes
         };
-        let found: Vec<_> = differences(&plain, &pair.mounted(), &ignore)
+        let found: Vec<_> = list_tree_differences(&plain, &pair.mount_path(), &ignore)
             .into_iter()
             .filter(|line| !line.starts_with(".:"))
             .collect();
@@ -114,24 +114,24 @@ fn compare_with_plain_directory(name: &'static str, space: SpaceMode) {
             "plain directory and mount differ:\n{}",
             found.join("\n")
         );
-        pair.finish_ignoring(&holes);
+        pair.stop_and_compare_ignoring(&holes);
     });
 }
 
-/// A mode that FUSE does not forward fails as on a file system without that mode, and changes
-/// nothing.
+/// An `fallocate` mode that FUSE does not forward fails as on a file system without that mode, and
+/// changes nothing.
 #[test]
 fn unsupported_fallocate_modes_change_nothing() {
-    scenario("fallocate", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let file = fs::File::create(pair.mounted().join("file")).expect("create");
+    run_scenario("fallocate", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let file = fs::File::create(pair.mount_path().join("file")).expect("create");
         file.set_len(1 << 20).expect("set the file size");
         for flags in [FallocateFlags::COLLAPSE_RANGE, FallocateFlags::INSERT_RANGE] {
             assert_eq!(fallocate(&file, flags, 4096, 4096), Err(Errno::OPNOTSUPP));
         }
         assert_eq!(file.metadata().expect("stat").len(), 1 << 20);
         drop(file);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -139,10 +139,10 @@ fn unsupported_fallocate_modes_change_nothing() {
 /// on the primary, and must not reach the secondary.
 #[test]
 fn refused_writes_to_immutable_files_are_not_replicated() {
-    scenario("locked-files", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("locked-files", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         for flag in [IFlags::IMMUTABLE, IFlags::APPEND] {
-            let file = fs::File::create(pair.mounted().join(format!("file-{}", flag.bits())))
+            let file = fs::File::create(pair.mount_path().join(format!("file-{}", flag.bits())))
                 .expect("create");
             file.write_all_at(b"content", 0).expect("write");
             let before = ioctl_getflags(&file).expect("flags");
@@ -155,6 +155,6 @@ fn refused_writes_to_immutable_files_are_not_replicated() {
             ioctl_setflags(&file, before).expect("unlock");
             file.write_all_at(b"other", 0).expect("write again");
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

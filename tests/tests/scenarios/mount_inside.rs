@@ -3,12 +3,12 @@
 
 use crate::LIMIT;
 use std::path::Path;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn nested_mount_is_refused() {
-    scenario("mount-inside", LIMIT, |lab| {
+    run_scenario("mount-inside", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         let inside = pair.dir_a.join("inside");
         std::fs::create_dir(&inside).expect("create");
@@ -19,6 +19,8 @@ fn nested_mount_is_refused() {
             Path::new("x"),
             &inside,
         ]);
-        pair.mount().spawn().assert_refuses(&["inside"]);
+        pair.mount_command()
+            .spawn()
+            .assert_refuses_to_start(&["inside"]);
     });
 }

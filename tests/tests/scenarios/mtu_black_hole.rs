@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
 use tests::engine::{DEFAULT_TIMEOUT, Engine, OutputEvent, wait_for};
-use tests::files::pattern;
-use tests::lab::scenario;
+use tests::files::patterned_bytes;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// Matches the packets that a switch with a small MTU would drop.
@@ -38,7 +38,7 @@ impl Writers {
             let (stop, completed) = (stop.clone(), completed.clone());
             let file = File::create(root.join(format!("large{number}"))).expect("create");
             std::thread::spawn(move || {
-                let data = pattern(WRITE_SIZE);
+                let data = patterned_bytes(WRITE_SIZE);
                 while !stop.load(SeqCst) {
                     let turn = completed[number].load(SeqCst);
                     // Overwrite in place, which loads the connection but hardly the disk.
@@ -82,7 +82,7 @@ impl Writers {
 
 fn assert_reports_mtu_problem(engine: &Engine, mark: usize) {
     let is_match = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("smaller MTU"));
-    engine.wait_since(
+    engine.wait_for_event_since(
         mark,
         "a report of the MTU problem",
         DEFAULT_TIMEOUT,
@@ -92,11 +92,11 @@ fn assert_reports_mtu_problem(engine: &Engine, mark: usize) {
 
 #[test]
 fn mtu_black_hole_degrades_primary() {
-    scenario("narrow-path", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let writers = Writers::start(&pair.mounted());
+    run_scenario("narrow-path", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let writers = Writers::start(&pair.mount_path());
         writers.assert_progress();
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         pair.b.drop_incoming(pair.link.second.0, LARGE_PACKETS);
         assert_reports_mtu_problem(pair.primary(), mark);
         writers.assert_progress();
@@ -104,37 +104,37 @@ fn mtu_black_hole_degrades_primary() {
         pair.wait_in_sync();
         writers.assert_progress();
         writers.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Large packets are dropped in both directions, which affects both data and query responses.
 #[test]
 fn mtu_black_hole_during_resync_does_not_block_writes() {
-    scenario("narrow-resync", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("old"), pattern(48 << 20)).expect("write");
+    run_scenario("narrow-resync", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("old"), patterned_bytes(48 << 20)).expect("write");
         pair.lose_secondary();
         File::options()
             .write(true)
-            .open(pair.mounted().join("old"))
+            .open(pair.mount_path().join("old"))
             .expect("open")
             .write_all_at(b"changed", 9 << 20)
             .expect("write");
-        let writers = Writers::start(&pair.mounted());
+        let writers = Writers::start(&pair.mount_path());
         writers.assert_progress();
         for (host, end) in [(&pair.a, pair.link.first), (&pair.b, pair.link.second)] {
             host.drop_incoming(end.0, LARGE_PACKETS);
         }
-        let mark = pair.primary().mark();
-        pair.secondary = Some(pair.receive().spawn());
+        let mark = pair.primary().event_count();
+        pair.secondary = Some(pair.receive_command().spawn());
         assert_reports_mtu_problem(pair.primary(), mark);
         writers.assert_progress();
         pair.a.unblock_incoming(pair.link.first.0);
         pair.b.unblock_incoming(pair.link.second.0);
         writers.stop();
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -142,9 +142,9 @@ fn mtu_black_hole_during_resync_does_not_block_writes() {
 /// arriving.
 #[test]
 fn secondary_disconnect_does_not_block_large_writes() {
-    scenario("hang-up", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let writers = Writers::start(&pair.mounted());
+    run_scenario("hang-up", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let writers = Writers::start(&pair.mount_path());
         writers.assert_progress();
         pair.a
             .drop_incoming(pair.link.first.0, "tcp flags & rst == rst");
@@ -153,7 +153,7 @@ fn secondary_disconnect_does_not_block_large_writes() {
         pair.a.unblock_incoming(pair.link.first.0);
         writers.stop();
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -161,21 +161,25 @@ fn secondary_disconnect_does_not_block_large_writes() {
 /// reading. Writers were blocked in the kernel for half a minute.
 #[test]
 fn stalled_secondary_disk_during_resync_does_not_block_writes() {
-    scenario("still-disk-resync", LIMIT, |lab| {
+    run_scenario("still-disk-resync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        fs::write(pair.a.view(&pair.dir_a).join("old"), pattern(48 << 20)).expect("write");
+        fs::write(
+            pair.a.external_path(&pair.dir_a).join("old"),
+            patterned_bytes(48 << 20),
+        )
+        .expect("write");
         pair.secondary = Some(
-            pair.receive()
+            pair.receive_command()
                 .env("UNDERSTUDY_TEST_HANG", "resync-applied:30")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
-        let mark = pair.primary().mark();
-        let writers = Writers::start(&pair.mounted());
+        let mark = pair.primary().event_count();
+        let writers = Writers::start(&pair.mount_path());
         let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("applied nothing"));
-        pair.primary().wait_since(
+        pair.primary().wait_for_event_since(
             mark,
             "a report of the stalled disk",
             DEFAULT_TIMEOUT,

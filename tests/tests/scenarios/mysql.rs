@@ -7,8 +7,8 @@ use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
 use tests::engine::wait_for;
-use tests::hosts::{Host, kill};
-use tests::lab::scenario;
+use tests::hosts::{Host, send_signal};
+use tests::lab::run_scenario;
 use tests::mysql::{Flavor, SOCKET, with_mysql};
 use tests::pair::Pair;
 use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
@@ -26,7 +26,7 @@ impl<'a> Database<'a> {
     fn new(flavor: Flavor, host: &'a Host, data: &'a Path) -> Database<'a> {
         host.run(["mount", "-t", "tmpfs", "-o", "mode=755", "tmpfs", "/run"]);
         host.run(["install", "-d", "-o", "mysql", "/run/mysqld"]);
-        flavor.install(host);
+        flavor.prepare_host(host);
         Database { flavor, host, data }
     }
 
@@ -35,7 +35,7 @@ impl<'a> Database<'a> {
             fs::File::create(self.host.dir.with_extension("server.log")).expect("create the log");
         let mut server = self
             .host
-            .command(self.flavor.server())
+            .command(self.flavor.server_path())
             .args([
                 "--no-defaults",
                 "--user=mysql",
@@ -44,7 +44,7 @@ impl<'a> Database<'a> {
                 "--innodb-flush-method=O_DIRECT",
                 "--pid-file=/run/mysqld/mysqld.pid",
             ])
-            .args(self.flavor.options())
+            .args(self.flavor.server_options())
             .arg(format!("--datadir={}", self.data.display()))
             .arg(format!("--socket={SOCKET}"))
             .stdin(Stdio::null())
@@ -62,7 +62,7 @@ impl<'a> Database<'a> {
         server
     }
 
-    fn sql(&self, statements: &str) -> String {
+    fn execute_sql(&self, statements: &str) -> String {
         self.flavor
             .query(self.host, statements)
             .unwrap_or_else(|err| panic!("{statements}: {err}"))
@@ -71,15 +71,15 @@ impl<'a> Database<'a> {
     /// Runs clients, kills the host, and returns each client's last acknowledged row.
     fn crash_under_load(&self) -> Vec<u32> {
         let mut server = self.start();
-        self.sql(&format!("USE work; {CREATE_TABLE}"));
+        self.execute_sql(&format!("USE work; {CREATE_TABLE}"));
         let shell = || {
-            let mut shell = self.flavor.shell(self.host);
+            let mut shell = self.flavor.build_shell_command(self.host);
             shell.args(["--user=root", "--socket", SOCKET, "work"]);
             shell
         };
         let clients = Clients::start(4, shell, |n| format!("SELECT {n};"));
-        clients.wait_acknowledged(1500, Duration::from_secs(90));
-        kill(self.host.init_pid(), rustix::process::Signal::KILL);
+        clients.wait_for_total_acks(1500, Duration::from_secs(90));
+        send_signal(self.host.init_pid(), rustix::process::Signal::KILL);
         let acknowledged = clients.stop_and_join();
         let _ = server.wait();
         acknowledged
@@ -88,22 +88,26 @@ impl<'a> Database<'a> {
     /// Recovers the database, then checks the acknowledged rows, the table and its page checksums.
     fn recover_and_verify(&self, acknowledged: &[u32]) {
         let mut server = self.start();
-        assert_no_rows_lost(&self.sql(&format!("USE work; {COUNT_ROWS}")), acknowledged);
-        let table = self.sql("CHECK TABLE work.ledger EXTENDED;");
+        assert_no_rows_lost(
+            &self.execute_sql(&format!("USE work; {COUNT_ROWS}")),
+            acknowledged,
+        );
+        let table = self.execute_sql("CHECK TABLE work.ledger EXTENDED;");
         assert!(table.ends_with("OK"), "{table}");
-        self.sql("SHUTDOWN;");
+        self.execute_sql("SHUTDOWN;");
         let _ = server.wait();
         let file = self.data.join("work/ledger.ibd");
-        self.host.run([self.flavor.page_checker(), file]);
+        self.host.run([self.flavor.page_checker_path(), file]);
     }
 }
 
-fn survive_host_loss(flavor: Flavor) {
-    scenario(flavor.template(), LIMIT, move |lab| {
-        let mut pair = Pair::in_sync(lab);
+fn assert_database_survives_host_loss(flavor: Flavor) {
+    run_scenario(flavor.template_name(), LIMIT, move |lab| {
+        let mut pair = Pair::start_in_sync(lab);
         let database = Database::new(flavor, &pair.a, &pair.dir_a);
-        // Not from the cache: initialising through the mount is part of the test.
-        flavor.initialise(&pair.a, &pair.dir_a);
+        // Do not copy a cached data directory, because initialising the database through the mount
+        // is part of the test.
+        flavor.initialise_data_dir(&pair.a, &pair.dir_a);
         let acknowledged = database.crash_under_load();
         pair.secondary().wait_state("WAIT", "uptodate");
         pair.secondary.take().expect("the engine is running").stop();
@@ -111,14 +115,14 @@ fn survive_host_loss(flavor: Flavor) {
     });
 }
 
-fn recover_on_plain_directory(flavor: Flavor) {
-    let name = format!("{}-plain", flavor.template());
-    scenario(&name, LIMIT, move |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+fn assert_recovery_without_replication(flavor: Flavor) {
+    let name = format!("{}-plain", flavor.template_name());
+    run_scenario(&name, LIMIT, move |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir = a.dir.join("data");
         fs::create_dir(&dir).expect("create the data directory");
         let database = Database::new(flavor, &a, &dir);
-        flavor.copy_initialised(&a, &dir);
+        flavor.copy_initialised_data_dir(&a, &dir);
         let acknowledged = database.crash_under_load();
         Database::new(flavor, &b, &dir).recover_and_verify(&acknowledged);
     });
@@ -126,20 +130,20 @@ fn recover_on_plain_directory(flavor: Flavor) {
 
 #[test]
 fn mariadb_survives_host_loss() {
-    survive_host_loss(Flavor::Mariadb);
+    assert_database_survives_host_loss(Flavor::Mariadb);
 }
 
 #[test]
 fn mysql_survives_host_loss() {
-    with_mysql(survive_host_loss);
+    with_mysql(assert_database_survives_host_loss);
 }
 
 #[test]
-fn mariadb_recovers_on_a_plain_directory() {
-    recover_on_plain_directory(Flavor::Mariadb);
+fn mariadb_recovers_without_replication() {
+    assert_recovery_without_replication(Flavor::Mariadb);
 }
 
 #[test]
-fn mysql_recovers_on_a_plain_directory() {
-    with_mysql(recover_on_plain_directory);
+fn mysql_recovers_without_replication() {
+    with_mysql(assert_recovery_without_replication);
 }

@@ -6,19 +6,19 @@ use std::time::Duration;
 use tests::disk::{Disk, configured_fs_type};
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
 use tests::files::create_varied_tree;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 
 const LIMIT: Duration = Duration::from_secs(120);
 
 /// Returns a populated, in-sync pair in which `b` has its own disk.
-fn populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
-    let (a, b) = (lab.host("a"), lab.host("b"));
+fn start_populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
+    let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = Disk::new(&b, &configured_fs_type(), 256);
     let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
     let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
     pair.start();
-    create_varied_tree(&pair.mounted());
+    create_varied_tree(&pair.mount_path());
     pair.sync();
     (pair, disk)
 }
@@ -26,22 +26,26 @@ fn populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
 /// Makes many small changes, so that it is unlikely that all of them are repeated by chance.
 fn make_changes(pair: &Pair, round: u8) {
     for n in 0..20 {
-        fs::write(pair.mounted().join(format!("file{n}")), vec![round; 5000]).expect("write");
+        fs::write(
+            pair.mount_path().join(format!("file{n}")),
+            vec![round; 5000],
+        )
+        .expect("write");
     }
-    fs::write(pair.mounted().join(format!("round{round}")), "new").expect("write");
+    fs::write(pair.mount_path().join(format!("round{round}")), "new").expect("write");
     fs::rename(
-        pair.mounted().join(format!("round{round}")),
-        pair.mounted().join(format!("renamed{round}")),
+        pair.mount_path().join(format!("round{round}")),
+        pair.mount_path().join(format!("renamed{round}")),
     )
     .expect("rename");
     let _ = fs::remove_file(
-        pair.mounted()
+        pair.mount_path()
             .join(format!("renamed{}", round.wrapping_sub(1))),
     );
 }
 
 fn stop_secondary(pair: &mut Pair) {
-    let mark = pair.primary().mark();
+    let mark = pair.primary().event_count();
     pair.secondary.take().expect("the engine is running").stop();
     pair.wait_alone_since(mark);
 }
@@ -49,8 +53,8 @@ fn stop_secondary(pair: &mut Pair) {
 /// The secondary's disk is restored while it is stopped. The copies must end up equal.
 #[test]
 fn restored_secondary_is_resynced() {
-    scenario("older-replica", LIMIT, |lab| {
-        let (mut pair, mut disk) = populated_pair(lab);
+    run_scenario("older-replica", LIMIT, |lab| {
+        let (mut pair, mut disk) = start_populated_pair(lab);
         for (round, both_stop) in [(1, false), (3, true), (5, false)] {
             make_changes(&pair, round);
             if both_stop {
@@ -62,10 +66,10 @@ fn restored_secondary_is_resynced() {
             let image = disk.snapshot(&pair.b);
             // Reach sync, make changes and reach sync again, so that neither node has any dirty
             // regions.
-            pair.secondary = Some(pair.receive().spawn());
+            pair.secondary = Some(pair.receive_command().spawn());
             pair.secondary().wait_ready();
             if both_stop {
-                pair.primary = Some(pair.mount().spawn());
+                pair.primary = Some(pair.mount_command().spawn());
                 pair.primary().wait_ready();
             }
             pair.wait_in_sync();
@@ -73,12 +77,12 @@ fn restored_secondary_is_resynced() {
             pair.sync();
             stop_secondary(&mut pair);
             disk.restore(&pair.b, &image);
-            pair.secondary = Some(pair.receive().spawn());
+            pair.secondary = Some(pair.receive_command().spawn());
             pair.secondary().wait_ready();
             pair.wait_in_sync();
             pair.assert_equal();
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -86,8 +90,8 @@ fn restored_secondary_is_resynced() {
 /// either side.
 #[test]
 fn restored_secondary_of_stopped_pair_is_resynced() {
-    scenario("older-at-rest", LIMIT, |lab| {
-        let (mut pair, mut disk) = populated_pair(lab);
+    run_scenario("older-at-rest", LIMIT, |lab| {
+        let (mut pair, mut disk) = start_populated_pair(lab);
         for round in [1, 3] {
             make_changes(&pair, round);
             pair.primary.take().expect("the engine is running").stop();
@@ -101,7 +105,7 @@ fn restored_secondary_of_stopped_pair_is_resynced() {
             pair.start();
             pair.assert_equal();
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
@@ -109,8 +113,8 @@ fn restored_secondary_of_stopped_pair_is_resynced() {
 /// a hint.
 #[test]
 fn restored_copy_is_refused_as_primary() {
-    scenario("older-primary", LIMIT, |lab| {
-        let (mut pair, mut disk) = populated_pair(lab);
+    run_scenario("older-primary", LIMIT, |lab| {
+        let (mut pair, mut disk) = start_populated_pair(lab);
         stop_secondary(&mut pair);
         let image = disk.snapshot(&pair.b);
         make_changes(&pair, 1);
@@ -120,7 +124,10 @@ fn restored_copy_is_refused_as_primary() {
         pair.secondary.take().expect("the engine is running").stop();
         disk.restore(&pair.b, &image);
 
-        let listen = pair.link.first_socket(tests::pair::PORT).to_string();
+        let listen = pair
+            .link
+            .first_host_socket_addr(tests::pair::PORT)
+            .to_string();
         let start = |host, verb, dir: &std::path::Path| {
             tests::engine::EngineBuilder::new(host, verb, dir).args(["--name", "pair"])
         };
@@ -153,6 +160,6 @@ fn restored_copy_is_refused_as_primary() {
         );
         drop((older, newer));
         pair.start();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

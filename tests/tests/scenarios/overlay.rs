@@ -4,7 +4,7 @@
 use super::LIMIT;
 use std::path::Path;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// `$1` is the host's scratch directory, and `$2` the replicated directory.
@@ -40,8 +40,8 @@ fn run_script(host: &Host, script: &str, dir: &Path) -> String {
 
 #[test]
 fn overlay_upper_directory_is_replicated() {
-    scenario("overlay", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("overlay", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         run_script(&pair.a, MOUNT_SCRIPT, &pair.dir_a);
         run_script(&pair.a, WORKLOAD_SCRIPT, &pair.dir_a);
         let (merged, replica) = (pair.a.dir.join("merged"), pair.dir_b.clone());
@@ -57,9 +57,9 @@ fn overlay_upper_directory_is_replicated() {
         assert!(run_script(&pair.a, whiteouts, &pair.dir_a).contains("renamed 0"));
         pair.assert_equal();
         pair.a.run(["umount".as_ref(), merged.as_os_str()]);
-        pair.finish();
+        pair.stop_and_compare();
         // A third host mounts the replica over its own copy of the lower directory.
-        let other = lab.host("c");
+        let other = lab.start_host("c");
         run_script(&other, MOUNT_SCRIPT, &replica);
         assert_eq!(run_script(&other, LIST_SCRIPT, &replica), expected);
     });

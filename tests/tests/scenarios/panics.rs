@@ -6,7 +6,7 @@
 use crate::LIMIT;
 use std::fs;
 use tests::engine::{DEFAULT_TIMEOUT, Engine};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 fn assert_exits_after_panic(mut engine: Engine) {
@@ -23,52 +23,57 @@ fn assert_exits_after_panic(mut engine: Engine) {
 
 #[test]
 fn panic_terminates_secondary() {
-    scenario("panic-secondary", LIMIT, |lab| {
+    run_scenario("panic-secondary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         // The three flushes are the end of the resync, the following checkpoint, and the `sync`
         // below.
         pair.secondary = Some(
-            pair.receive()
+            pair.receive_command()
                 .env("UNDERSTUDY_TEST_PANIC", "flushed-all:3")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let mark = pair.primary().mark();
-        let _ = tests::engine::command(&pair.a)
+        let mark = pair.primary().event_count();
+        let _ = tests::engine::understudy_command(&pair.a)
             .args(["sync", "pair", "--timeout", "60s"])
             .output()
             .expect("run nsenter");
         assert_exits_after_panic(pair.secondary.take().expect("the engine was started"));
         pair.wait_alone_since(mark);
-        fs::write(pair.mounted().join("file"), "alone").expect("the application can still write");
+        fs::write(pair.mount_path().join("file"), "alone")
+            .expect("the application can still write");
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn panic_terminates_primary() {
-    scenario("panic-primary", LIMIT, |lab| {
+    run_scenario("panic-primary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().env("UNDERSTUDY_TEST_PANIC", "write:1").spawn());
+        pair.primary = Some(
+            pair.mount_command()
+                .env("UNDERSTUDY_TEST_PANIC", "write:1")
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let mark = pair.secondary().mark();
-        fs::write(pair.mounted().join("file"), "never acknowledged")
+        let mark = pair.secondary().event_count();
+        fs::write(pair.mount_path().join("file"), "never acknowledged")
             .expect_err("the engine dies before it replies");
         assert_exits_after_panic(pair.primary.take().expect("the engine was started"));
         pair.secondary()
-            .wait_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+            .wait_for_event_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -5,9 +5,9 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use tests::hosts::Host;
-use tests::lab::{scenario, tool};
+use tests::lab::{run_scenario, tool_path};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -57,7 +57,7 @@ fn run_pjdfstest_at(host: &Host, dir: &Path) {
     let config = host.dir.join("pjdfstest.toml");
     fs::write(&config, PJDFSTEST_CONFIG).expect("write");
     let output = host.try_run([
-        tool("pjdfstest").as_path(),
+        tool_path("pjdfstest").as_path(),
         Path::new("-c"),
         &config,
         Path::new("-p"),
@@ -88,7 +88,7 @@ fn run_fsx(host: &Host, dir: &Path, seed: u64) {
     fs::create_dir_all(&artifacts).expect("create");
     let seed = (seed & 0x7fff_ffff).to_string();
     let file = dir.join("fsx-file");
-    let mut command = host.command(tool("fsx"));
+    let mut command = host.command(tool_path("fsx"));
     command
         .args(["-N", "10000", "-S", &seed, "-f"])
         .arg(config)
@@ -102,30 +102,30 @@ fn run_fsx(host: &Host, dir: &Path, seed: u64) {
 }
 
 #[test]
-fn the_suites_pass_on_a_plain_directory() {
-    scenario("posix-plain", LIMIT, |lab| {
-        let host = lab.host("a");
+fn pjdfstest_and_fsx_pass_without_replication() {
+    run_scenario("posix-plain", LIMIT, |lab| {
+        let host = lab.start_host("a");
         let dir = host.dir.join("plain");
         fs::create_dir(&dir).expect("create");
         run_pjdfstest(&host, &dir);
-        run_fsx(&host, &dir, seed("fsx"));
+        run_fsx(&host, &dir, choose_and_print_seed("fsx"));
     });
 }
 
 #[test]
 fn pjdfstest_passes_on_the_mount() {
-    scenario("pjdfstest", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("pjdfstest", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         run_pjdfstest(&pair.a, &pair.dir_a);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn fsx_passes_on_the_mount() {
-    scenario("fsx", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        run_fsx(&pair.a, &pair.dir_a, seed("fsx"));
-        pair.finish();
+    run_scenario("fsx", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        run_fsx(&pair.a, &pair.dir_a, choose_and_print_seed("fsx"));
+        pair.stop_and_compare();
     });
 }

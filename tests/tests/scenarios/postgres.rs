@@ -8,9 +8,9 @@ use std::time::Duration;
 use testbed::sql::{AS_POSTGRES, PSQL};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost, postgresql_program};
+use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost, find_postgresql_program};
 
 const LIMIT: Duration = Duration::from_secs(240);
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,9 +35,9 @@ impl<'a> Database<'a> {
         }
     }
 
-    fn command(&self, name: &str) -> Command {
+    fn postgres_command(&self, name: &str) -> Command {
         let mut command = self.host.command("setpriv");
-        command.args(AS_POSTGRES).arg(postgresql_program(name));
+        command.args(AS_POSTGRES).arg(find_postgresql_program(name));
         command
             .env("PGHOST", &self.socket)
             .env("PGUSER", "postgres")
@@ -49,7 +49,7 @@ impl<'a> Database<'a> {
 
     fn run_checked(&self, name: &str, arguments: &[&str]) -> String {
         let output = self
-            .command(name)
+            .postgres_command(name)
             .args(arguments)
             .stdin(Stdio::null())
             .output()
@@ -63,7 +63,7 @@ impl<'a> Database<'a> {
         text
     }
 
-    fn path(&self) -> &str {
+    fn data_dir_str(&self) -> &str {
         self.data.to_str().expect("the path is valid UTF-8")
     }
 
@@ -71,10 +71,10 @@ impl<'a> Database<'a> {
         let log =
             fs::File::create(self.host.dir.with_extension("postgres.log")).expect("create the log");
         let socket = format!("unix_socket_directories={}", self.socket.display());
-        let mut command = self.command("postgres");
+        let mut command = self.postgres_command("postgres");
         command.args([
             "-D",
-            self.path(),
+            self.data_dir_str(),
             "-c",
             "listen_addresses=",
             "-c",
@@ -91,7 +91,7 @@ impl<'a> Database<'a> {
                 .expect("run postgres"),
         );
         let ready = wait_for(START_TIMEOUT, || {
-            self.command("pg_isready")
+            self.postgres_command("pg_isready")
                 .arg("-q")
                 .status()
                 .is_ok_and(|s| s.success())
@@ -101,16 +101,19 @@ impl<'a> Database<'a> {
     }
 
     fn stop(&mut self) {
-        self.run_checked("pg_ctl", &["stop", "-D", self.path(), "-m", "fast", "-W"]);
+        self.run_checked(
+            "pg_ctl",
+            &["stop", "-D", self.data_dir_str(), "-m", "fast", "-W"],
+        );
         let _ = self.server.take().expect("the process is running").wait();
     }
 
-    fn sql(&self, statement: &str) -> String {
+    fn execute_sql(&self, statement: &str) -> String {
         self.run_checked("psql", &[&PSQL[..], &["-c", statement]].concat())
     }
 }
 
-fn initialise(host: &Host, dir: &Path) {
+fn initialise_database(host: &Host, dir: &Path) {
     host.run([Path::new("chown"), Path::new("postgres:"), dir]);
     host.run([Path::new("chmod"), Path::new("700"), dir]);
     let database = Database::new(host, dir);
@@ -118,7 +121,7 @@ fn initialise(host: &Host, dir: &Path) {
         "initdb",
         &[
             "-D",
-            database.path(),
+            database.data_dir_str(),
             "--data-checksums",
             "-A",
             "trust",
@@ -131,9 +134,9 @@ fn initialise(host: &Host, dir: &Path) {
 /// client's last acknowledged row.
 fn crash_under_load(mut database: Database<'_>, cut_power: impl FnOnce()) -> Vec<u32> {
     database.start();
-    database.sql(CREATE_TABLE);
+    database.execute_sql(CREATE_TABLE);
     database.run_checked("pgbench", &["-i", "-q", "-s", "2"]);
-    let mut load = database.command("pgbench");
+    let mut load = database.postgres_command("pgbench");
     let load = load
         .args(["-n", "-c", "4", "-T", "120"])
         .stdout(Stdio::null())
@@ -141,12 +144,12 @@ fn crash_under_load(mut database: Database<'_>, cut_power: impl FnOnce()) -> Vec
         .spawn();
     let mut load = load.expect("run pgbench");
     let shell = || {
-        let mut shell = database.command("psql");
+        let mut shell = database.postgres_command("psql");
         shell.args(PSQL);
         shell
     };
     let clients = Clients::start(3, shell, |n| format!("\\echo {n}"));
-    clients.wait_acknowledged(1500, Duration::from_secs(90));
+    clients.wait_for_total_acks(1500, Duration::from_secs(90));
     cut_power();
     let acknowledged = clients.stop_and_join();
     let _ = (
@@ -162,23 +165,23 @@ fn crash_under_load(mut database: Database<'_>, cut_power: impl FnOnce()) -> Vec
 
 fn recover_and_verify(mut database: Database<'_>, acknowledged: &[u32]) {
     database.start();
-    assert_no_rows_lost(&database.sql(COUNT_ROWS), acknowledged);
+    assert_no_rows_lost(&database.execute_sql(COUNT_ROWS), acknowledged);
     database.run_checked(
         "pg_amcheck",
         &["--all", "--install-missing", "--heapallindexed"],
     );
     database.stop();
-    database.run_checked("pg_checksums", &["--check", "-D", database.path()]);
+    database.run_checked("pg_checksums", &["--check", "-D", database.data_dir_str()]);
 }
 
 #[test]
 fn postgres_survives_host_loss() {
-    scenario("postgres", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        initialise(&pair.a, &pair.dir_a);
+    run_scenario("postgres", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        initialise_database(&pair.a, &pair.dir_a);
         let init = pair.a.init_pid();
         let acknowledged = crash_under_load(Database::new(&pair.a, &pair.dir_a), || {
-            tests::hosts::kill(init, rustix::process::Signal::KILL);
+            tests::hosts::send_signal(init, rustix::process::Signal::KILL);
         });
         pair.secondary().wait_state("WAIT", "uptodate");
         pair.secondary
@@ -190,15 +193,15 @@ fn postgres_survives_host_loss() {
 }
 
 #[test]
-fn postgres_recovers_on_a_plain_directory() {
-    scenario("postgres-plain", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+fn postgres_recovers_without_replication() {
+    run_scenario("postgres-plain", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir = a.dir.join("data");
         fs::create_dir(&dir).expect("create");
-        initialise(&a, &dir);
+        initialise_database(&a, &dir);
         let init = a.init_pid();
         let acknowledged = crash_under_load(Database::new(&a, &dir), || {
-            tests::hosts::kill(init, rustix::process::Signal::KILL)
+            tests::hosts::send_signal(init, rustix::process::Signal::KILL)
         });
         recover_and_verify(Database::new(&b, &dir), &acknowledged);
     });

@@ -6,18 +6,18 @@ use std::fs;
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 use tests::engine::DEFAULT_TIMEOUT;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn failed_backing_file_system_stops_primary() {
-    scenario("primary-fails", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let disk = a.small_disk("disk", "ext4", 96);
+    run_scenario("primary-fails", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let disk = a.create_small_disk("disk", "ext4", 96);
         let dir_b = b.dir.join("data");
         let mut pair = Pair::on_hosts(lab, a, b, disk.join("data"), dir_b);
         pair.start();
-        fs::write(pair.mounted().join("file"), "acknowledged").expect("write");
+        fs::write(pair.mount_path().join("file"), "acknowledged").expect("write");
         pair.sync();
         pair.a.run([
             Path::new("mount"),
@@ -25,7 +25,8 @@ fn failed_backing_file_system_stops_primary() {
             Path::new("remount,abort"),
             &disk,
         ]);
-        let error = fs::write(pair.mounted().join("new"), "x").expect_err("the disk is read-only");
+        let error =
+            fs::write(pair.mount_path().join("new"), "x").expect_err("the disk is read-only");
         assert!(
             matches!(error.kind(), ErrorKind::ReadOnlyFilesystem)
                 || error.raw_os_error() == Some(5),
@@ -34,7 +35,7 @@ fn failed_backing_file_system_stops_primary() {
 
         let file = fs::File::options()
             .write(true)
-            .open(pair.mounted().join("file"));
+            .open(pair.mount_path().join("file"));
         pair.secondary.take().expect("the engine is running").kill();
         let mut primary = pair.primary.take().expect("the engine is running");
         let written = file.and_then(|mut file| file.write_all(b"while alone"));
@@ -45,7 +46,7 @@ fn failed_backing_file_system_stops_primary() {
         let status = primary.wait_exit(DEFAULT_TIMEOUT);
         assert_eq!(status.code(), Some(1), "{status}: {}", primary.stderr());
         assert_eq!(
-            fs::read_to_string(pair.replica().join("file")).expect("read the replica"),
+            fs::read_to_string(pair.replica_path().join("file")).expect("read the replica"),
             "acknowledged"
         );
     });
@@ -54,8 +55,8 @@ fn failed_backing_file_system_stops_primary() {
 /// Regression test: the engine mistook an externally aborted FUSE connection for a clean shutdown.
 #[test]
 fn aborted_fuse_connection_is_reported() {
-    scenario("aborted", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("aborted", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         let abort = "mount -t fusectl none /mnt && echo 1 > /mnt/$(stat -c %Ld \"$1\")/abort";
         pair.a.run([
             "sh",

@@ -3,15 +3,15 @@
 use crate::LIMIT;
 use std::fs;
 use std::io::ErrorKind;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn secondary_directory_is_read_only_while_running() {
-    scenario("read-only", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("file"), "content").expect("write");
-        let replica = pair.replica();
+    run_scenario("read-only", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "content").expect("write");
+        let replica = pair.replica_path();
         assert_eq!(
             fs::read_to_string(replica.join("file")).expect("readable"),
             "content"
@@ -34,6 +34,6 @@ fn secondary_directory_is_read_only_while_running() {
         // A reader does not block the shutdown, and afterwards the directory is writable again.
         pair.primary.take().expect("the engine is running").stop();
         pair.secondary.take().expect("the engine is running").stop();
-        fs::write(pair.replica().join("new"), "").expect("writable again");
+        fs::write(pair.replica_path().join("new"), "").expect("writable again");
     });
 }

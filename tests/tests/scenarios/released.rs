@@ -6,17 +6,17 @@ use std::fs;
 use std::path::Path;
 use std::process::Output;
 use std::time::Duration;
-use tests::engine::command;
+use tests::engine::understudy_command;
 use tests::files::create_varied_tree;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::tree::{Ignore, differences};
+use tests::tree::{Ignore, list_tree_differences};
 
 const LIMIT: Duration = Duration::from_secs(120);
 
-fn release(host: &Host, arguments: &[&str]) -> Output {
-    command(host)
+fn run_release_command(host: &Host, arguments: &[&str]) -> Output {
+    understudy_command(host)
         .arg("release")
         .args(arguments)
         .output()
@@ -34,7 +34,7 @@ fn assert_refused(output: &Output, expected: &str) {
 }
 
 fn assert_released(host: &Host, arguments: &[&str], root: &Path, expected: &str) {
-    let output = release(host, arguments);
+    let output = run_release_command(host, arguments);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(
         output.status.success() && text.contains(expected),
@@ -44,39 +44,45 @@ fn assert_released(host: &Host, arguments: &[&str], root: &Path, expected: &str)
     assert!(!root.join(".understudy").exists());
     fs::write(root.join("written without us"), "x").expect("the directory is writable");
     assert!(
-        release(host, &[]).stdout.is_empty(),
+        run_release_command(host, &[]).stdout.is_empty(),
         "nothing must remain to be released"
     );
 }
 
 #[test]
-fn released_directory_becomes_plain_directory() {
-    scenario("released", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        create_varied_tree(&pair.mounted());
+fn release_removes_metadata_and_keeps_files() {
+    run_scenario("released", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        create_varied_tree(&pair.mount_path());
         pair.sync();
         assert_refused(
-            &release(&pair.a, &["--dry-run"]),
+            &run_release_command(&pair.a, &["--dry-run"]),
             "pair is running on this node",
         );
-        assert_refused(&release(&pair.b, &[]), "pair is running on this node");
+        assert_refused(
+            &run_release_command(&pair.b, &[]),
+            "pair is running on this node",
+        );
         pair.secondary.take().expect("the engine is running").stop();
         pair.primary().wait_state("ALONE", "uptodate");
-        let (a, b) = (pair.a.view(&pair.dir_a), pair.b.view(&pair.dir_b));
+        let (a, b) = (
+            pair.a.external_path(&pair.dir_a),
+            pair.b.external_path(&pair.dir_b),
+        );
         let kept = b.join(".understudy/kept/old");
         fs::create_dir_all(&kept).expect("mkdir");
         fs::write(kept.join("manifest.json"), "{}").expect("write");
-        assert_refused(&release(&pair.b, &[]), "--accept kept");
+        assert_refused(&run_release_command(&pair.b, &[]), "--accept kept");
         // Regression test: the hint suggested a command that released every module on the node.
         assert_refused(
-            &release(&pair.b, &["pair"]),
+            &run_release_command(&pair.b, &["pair"]),
             "`understudy release pair --accept kept`",
         );
         assert!(kept.exists());
         assert_released(&pair.b, &["pair", "--accept", "kept"], &b, "older");
         pair.primary.take().expect("the engine is running").stop();
         assert_released(&pair.a, &[], &a, "plain");
-        let found = differences(&a, &b, &Ignore::default());
+        let found = list_tree_differences(&a, &b, &Ignore::default());
         assert!(found.iter().all(|line| line.contains("mtime")), "{found:?}");
     });
 }

@@ -1,37 +1,37 @@
 //! A repair or a full resync never destroys the version that it overwrites.
 
 use crate::LIMIT;
-use crate::verify::{reported_differences, verify};
+use crate::verify::{list_reported_differences, run_verify};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tests::cluster::node::fill;
-use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, command, wait_for};
-use tests::files::{copy_tree, corrupt_silently, pattern};
+use tests::cluster::node::fill_file_system;
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, understudy_command, wait_for};
+use tests::files::{copy_tree, corrupt_silently, patterned_bytes};
 use tests::hosts::Host;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 use tests::pair::{PORT, Pair};
-use tests::tree::{Ignore, differences};
+use tests::tree::{Ignore, list_tree_differences};
 
 const SIZE: usize = 200_000;
 
 /// Returns the backing directory of `dir`, under the engine's mount.
-fn backing(host: &Host, dir: &Path) -> PathBuf {
+fn expose_backing_dir(host: &Host, dir: &Path) -> PathBuf {
     let alias = host.dir.join("backing");
     let parent = dir.parent().expect("the directory has a parent");
-    if !host.view(&alias).exists() {
+    if !host.external_path(&alias).exists() {
         host.run([Path::new("mkdir"), &alias]);
         host.run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
     }
-    host.view(&alias.join(dir.file_name().expect("the directory has a name")))
+    host.external_path(&alias.join(dir.file_name().expect("the directory has a name")))
 }
 
 /// Returns the exit code and the combined output of a command.
-fn run(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = command(host)
+fn run_understudy(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
+    let output = understudy_command(host)
         .args(arguments)
         .output()
         .expect("run the command");
@@ -40,10 +40,10 @@ fn run(host: &Host, arguments: &[&str]) -> (Option<i32>, String) {
 }
 
 /// Returns the trees that `understudy kept` lists on `host`, oldest first.
-fn conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
-    let (_, text) = run(host, &["kept", "pair", "--json"]);
+fn list_conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
+    let (_, text) = run_understudy(host, &["kept", "pair", "--json"]);
     let listed: Value = serde_json::from_str(&text).unwrap_or_else(|_| panic!("{text}"));
-    let kept = backing(host, dir).join(".understudy/kept");
+    let kept = expose_backing_dir(host, dir).join(".understudy/kept");
     let tree = |copy: &Value| kept.join(copy["id"].as_str().expect("an ID")).join("tree");
     listed["kept"]
         .as_array()
@@ -53,8 +53,8 @@ fn conflict_copies(host: &Host, dir: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn only_conflict_copy(host: &Host, dir: &Path) -> PathBuf {
-    let mut copies = conflict_copies(host, dir);
+fn expect_single_conflict_copy(host: &Host, dir: &Path) -> PathBuf {
+    let mut copies = list_conflict_copies(host, dir);
     assert_eq!(copies.len(), 1, "{copies:?}");
     copies.remove(0)
 }
@@ -79,28 +79,28 @@ fn start_with_files(
     receive: impl Fn(EngineBuilder) -> EngineBuilder,
 ) {
     for name in names {
-        let path = pair.a.view(&pair.dir_a).join(name);
+        let path = pair.a.external_path(&pair.dir_a).join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("mkdir");
-        fs::write(path, pattern(SIZE)).expect("write");
+        fs::write(path, patterned_bytes(SIZE)).expect("write");
     }
-    pair.secondary = Some(receive(pair.receive()).spawn());
+    pair.secondary = Some(receive(pair.receive_command()).spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount()
+        pair.mount_command()
             .env("UNDERSTUDY_TEST_CHECKPOINT", "300ms")
             .spawn(),
     );
     pair.primary().wait_ready();
     pair.wait_in_sync();
     wait_for(DEFAULT_TIMEOUT, || {
-        let (_, text) = run(&pair.a, &["resync", "pair", "--estimate", "--json"]);
+        let (_, text) = run_understudy(&pair.a, &["resync", "pair", "--estimate", "--json"]);
         let estimate: Value = serde_json::from_str(&text).ok()?;
         (estimate["marks"] == 0 && estimate["files"] == 0).then_some(())
     })
     .expect("the activity log becomes empty");
 }
 
-fn pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
+fn start_pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
     let mut pair = Pair::prepare(lab);
     start_with_files(&mut pair, names, |receive| receive);
     pair
@@ -109,13 +109,16 @@ fn pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
 /// Both nodes are damaged, in different files. Follows the manual's procedure for that case.
 #[test]
 fn repair_from_the_damaged_primary_keeps_the_good_version() {
-    scenario("repair-rot", LIMIT, |lab| {
-        let pair = pair_with_files(lab, &["d/one", "d/two", "d/equal"]);
-        let (on_a, on_b) = (backing(&pair.a, &pair.dir_a), backing(&pair.b, &pair.dir_b));
+    run_scenario("repair-rot", LIMIT, |lab| {
+        let pair = start_pair_with_files(lab, &["d/one", "d/two", "d/equal"]);
+        let (on_a, on_b) = (
+            expose_backing_dir(&pair.a, &pair.dir_a),
+            expose_backing_dir(&pair.b, &pair.dir_b),
+        );
         let rotten_one = corrupt_silently(&on_a.join("d/one"), 70_000);
         let rotten_two = corrupt_silently(&on_b.join("d/two"), 9);
 
-        let (code, text) = run(&pair.a, &["verify", "pair"]);
+        let (code, text) = run_understudy(&pair.a, &["verify", "pair"]);
         assert_eq!(code, Some(5), "{text}");
         for expected in [
             "cannot determine which copy",
@@ -124,17 +127,17 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
         ] {
             assert!(text.contains(expected), "{text}");
         }
-        let (_, status) = run(&pair.a, &["status", "pair"]);
+        let (_, status) = run_understudy(&pair.a, &["status", "pair"]);
         assert!(status.contains("either copy may be"), "{status}");
 
-        let (code, result) = verify(&pair.a, &["--repair", "--dry-run"]);
+        let (code, result) = run_verify(&pair.a, &["--repair", "--dry-run"]);
         assert_eq!(code, Some(5), "{result}");
         assert_eq!(result["correct_copy"], "unknown");
         assert_eq!(result["source"], "primary");
-        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
-        assert_content(&on_b.join("d/one"), &pattern(SIZE));
+        assert!(list_conflict_copies(&pair.b, &pair.dir_b).is_empty());
+        assert_content(&on_b.join("d/one"), &patterned_bytes(SIZE));
 
-        let (code, text) = run(&pair.a, &["verify", "pair", "--repair"]);
+        let (code, text) = run_understudy(&pair.a, &["verify", "pair", "--repair"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(
             text.contains("2 differences were repaired") && !text.contains("understudy: "),
@@ -145,34 +148,34 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
             "{text}"
         );
         assert_content(&on_b.join("d/one"), &rotten_one);
-        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
-        assert_content(&copy.join("d/one"), &pattern(SIZE));
+        let copy = expect_single_conflict_copy(&pair.b, &pair.dir_b);
+        assert_content(&copy.join("d/one"), &patterned_bytes(SIZE));
         assert_content(&copy.join("d/two"), &rotten_two);
         assert!(!copy.join("d/equal").exists());
 
         let id = copy.parent().and_then(Path::file_name).expect("an ID");
         let exported = pair.b.dir.join("exported");
         let (id, to) = (id.to_string_lossy(), exported.to_string_lossy());
-        let (code, text) = run(&pair.b, &["kept", "pair", "export", &id, &to]);
+        let (code, text) = run_understudy(&pair.b, &["kept", "pair", "export", &id, &to]);
         assert_eq!(code, Some(0), "{text}");
-        let good = pair.b.view(&exported).join("d/one");
-        fs::copy(good, pair.mounted().join("d/one")).expect("copy it back");
-        assert_content(&on_b.join("d/one"), &pattern(SIZE));
-        assert_content(&on_b.join("d/two"), &pattern(SIZE));
+        let good = pair.b.external_path(&exported).join("d/one");
+        fs::copy(good, pair.mount_path().join("d/one")).expect("copy it back");
+        assert_content(&on_b.join("d/one"), &patterned_bytes(SIZE));
+        assert_content(&on_b.join("d/two"), &patterned_bytes(SIZE));
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Everything in the secondary's directory `d` differs, so the conflict copy must equal it.
-fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static [&'static str]) {
-    scenario(name, LIMIT, move |lab| {
+fn assert_all_differences_preserved(name: &'static str, arguments: &'static [&'static str]) {
+    run_scenario(name, LIMIT, move |lab| {
         let names = ["d/content", "d/attrs", "d/type", "d/deleted", "d/rewritten"];
-        let pair = pair_with_files(lab, &names);
-        symlink("content", pair.mounted().join("d/link")).expect("symlink");
+        let pair = start_pair_with_files(lab, &names);
+        symlink("content", pair.mount_path().join("d/link")).expect("symlink");
         pair.sync();
-        let on_a = backing(&pair.a, &pair.dir_a).join("d");
-        let on_b = backing(&pair.b, &pair.dir_b).join("d");
+        let on_a = expose_backing_dir(&pair.a, &pair.dir_a).join("d");
+        let on_b = expose_backing_dir(&pair.b, &pair.dir_b).join("d");
 
         // A running engine assumes that inodes are freed only through its mount. These descriptors
         // keep the numbers of the removed files from being reused for the new ones.
@@ -210,16 +213,16 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
         copy_tree(&on_b, &before);
         drop(pinned);
 
-        let (code, text) = run(&pair.a, arguments);
+        let (code, text) = run_understudy(&pair.a, arguments);
         let expected = if arguments[0] == "verify" { 5 } else { 0 };
         assert_eq!(code, Some(expected), "{text}");
         assert!(text.contains("was saved as conflict copy"), "{text}");
-        let copy = only_conflict_copy(&pair.b, &pair.dir_b).join("d");
-        let lost = differences(&before, &copy, &Ignore::default());
+        let copy = expect_single_conflict_copy(&pair.b, &pair.dir_b).join("d");
+        let lost = list_tree_differences(&before, &copy, &Ignore::default());
         assert!(lost.is_empty(), "not preserved:\n{}", lost.join("\n"));
         pair.wait_in_sync();
         pair.sync();
-        let remaining = differences(&on_a, &on_b, &Ignore::default());
+        let remaining = list_tree_differences(&on_a, &on_b, &Ignore::default());
         assert!(
             remaining.is_empty(),
             "not repaired:\n{}",
@@ -227,48 +230,51 @@ fn every_kind_of_difference_is_preserved(name: &'static str, arguments: &'static
         );
 
         // Equal copies produce no further conflict copy.
-        let (code, text) = run(&pair.a, arguments);
+        let (code, text) = run_understudy(&pair.a, arguments);
         assert_eq!(code, Some(0), "{text}");
-        only_conflict_copy(&pair.b, &pair.dir_b);
+        expect_single_conflict_copy(&pair.b, &pair.dir_b);
     });
 }
 
 #[test]
 fn repair_preserves_every_kind_of_difference() {
-    every_kind_of_difference_is_preserved("repair-kinds", &["verify", "pair", "--repair"]);
+    assert_all_differences_preserved("repair-kinds", &["verify", "pair", "--repair"]);
 }
 
 #[test]
 fn full_resync_preserves_every_kind_of_difference() {
-    every_kind_of_difference_is_preserved("repair-full", &["resync", "pair", "--full"]);
+    assert_all_differences_preserved("repair-full", &["resync", "pair", "--full"]);
 }
 
 #[test]
 fn full_resync_of_an_outdated_secondary_preserves_only_unexplained_differences() {
-    scenario("repair-outdated", LIMIT, |lab| {
-        let mut pair = pair_with_files(lab, &["rotten", "written"]);
+    run_scenario("repair-outdated", LIMIT, |lab| {
+        let mut pair = start_pair_with_files(lab, &["rotten", "written"]);
         pair.lose_secondary();
-        fs::write(pair.mounted().join("written"), "newer").expect("write");
-        let rotten = corrupt_silently(&backing(&pair.a, &pair.dir_a).join("rotten"), 5);
-        let (code, text) = run(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
+        fs::write(pair.mount_path().join("written"), "newer").expect("write");
+        let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("rotten"), 5);
+        let (code, text) = run_understudy(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
         assert_eq!(code, Some(0), "{text}");
         pair.restart_secondary();
         wait_for(DEFAULT_TIMEOUT, || {
-            (fs::read(pair.replica().join("rotten")).ok()? == rotten).then_some(())
+            (fs::read(pair.replica_path().join("rotten")).ok()? == rotten).then_some(())
         })
         .expect("the full resync runs");
-        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
-        assert_content(&copy.join("rotten"), &pattern(SIZE));
+        let copy = expect_single_conflict_copy(&pair.b, &pair.dir_b);
+        assert_content(&copy.join("rotten"), &patterned_bytes(SIZE));
         assert!(!copy.join("written").exists());
     });
 }
 
 #[test]
 fn repair_preserves_a_file_that_the_application_keeps_writing() {
-    scenario("repair-busy", LIMIT, |lab| {
-        let pair = pair_with_files(lab, &["busy"]);
-        corrupt_silently(&backing(&pair.a, &pair.dir_a).join("busy"), 150_000);
-        let path = pair.mounted().join("busy");
+    run_scenario("repair-busy", LIMIT, |lab| {
+        let pair = start_pair_with_files(lab, &["busy"]);
+        corrupt_silently(
+            &expose_backing_dir(&pair.a, &pair.dir_a).join("busy"),
+            150_000,
+        );
+        let path = pair.mount_path().join("busy");
         let file = File::options().write(true).open(&path).expect("open");
         let stop = AtomicBool::new(false);
         let (result, last) = std::thread::scope(|scope| {
@@ -280,80 +286,81 @@ fn repair_preserves_a_file_that_the_application_keeps_writing() {
                 }
                 count
             });
-            let result = verify(&pair.a, &["--repair"]);
+            let result = run_verify(&pair.a, &["--repair"]);
             stop.store(true, SeqCst);
             (result, writer.join().expect("every write succeeds"))
         });
         drop(file);
         assert_repaired(result);
-        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        let copy = expect_single_conflict_copy(&pair.b, &pair.dir_b);
         let saved = fs::read(copy.join("busy")).expect("read");
-        assert!(saved[8..] == pattern(SIZE)[8..]);
-        let replica = fs::read(pair.replica().join("busy")).expect("read");
+        assert!(saved[8..] == patterned_bytes(SIZE)[8..]);
+        let replica = fs::read(pair.replica_path().join("busy")).expect("read");
         assert_eq!(replica[..8], last.to_le_bytes());
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn repair_without_free_space_overwrites_nothing() {
-    scenario("repair-enospc", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+    run_scenario("repair-enospc", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
         start_with_files(&mut pair, &["file"], |receive| receive);
-        let rotten = corrupt_silently(&backing(&pair.a, &pair.dir_a).join("file"), 0);
+        let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("file"), 0);
 
-        // Any other error of the file system has the same effect.
+        // Make the directory of conflict copies immutable. Any file system error there must abort
+        // the repair, as a full disk does.
         let kept = pair.b.dir.join("backing/data/.understudy/kept");
-        backing(&pair.b, &pair.dir_b);
+        expose_backing_dir(&pair.b, &pair.dir_b);
         pair.b.run([Path::new("chattr"), Path::new("+i"), &kept]);
-        let (code, result) = verify(&pair.a, &["--repair"]);
+        let (code, result) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
         assert_eq!(result["reason_code"], "preserve_failed", "{result}");
         pair.b.run([Path::new("chattr"), Path::new("-i"), &kept]);
 
-        let disk = pair.b.view(&disk);
-        fill(&disk);
+        let disk = pair.b.external_path(&disk);
+        fill_file_system(&disk);
         // Leave enough for replication, but less than twice the size of the file.
         let filler = File::options().write(true).open(disk.join("filler"));
         let filler = filler.expect("open the filler");
         let size = filler.metadata().expect("stat").size();
         filler.set_len(size - SIZE as u64).expect("truncate");
 
-        let (code, result) = verify(&pair.a, &["--repair"]);
+        let (code, result) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
         assert_eq!(result["reason_code"], "preserve_no_space", "{result}");
-        let (code, text) = run(&pair.a, &["resync", "pair", "--full"]);
+        let (code, text) = run_understudy(&pair.a, &["resync", "pair", "--full"]);
         assert_eq!(code, Some(1), "{text}");
         for expected in ["nothing was overwritten", "free space", "--no-preserve"] {
             assert!(text.contains(expected), "{text}");
         }
         // The next session does not carry out the refused repair either.
-        assert_eq!(run(&pair.a, &["resync", "pair"]).0, Some(0));
-        assert_content(&pair.replica().join("file"), &pattern(SIZE));
-        let kept = backing(&pair.b, &pair.dir_b).join(".understudy/kept");
+        assert_eq!(run_understudy(&pair.a, &["resync", "pair"]).0, Some(0));
+        assert_content(&pair.replica_path().join("file"), &patterned_bytes(SIZE));
+        let kept = expose_backing_dir(&pair.b, &pair.dir_b).join(".understudy/kept");
         assert_eq!(fs::read_dir(kept).expect("list").count(), 0);
 
-        assert_repaired(verify(&pair.a, &["--repair", "--no-preserve"]));
-        assert_content(&pair.replica().join("file"), &rotten);
-        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
+        assert_repaired(run_verify(&pair.a, &["--repair", "--no-preserve"]));
+        assert_content(&pair.replica_path().join("file"), &rotten);
+        assert!(list_conflict_copies(&pair.b, &pair.dir_b).is_empty());
     });
 }
 
 #[test]
 fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
-    scenario("repair-crash", LIMIT, |lab| {
+    run_scenario("repair-crash", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         start_with_files(&mut pair, &["one", "two"], |receive| {
             receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
         });
-        let on_a = backing(&pair.a, &pair.dir_a);
+        let on_a = expose_backing_dir(&pair.a, &pair.dir_a);
         corrupt_silently(&on_a.join("one"), 1);
         corrupt_silently(&on_a.join("two"), 2);
 
-        let (code, result) = verify(&pair.a, &["--repair"]);
+        let (code, result) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(code, Some(1), "{result}");
         assert_eq!(result["reason_code"], "preserve_interrupted", "{result}");
         pair.secondary
@@ -361,15 +368,15 @@ fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
             .expect("the secondary was started")
             .wait_exit(DEFAULT_TIMEOUT);
         pair.restart_secondary();
-        assert!(conflict_copies(&pair.b, &pair.dir_b).is_empty());
+        assert!(list_conflict_copies(&pair.b, &pair.dir_b).is_empty());
         for name in ["one", "two"] {
-            assert_content(&pair.replica().join(name), &pattern(SIZE));
+            assert_content(&pair.replica_path().join(name), &patterned_bytes(SIZE));
         }
 
-        assert_repaired(verify(&pair.a, &["--repair"]));
-        let copy = only_conflict_copy(&pair.b, &pair.dir_b);
+        assert_repaired(run_verify(&pair.a, &["--repair"]));
+        let copy = expect_single_conflict_copy(&pair.b, &pair.dir_b);
         for name in ["one", "two"] {
-            assert_content(&copy.join(name), &pattern(SIZE));
+            assert_content(&copy.join(name), &patterned_bytes(SIZE));
         }
     });
 }
@@ -377,36 +384,36 @@ fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
 /// Follows the steps that `--source secondary` prints.
 #[test]
 fn repair_from_the_secondary_of_a_stand_alone_pair() {
-    scenario("repair-by-hand", LIMIT, |lab| {
-        let mut pair = pair_with_files(lab, &["file"]);
-        let on_a = backing(&pair.a, &pair.dir_a);
+    run_scenario("repair-by-hand", LIMIT, |lab| {
+        let mut pair = start_pair_with_files(lab, &["file"]);
+        let on_a = expose_backing_dir(&pair.a, &pair.dir_a);
         let rotten = corrupt_silently(&on_a.join("file"), 70_000);
-        let (code, text) = run(
+        let (code, text) = run_understudy(
             &pair.a,
             &["verify", "pair", "--repair", "--source", "secondary"],
         );
         assert_eq!(code, Some(3), "{text}");
         assert!(text.contains("verify pair --preserve"), "{text}");
 
-        let (code, result) = verify(&pair.a, &["--preserve"]);
+        let (code, result) = run_verify(&pair.a, &["--preserve"]);
         let hint = result["hint"].as_str().expect("a hint");
         assert!(!hint.contains("--preserve"), "{hint}");
         assert_eq!(
-            (code, reported_differences(&result)),
+            (code, list_reported_differences(&result)),
             (Some(5), vec!["content /file".to_owned()])
         );
         assert_content(
-            &only_conflict_copy(&pair.a, &pair.dir_a).join("file"),
+            &expect_single_conflict_copy(&pair.a, &pair.dir_a).join("file"),
             &rotten,
         );
         assert_content(
-            &only_conflict_copy(&pair.b, &pair.dir_b).join("file"),
-            &pattern(SIZE),
+            &expect_single_conflict_copy(&pair.b, &pair.dir_b).join("file"),
+            &patterned_bytes(SIZE),
         );
         pair.primary.take().expect("the engine is running").stop();
         pair.secondary.take().expect("the engine is running").stop();
 
-        let address = pair.link.first_socket(PORT).to_string();
+        let address = pair.link.first_host_socket_addr(PORT).to_string();
         let start = |host, verb, dir, option| {
             let engine = EngineBuilder::new(host, verb, dir)
                 .args([option, address.as_str(), "--name", "pair"])
@@ -418,18 +425,21 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
         let _secondary = start(&pair.a, "receive", &pair.dir_a, "--listen");
         let primary = start(&pair.b, "mount", &pair.dir_b, "--to");
         primary.wait_state("PRIM", "uptodate");
-        assert_repaired(verify(&pair.b, &["--repair"]));
-        assert_content(&on_a.join("file"), &pattern(SIZE));
-        assert_content(&pair.b.view(&pair.dir_b).join("file"), &pattern(SIZE));
+        assert_repaired(run_verify(&pair.b, &["--repair"]));
+        assert_content(&on_a.join("file"), &patterned_bytes(SIZE));
+        assert_content(
+            &pair.b.external_path(&pair.dir_b).join("file"),
+            &patterned_bytes(SIZE),
+        );
     });
 }
 
 #[test]
-fn preserve_recommends_the_next_step() {
-    scenario("repair-next-step", LIMIT, |lab| {
-        let pair = pair_with_files(lab, &["file"]);
-        corrupt_silently(&backing(&pair.b, &pair.dir_b).join("file"), 9);
-        let (code, text) = run(&pair.a, &["verify", "pair", "--preserve"]);
+fn verify_with_preserve_recommends_exporting_conflict_copy() {
+    run_scenario("repair-next-step", LIMIT, |lab| {
+        let pair = start_pair_with_files(lab, &["file"]);
+        corrupt_silently(&expose_backing_dir(&pair.b, &pair.dir_b).join("file"), 9);
+        let (code, text) = run_understudy(&pair.a, &["verify", "pair", "--preserve"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(
             text.contains("kept pair export") && !text.contains("--preserve"),

@@ -7,12 +7,12 @@ use std::ffi::OsString;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 const LIMIT: Duration = Duration::from_secs(240);
 
-fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
+fn stop_both_engines(pair: &mut Pair, primary_first: bool, kill: bool) {
     let (mut primary, mut secondary) = (
         pair.primary.take().expect("the engine is running"),
         pair.secondary.take().expect("the engine is running"),
@@ -23,13 +23,13 @@ fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
         terminate(&mut primary);
         terminate(&mut secondary);
     } else {
-        let mark = primary.mark();
+        let mark = primary.event_count();
         terminate(&mut secondary);
-        primary.wait_since(mark, "ALONE", tests::engine::DEFAULT_TIMEOUT, |event| {
+        primary.wait_for_event_since(mark, "ALONE", tests::engine::DEFAULT_TIMEOUT, |event| {
             event.is_state("ALONE")
         });
         fs::write(
-            pair.mounted().join("alone"),
+            pair.mount_path().join("alone"),
             format!("{primary_first} {kill}"),
         )
         .expect("write while degraded");
@@ -37,18 +37,18 @@ fn stop(pair: &mut Pair, primary_first: bool, kill: bool) {
     }
 }
 
-fn start(pair: &mut Pair, primary_first: bool) {
+fn start_both_engines(pair: &mut Pair, primary_first: bool) {
     if primary_first {
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary()
-            .wait_since(0, "WAIT", tests::engine::DEFAULT_TIMEOUT, |event| {
+            .wait_for_event_since(0, "WAIT", tests::engine::DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
     } else {
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
     }
     pair.secondary().wait_ready();
     pair.primary().wait_ready();
@@ -56,8 +56,8 @@ fn start(pair: &mut Pair, primary_first: bool) {
 }
 
 /// Returns the inode numbers that applications see for all entries of the mounted directory.
-fn inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
-    let entries = fs::read_dir(pair.mounted())
+fn read_inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
+    let entries = fs::read_dir(pair.mount_path())
         .expect("list")
         .map(|entry| entry.expect("list"));
     entries
@@ -67,23 +67,23 @@ fn inode_numbers(pair: &Pair) -> BTreeMap<OsString, u64> {
 
 #[test]
 fn pair_recovers_in_every_restart_order() {
-    scenario("restart-orders", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
+    run_scenario("restart-orders", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
         for round in 0..8 {
             let [stop_primary_first, start_primary_first, kill] =
                 [1, 2, 4].map(|bit| round & bit != 0);
             fs::write(
-                pair.mounted().join(format!("round{round}")),
+                pair.mount_path().join(format!("round{round}")),
                 vec![round; 100_000],
             )
             .expect("write");
-            fs::write(pair.mounted().join("same"), vec![round; 3000]).expect("write");
-            let numbers = inode_numbers(&pair);
-            stop(&mut pair, stop_primary_first, kill);
-            start(&mut pair, start_primary_first);
+            fs::write(pair.mount_path().join("same"), vec![round; 3000]).expect("write");
+            let numbers = read_inode_numbers(&pair);
+            stop_both_engines(&mut pair, stop_primary_first, kill);
+            start_both_engines(&mut pair, start_primary_first);
             eprintln!("round {round}: in sync");
             if !kill {
-                let after = inode_numbers(&pair);
+                let after = read_inode_numbers(&pair);
                 let unchanged = numbers
                     .iter()
                     .all(|(name, number)| after.get(name) == Some(number));
@@ -91,6 +91,6 @@ fn pair_recovers_in_every_restart_order() {
             }
             pair.assert_equal();
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

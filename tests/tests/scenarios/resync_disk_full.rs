@@ -5,7 +5,7 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 fn reports_full_disk(reported: &OutputEvent) -> bool {
@@ -13,44 +13,48 @@ fn reports_full_disk(reported: &OutputEvent) -> bool {
 }
 
 /// Fills the secondary's disk to the last block.
-fn fill(pair: &Pair, disk: &Path) {
+fn fill_secondary_disk(pair: &Pair, disk: &Path) {
     // Fill twice, because the flush releases space that was only reserved.
     for _ in 0..2 {
-        tests::cluster::node::fill(&pair.b.view(disk));
+        tests::cluster::node::fill_file_system(&pair.b.external_path(disk));
         pair.b.run([Path::new("sync"), "-f".as_ref(), disk]);
     }
 }
 
 #[test]
 fn resync_resumes_when_space_is_freed() {
-    scenario("resync-without-room", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+    run_scenario("resync-without-room", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.dir.join("data");
-        let dir_b = b.small_disk("disk", "ext4", 96).join("data");
+        let dir_b = b.create_small_disk("disk", "ext4", 96).join("data");
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        fs::write(pair.mounted().join("kept"), "in sync").expect("write");
+        fs::write(pair.mount_path().join("kept"), "in sync").expect("write");
         pair.lose_secondary();
         for n in 0..8 {
-            fs::write(pair.mounted().join(format!("big{n}")), vec![n; 16 << 20])
+            fs::write(pair.mount_path().join(format!("big{n}")), vec![n; 16 << 20])
                 .expect("the primary has enough space");
         }
-        let mark = pair.primary().mark();
-        pair.secondary = Some(pair.receive().spawn());
+        let mark = pair.primary().event_count();
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary().wait_since(
+        pair.primary().wait_for_event_since(
             mark,
             "a report of the full disk",
             DEFAULT_TIMEOUT,
             reports_full_disk,
         );
-        pair.secondary().wait_since(
+        pair.secondary().wait_for_event_since(
             0,
             "a report of the full disk",
             DEFAULT_TIMEOUT,
             reports_full_disk,
         );
-        fs::write(pair.mounted().join("meanwhile"), "the application goes on").expect("write");
+        fs::write(
+            pair.mount_path().join("meanwhile"),
+            "the application goes on",
+        )
+        .expect("write");
 
         // The partly resynchronised replica must never be reported as up to date.
         let reported = pair.secondary().events_since(0);
@@ -59,23 +63,23 @@ fn resync_resumes_when_space_is_freed() {
                 && reported.is_state("SECOND")
         ));
         for n in 2..8 {
-            fs::remove_file(pair.mounted().join(format!("big{n}"))).expect("remove");
+            fs::remove_file(pair.mount_path().join(format!("big{n}"))).expect("remove");
         }
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
-/// Regression test: the surplus files that filled the disk stayed parked until all entries were
-/// placed, and parking more needed space, so the resync never completed.
+/// Regression test: files that existed only on the secondary filled its disk. The resync moved them
+/// aside and deleted them only at the end, but moving them needed space too, so it never completed.
 #[test]
 fn resync_frees_space_by_purging_deleted_files() {
-    scenario("resync-makes-room", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+    run_scenario("resync-makes-room", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
         pair.start();
-        let root = pair.mounted();
+        let root = pair.mount_path();
         ["many", "moved/below", "later"]
             .iter()
             .for_each(|dir| fs::create_dir_all(root.join(dir)).expect("create"));
@@ -86,9 +90,9 @@ fn resync_frees_space_by_purging_deleted_files() {
             "set aside, removed for room, and needed after all",
         )
         .expect("write");
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         fs::write(root.join("big"), vec![7; 128 << 20]).expect("the primary has enough space");
-        pair.primary().wait_since(
+        pair.primary().wait_for_event_since(
             mark,
             "a report of the full disk",
             DEFAULT_TIMEOUT,
@@ -102,32 +106,32 @@ fn resync_frees_space_by_purging_deleted_files() {
             .chain([root.join("big")])
             .for_each(|file| fs::remove_file(file).expect("remove"));
         fs::rename(root.join("moved"), root.join("later/moved")).expect("rename");
-        fill(&pair, &disk);
+        fill_secondary_disk(&pair, &disk);
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
-/// Regression test: every resync failed at the first directory that it had to create, and never
-/// reached the surplus file that filled the disk.
+/// Regression test: every resync failed at the first directory that it had to create, and never got
+/// as far as deleting the extra file that filled the secondary's disk.
 #[test]
-fn resync_reaches_surplus_despite_failed_mkdir() {
-    scenario("resync-room-later", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let (dir_a, disk) = (a.dir.join("data"), b.small_disk("disk", "ext4", 96));
+fn resync_deletes_extra_files_despite_failed_mkdir() {
+    run_scenario("resync-room-later", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
         pair.start();
-        let root = pair.mounted();
+        let root = pair.mount_path();
         fs::create_dir_all(root.join("far/below")).expect("create");
         fs::write(
             root.join("far/moved"),
             "taken for surplus, and needed after all",
         )
         .expect("write");
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         fs::write(root.join("far/below/big"), vec![7; 128 << 20])
             .expect("the primary has enough space");
-        pair.primary().wait_since(
+        pair.primary().wait_for_event_since(
             mark,
             "a report of the full disk",
             DEFAULT_TIMEOUT,
@@ -141,8 +145,8 @@ fn resync_reaches_surplus_despite_failed_mkdir() {
         (0..600)
             .for_each(|number| fs::create_dir(root.join(format!("new{number}"))).expect("create"));
         fs::rename(root.join("far/moved"), root.join("new0/moved")).expect("rename");
-        fill(&pair, &disk);
+        fill_secondary_disk(&pair, &disk);
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,19 +4,19 @@ use crate::LIMIT;
 use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// A hole and allocated zeros have different digests, so a hole of 64 KiB or more is replicated as
 /// a hole. The file is resynchronised both as a new object and through its dirty extents only.
 #[test]
 fn resync_replaces_zeros_with_hole() {
-    scenario("resync-holes", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
+    run_scenario("resync-holes", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
         let file = OpenOptions::new()
             .write(true)
             .create_new(true)
-            .open(pair.mounted().join("file"))
+            .open(pair.mount_path().join("file"))
             .expect("create");
         file.write_all_at(&vec![0; 12 << 20], 0).expect("write");
         pair.assert_equal();
@@ -38,6 +38,6 @@ fn resync_replaces_zeros_with_hole() {
             pair.assert_equal();
         }
         drop(file);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 use tests::engine::OutputEvent;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::rng::{Rng, seed};
+use tests::rng::{Rng, choose_and_print_seed};
 use tests::storm::{Shape, Storm, generate_divergent_tree, generate_tree};
 use tests::tree::Ignore;
 
@@ -33,18 +33,18 @@ const SMALL_SHAPE: Shape = Shape {
 fn start_resync_under_load(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
     generate_tree(&pair.dir_a, shape, seed);
     generate_divergent_tree(&pair.dir_b, shape, seed);
-    pair.secondary = Some(pair.receive().args(["--discard-local"]).spawn());
+    pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().args(options).spawn());
+    pair.primary = Some(pair.mount_command().args(options).spawn());
     pair.primary().wait_ready();
-    Storm::start(&pair.mounted(), shape, THREADS, seed)
+    Storm::start(&pair.mount_path(), shape, THREADS, seed)
 }
 
-fn finish_and_check(pair: Pair, storm: Storm, shape: Shape) {
+fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
     let is_disconnect = |reported: &OutputEvent| matches!(reported, OutputEvent::State { state, reason_code, .. } if state == "ALONE" && reason_code != "resync");
     let reported = pair
         .primary()
-        .wait_since(0, "PRIM", RESYNC_TIMEOUT, |reported| {
+        .wait_for_event_since(0, "PRIM", RESYNC_TIMEOUT, |reported| {
             reported.is_state("PRIM") || is_disconnect(reported)
         });
     assert!(
@@ -67,7 +67,7 @@ fn finish_and_check(pair: Pair, storm: Storm, shape: Shape) {
         "the pair fell out of sync: {reported:?}; {}",
         pair.secondary().stderr()
     );
-    pair.finish_ignoring(&Ignore {
+    pair.stop_and_compare_ignoring(&Ignore {
         holes: shape.allocate,
         ..Ignore::default()
     });
@@ -75,17 +75,18 @@ fn finish_and_check(pair: Pair, storm: Storm, shape: Shape) {
 
 #[test]
 fn resync_converges_under_random_load() {
-    scenario("resync-live", LIMIT, |lab| {
+    run_scenario("resync-live", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let storm = start_resync_under_load(&mut pair, SHAPE, seed("resync-live"), &[]);
-        finish_and_check(pair, storm, SHAPE);
+        let storm =
+            start_resync_under_load(&mut pair, SHAPE, choose_and_print_seed("resync-live"), &[]);
+        finish_resync_and_compare_trees(pair, storm, SHAPE);
     });
 }
 
 #[test]
 fn small_resyncs_converge_under_random_load() {
-    scenario("resync-small", LIMIT, |lab| {
-        let mut rng = Rng::new(seed("resync-small"));
+    run_scenario("resync-small", LIMIT, |lab| {
+        let mut rng = Rng::new(choose_and_print_seed("resync-small"));
         for round in 0..ROUNDS {
             let (seed, options) = (
                 rng.next_u64(),
@@ -98,45 +99,47 @@ fn small_resyncs_converge_under_random_load() {
                 ..SMALL_SHAPE
             };
             let storm = start_resync_under_load(&mut pair, shape, seed, options);
-            finish_and_check(pair, storm, shape);
-            lab.clear();
+            finish_resync_and_compare_trees(pair, storm, shape);
+            lab.clear_scratch_dir();
         }
     });
 }
 
 #[test]
 fn resync_converges_despite_killed_secondary() {
-    scenario("resync-killed", LIMIT, |lab| {
-        let mut rng = Rng::new(seed("resync-killed"));
+    run_scenario("resync-killed", LIMIT, |lab| {
+        let mut rng = Rng::new(choose_and_print_seed("resync-killed"));
         let mut pair = Pair::prepare(lab);
         let storm =
             start_resync_under_load(&mut pair, Shape { files: 40, ..SHAPE }, rng.next_u64(), &[]);
         for _ in 0..4 {
             // Use a random delay instead of an event, so that the kill can hit any moment of the
             // resync.
-            std::thread::sleep(Duration::from_millis(200 + rng.below(2500)));
-            let mark = pair.primary().mark();
+            std::thread::sleep(Duration::from_millis(200 + rng.random_below(2500)));
+            let mark = pair.primary().event_count();
             pair.secondary.take().expect("the engine is running").kill();
-            pair.secondary = Some(pair.receive().spawn());
+            pair.secondary = Some(pair.receive_command().spawn());
             pair.secondary().wait_ready();
-            pair.primary()
-                .wait_since(mark, "a new session", RESYNC_TIMEOUT, |reported| {
-                    reported.is_state("ALONE")
-                });
+            pair.primary().wait_for_event_since(
+                mark,
+                "a new session",
+                RESYNC_TIMEOUT,
+                |reported| reported.is_state("ALONE"),
+            );
         }
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         let reported = pair.primary().events_since(0);
         if !reported[mark.saturating_sub(1)..]
             .iter()
             .any(|reported| reported.is_state("PRIM"))
         {
             pair.primary()
-                .wait_since(mark, "PRIM", RESYNC_TIMEOUT, |reported| {
+                .wait_for_event_since(mark, "PRIM", RESYNC_TIMEOUT, |reported| {
                     reported.is_state("PRIM")
                 });
         }
         storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
         storm.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,11 +4,11 @@ use crate::LIMIT;
 use std::fs;
 use std::time::{Duration, Instant};
 use tests::engine::OutputEvent;
-use tests::files::pattern;
-use tests::lab::scenario;
+use tests::files::patterned_bytes;
+use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 const THREADS: usize = 2;
 const SIZE: usize = 6 << 20;
@@ -17,26 +17,36 @@ const MIN_DURATION: Duration = Duration::from_secs(2);
 
 #[test]
 fn resync_honours_rate_limit() {
-    scenario("resync-rate", LIMIT, |lab| {
+    run_scenario("resync-rate", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        fs::write(pair.dir_a.join("file"), pattern(SIZE)).expect("write");
-        pair.secondary = Some(pair.receive().spawn());
+        fs::write(pair.dir_a.join("file"), patterned_bytes(SIZE)).expect("write");
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().args(["--resync-max-rate", "2MiB/s"]).spawn());
+        pair.primary = Some(
+            pair.mount_command()
+                .args(["--resync-max-rate", "2MiB/s"])
+                .spawn(),
+        );
         pair.primary()
-            .wait_since(0, "the resync", LIMIT, |event| event.is_state("ALONE"));
+            .wait_for_event_since(0, "the resync", LIMIT, |event| event.is_state("ALONE"));
         let started_at = Instant::now();
         pair.primary().wait_ready();
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("resync-rate"), true);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("resync-rate"),
+            true,
+        );
         workload.wait_acknowledged(50, LIMIT);
         let is_in_sync = |event: &OutputEvent| matches!(event, OutputEvent::State { state, .. } if state == "PRIM");
-        pair.primary().wait_since(0, "PRIM", LIMIT, is_in_sync);
+        pair.primary()
+            .wait_for_event_since(0, "PRIM", LIMIT, is_in_sync);
         assert!(
             started_at.elapsed() >= MIN_DURATION,
             "{SIZE} bytes took only {:?}",
             started_at.elapsed()
         );
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -4,12 +4,12 @@
 use crate::LIMIT;
 use std::fs;
 use tests::engine::EngineBuilder;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::{PORT, Pair};
 
 #[test]
 fn second_primary_is_refused() {
-    scenario("second-sender", LIMIT, |lab| {
+    run_scenario("second-sender", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         // Listen on all addresses, so that both senders can reach the secondary.
         let listen = format!("0.0.0.0:{PORT}");
@@ -21,24 +21,30 @@ fn second_primary_is_refused() {
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let marks = (pair.primary().mark(), pair.secondary().mark());
+        let marks = (pair.primary().event_count(), pair.secondary().event_count());
 
-        let c = lab.host("c");
-        let link = lab.link(&c, &pair.b);
+        let c = lab.start_host("c");
+        let link = lab.link_hosts(&c, &pair.b);
         let dir = c.dir.join("data");
         fs::create_dir(&dir).expect("create");
         fs::write(dir.join("foreign"), "of another sender").expect("write");
-        let to = link.second_socket(PORT).to_string();
+        let to = link.second_host_socket_addr(PORT).to_string();
         let mount = EngineBuilder::new(&c, "mount", &dir).args(["--to", &to, "--name", "pair"]);
         let mut second = mount
             .args([std::path::Path::new("--key"), &pair.key])
             .spawn();
-        second.assert_explains(&["sender", "another", "already", "primary", "unrelated"]);
+        second.assert_explains_not_replicating(&[
+            "sender",
+            "another",
+            "already",
+            "primary",
+            "unrelated",
+        ]);
 
-        fs::write(pair.mounted().join("file"), "of the first sender").expect("write");
+        fs::write(pair.mount_path().join("file"), "of the first sender").expect("write");
         pair.assert_equal();
         assert_eq!(
             pair.primary().events_since(marks.0),
@@ -51,6 +57,6 @@ fn second_primary_is_refused() {
             "the secondary was disturbed"
         );
         second.kill();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

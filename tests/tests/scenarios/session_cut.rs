@@ -1,9 +1,9 @@
-//! A session that is interrupted during its setup must not cause a full comparison.
+//! A replication session that is interrupted during its setup must not cause a full comparison.
 
 use crate::LIMIT;
 use std::fs;
 use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// Regression test: the primary recorded a session's number only after both connections were
@@ -11,12 +11,12 @@ use tests::pair::Pair;
 /// restored from an image.
 #[test]
 fn crash_between_connections_does_not_force_full_resync() {
-    scenario("session-cut", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("file"), "content").expect("write");
+    run_scenario("session-cut", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "content").expect("write");
         pair.primary.take().expect("the primary is running").kill();
         pair.primary = Some(
-            pair.mount()
+            pair.mount_command()
                 .env("UNDERSTUDY_TEST_FAIL", "session-noted:1")
                 .spawn(),
         );
@@ -24,15 +24,15 @@ fn crash_between_connections_does_not_force_full_resync() {
             .as_mut()
             .expect("the primary was started")
             .wait_exit(DEFAULT_TIMEOUT);
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
-        pair.primary().wait_since(
+        pair.primary().wait_for_event_since(
             0,
             "a resync of the dirty regions",
             DEFAULT_TIMEOUT,
             |event| matches!(event, OutputEvent::State { reason, .. } if reason.contains("only the changed data is compared")),
         );
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -3,21 +3,26 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use tests::engine::DEFAULT_TIMEOUT;
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn paused_primary_resumes_without_loss() {
-    scenario("sigstop-primary", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("sigstop-primary"), false);
+    run_scenario("sigstop-primary", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("sigstop-primary"),
+            false,
+        );
         workload.wait_acknowledged(500, WORK);
-        let mark = pair.secondary().mark();
+        let mark = pair.secondary().event_count();
         pair.primary().freeze();
         pair.secondary()
-            .wait_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
+            .wait_for_event_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
         pair.primary().thaw();
@@ -25,7 +30,8 @@ fn paused_primary_resumes_without_loss() {
         workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
         let history = workload.stop();
         pair.sync();
-        check_final(&history, &read_all(&pair.replica(), THREADS)).assert_clean();
-        pair.finish();
+        check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
+            .assert_no_problems();
+        pair.stop_and_compare();
     });
 }

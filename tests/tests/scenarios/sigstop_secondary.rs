@@ -3,18 +3,23 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use std::time::{Duration, Instant};
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 #[test]
 fn paused_secondary_is_detected_and_resynced() {
-    scenario("sigstop-secondary", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("sigstop-secondary"), false);
+    run_scenario("sigstop-secondary", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("sigstop-secondary"),
+            false,
+        );
         workload.wait_acknowledged(500, WORK);
-        let (mark, start) = (pair.primary().mark(), Instant::now());
+        let (mark, start) = (pair.primary().event_count(), Instant::now());
         pair.secondary().freeze();
         pair.wait_alone_since(mark);
         // The default peer timeout is one second. The rest is margin for a busy machine.
@@ -28,6 +33,6 @@ fn paused_secondary_is_detected_and_resynced() {
         pair.wait_in_sync();
         workload.wait_acknowledged(workload.acknowledged() + 100, WORK);
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -6,28 +6,28 @@ use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
 use tests::engine::OutputEvent;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn slow_fsync_does_not_disconnect_secondary() {
-    scenario("slow-fsync", LIMIT, |lab| {
+    run_scenario("slow-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(
-            pair.receive()
+            pair.receive_command()
                 .env("UNDERSTUDY_TEST_FSYNC_DELAY", "5s")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
 
-        let mut file = File::create(pair.mounted().join("file")).expect("create");
+        let mut file = File::create(pair.mount_path().join("file")).expect("create");
         file.write_all(b"to be synced").expect("write");
         let start = Instant::now();
-        let other = pair.mounted().join("other");
+        let other = pair.mount_path().join("other");
         let writer = std::thread::spawn(move || {
             let start = Instant::now();
             std::fs::write(other, "not synced").expect("write");
@@ -55,23 +55,27 @@ fn slow_fsync_does_not_disconnect_secondary() {
 /// Regression test: an fsync that hung on the secondary blocked the application's fsync forever.
 #[test]
 fn hung_fsync_disconnects_secondary() {
-    scenario("hanging-fsync", LIMIT, |lab| {
+    run_scenario("hanging-fsync", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.secondary = Some(
-            pair.receive()
+            pair.receive_command()
                 .env("UNDERSTUDY_TEST_FSYNC_DELAY", "1h:1")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let mark = pair.primary().mark();
-        let mut file = File::create(pair.mounted().join("file")).expect("create");
+        let mark = pair.primary().event_count();
+        let mut file = File::create(pair.mount_path().join("file")).expect("create");
         file.write_all(b"to be synced").expect("write");
         file.sync_all().expect("fsync");
         let is_stall_report = |event: &OutputEvent| matches!(event, OutputEvent::State { state, reason, .. } if state == "ALONE" && reason.contains("check its disk"));
-        pair.primary()
-            .wait_since(mark, "a report of the stalled disk", LIMIT, is_stall_report);
+        pair.primary().wait_for_event_since(
+            mark,
+            "a report of the stalled disk",
+            LIMIT,
+            is_stall_report,
+        );
     });
 }

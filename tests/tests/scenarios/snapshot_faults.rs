@@ -9,11 +9,11 @@ use std::process::Output;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::disk::Disk;
-use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, command};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, understudy_command};
 use tests::files::copy_tree;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
-use tests::tree::{Ignore, differences};
+use tests::tree::{Ignore, list_tree_differences};
 
 const LIMIT: Duration = Duration::from_secs(600);
 const FILES: u8 = 8;
@@ -33,13 +33,13 @@ impl Fault {
     const ALL: [Fault; 3] = [Fault::Crash, Fault::NoSpace, Fault::Io];
 
     /// Injects this fault at `point`, given as `NAME:COUNT`.
-    fn inject(self, start: EngineBuilder, point: &str) -> EngineBuilder {
+    fn inject_at_point(self, engine_builder: EngineBuilder, point: &str) -> EngineBuilder {
         let fault = match self {
             Fault::Crash => "crash",
             Fault::NoSpace => "enospc",
             Fault::Io => "eio",
         };
-        start.env("UNDERSTUDY_TEST_STEP", &format!("{point}:{fault}"))
+        engine_builder.env("UNDERSTUDY_TEST_STEP", &format!("{point}:{fault}"))
     }
 }
 
@@ -56,7 +56,7 @@ struct Rig {
 impl Rig {
     /// Starts a pair that is in sync.
     fn new(lab: &Arc<Lab>) -> Rig {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = Disk::new(&a, "ext4", 256).mount_point().join("data");
         let disk = Disk::new(&b, "ext4", 256);
         let pair = Pair::on_hosts(lab, a, b, dir_a, disk.mount_point().join("data"));
@@ -67,22 +67,24 @@ impl Rig {
             round: 0,
             expected: lab.dir.join("expected"),
         };
-        rig.start_secondary(rig.receive());
-        rig.pair.primary = Some(rig.pair.mount().spawn());
+        rig.start_secondary(rig.secondary_engine_builder());
+        rig.pair.primary = Some(rig.pair.mount_command().spawn());
         rig.pair.primary().wait_ready();
         rig.pair.wait_in_sync();
-        rig.modify();
+        rig.modify_primary_files();
         rig.pair.sync();
         rig
     }
 
-    fn receive(&self) -> EngineBuilder {
+    fn secondary_engine_builder(&self) -> EngineBuilder {
         let boot = format!("boot-{}", self.boot);
-        self.pair.receive().env("UNDERSTUDY_TEST_BOOT_ID", &boot)
+        self.pair
+            .receive_command()
+            .env("UNDERSTUDY_TEST_BOOT_ID", &boot)
     }
 
-    fn start_secondary(&mut self, start: EngineBuilder) {
-        self.pair.secondary = Some(start.spawn());
+    fn start_secondary(&mut self, engine_builder: EngineBuilder) {
+        self.pair.secondary = Some(engine_builder.spawn());
         self.pair.secondary().wait_ready();
     }
 
@@ -95,22 +97,22 @@ impl Rig {
     }
 
     fn start_primary(&mut self) {
-        self.pair.primary = Some(self.pair.mount().args(["--alone"]).spawn());
+        self.pair.primary = Some(self.pair.mount_command().args(["--alone"]).spawn());
     }
 
     /// Drops everything that the secondary has not flushed.
-    fn cut_power(&mut self) {
+    fn cut_secondary_power(&mut self) {
         let image = self.disk.snapshot(&self.pair.b);
         if let Some(mut secondary) = self.pair.secondary.take() {
             secondary.kill();
         }
-        self.disk.boot(&self.pair.b, image);
+        self.disk.boot_from_image(&self.pair.b, image);
         self.boot += 1;
     }
 
     /// Overwrites, truncates, creates, renames and removes files on the primary.
-    fn modify(&mut self) {
-        let (root, old) = (self.pair.mounted(), self.round);
+    fn modify_primary_files(&mut self) {
+        let (root, old) = (self.pair.mount_path(), self.round);
         self.round += 1;
         let new = self.round;
         fs::create_dir(root.join(format!("dir-{new}"))).expect("mkdir");
@@ -134,10 +136,10 @@ impl Rig {
     }
 
     /// Once the secondary is gone: copies its tree, changes the primary's, and stops the primary.
-    fn diverge(&mut self) {
+    fn make_replicas_diverge(&mut self) {
         let _ = fs::remove_dir_all(&self.expected);
-        copy_tree(&self.pair.replica(), &self.expected);
-        self.modify();
+        copy_tree(&self.pair.replica_path(), &self.expected);
+        self.modify_primary_files();
         self.pair
             .primary
             .take()
@@ -146,8 +148,8 @@ impl Rig {
     }
 
     /// Runs a resync until the secondary, started with `start`, dies. The primary then dies too.
-    fn resync_until_exit(&mut self, start: EngineBuilder) {
-        self.start_secondary(start);
+    fn resync_until_secondary_exits(&mut self, engine_builder: EngineBuilder) {
+        self.start_secondary(engine_builder);
         self.start_primary();
         let mut secondary = self.pair.secondary.take().expect("the engine is running");
         assert!(!secondary.wait_exit(DEFAULT_TIMEOUT).success());
@@ -159,53 +161,73 @@ impl Rig {
     }
 
     fn interrupt_resync(&mut self) {
-        self.resync_until_exit(self.receive().env(FAIL, BEFORE_COMPLETION));
-        assert!(!self.differences().is_empty(), "the resync changed nothing");
+        self.resync_until_secondary_exits(
+            self.secondary_engine_builder().env(FAIL, BEFORE_COMPLETION),
+        );
+        assert!(
+            !self.differences_from_expected_tree().is_empty(),
+            "the resync changed nothing"
+        );
     }
 
-    fn differences(&self) -> Vec<String> {
-        differences(&self.expected, &self.pair.replica(), &Ignore::default())
+    fn differences_from_expected_tree(&self) -> Vec<String> {
+        list_tree_differences(
+            &self.expected,
+            &self.pair.replica_path(),
+            &Ignore::default(),
+        )
     }
 
-    fn run(&self, args: &[&str]) -> Output {
-        let output = command(&self.pair.b).args(args).output();
+    fn run_cli_on_secondary(&self, args: &[&str]) -> Output {
+        let output = understudy_command(&self.pair.b).args(args).output();
         output.expect("run understudy")
     }
 
-    fn text(&self, args: &[&str]) -> String {
-        String::from_utf8_lossy(&self.run(args).stdout).into_owned()
+    fn cli_stdout_on_secondary(&self, args: &[&str]) -> String {
+        String::from_utf8_lossy(&self.run_cli_on_secondary(args).stdout).into_owned()
     }
 
-    fn snapshot(&self) -> Value {
+    fn query_snapshot_status(&self) -> Value {
         let kept: Value =
-            serde_json::from_str(&self.text(&["kept", "pair", "--json"])).expect("JSON");
+            serde_json::from_str(&self.cli_stdout_on_secondary(&["kept", "pair", "--json"]))
+                .expect("JSON");
         kept["consistent"][0].clone()
     }
 
-    fn restore(&self) -> Output {
-        self.run(&["kept", "pair", "restore"])
+    fn run_snapshot_restore(&self) -> Output {
+        self.run_cli_on_secondary(&["kept", "pair", "restore"])
     }
 
     #[track_caller]
-    fn assert_restores(&self) {
-        assert_eq!(self.snapshot()["state"], "kept", "{}", self.snapshot());
-        let output = self.restore();
+    fn assert_snapshot_restores(&self) {
+        assert_eq!(
+            self.query_snapshot_status()["state"],
+            "kept",
+            "{}",
+            self.query_snapshot_status()
+        );
+        let output = self.run_snapshot_restore();
         assert!(output.status.success(), "{output:?}");
         self.pair.secondary().wait_state("WAIT", "outdated");
-        assert_eq!(self.differences(), [""; 0]);
-        assert!(self.snapshot().is_null());
+        assert_eq!(self.differences_from_expected_tree(), [""; 0]);
+        assert!(self.query_snapshot_status().is_null());
     }
 
     #[track_caller]
     fn assert_reports_no_snapshot(&self) {
-        assert_eq!(self.snapshot()["state"], "given_up", "{}", self.snapshot());
-        let status = self.text(&["status", "pair"]);
+        assert_eq!(
+            self.query_snapshot_status()["state"],
+            "given_up",
+            "{}",
+            self.query_snapshot_status()
+        );
+        let status = self.cli_stdout_on_secondary(&["status", "pair"]);
         assert!(status.contains("no pre-resync snapshot"), "{status}");
-        assert_eq!(self.restore().status.code(), Some(3));
+        assert_eq!(self.run_snapshot_restore().status.code(), Some(3));
     }
 
     /// Counts the faults that the secondary's engines have hit so far.
-    fn injected(&self) -> usize {
+    fn count_injected_faults(&self) -> usize {
         let log = self.pair.secondary().stderr();
         let is_fault = |line: &&str| {
             line.contains("test fault:") || line.contains("fault injection: fault point triggered")
@@ -217,7 +239,7 @@ impl Rig {
     }
 
     /// Lets the primary return and checks that both trees become equal.
-    fn heal(&mut self) {
+    fn resync_and_assert_equal(&mut self) {
         self.start_primary();
         self.pair.primary().wait_ready();
         self.pair.wait_in_sync();
@@ -235,91 +257,97 @@ fn write_and_fsync(path: &Path, content: &str) {
 
 #[test]
 fn after_a_clean_reboot_the_snapshot_has_unflushed_writes() {
-    scenario("snapshot-reboot", LIMIT, |lab| {
+    run_scenario("snapshot-reboot", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
-        fs::write(rig.pair.mounted().join("unflushed"), "applied").expect("write");
-        let arrived = rig.pair.replica().join("unflushed");
+        fs::write(rig.pair.mount_path().join("unflushed"), "applied").expect("write");
+        let arrived = rig.pair.replica_path().join("unflushed");
         let has_arrived = || (fs::read(&arrived).ok()? == b"applied").then_some(());
         tests::engine::wait_for(DEFAULT_TIMEOUT, has_arrived).expect("the write is replicated");
-        // The engine itself must flush, because the snapshot's label guarantees that regardless of
-        // what the host does next.
+        // The engine itself must flush when it stops, because the snapshot is then reported as
+        // fully consistent, even if the host loses power next.
         rig.stop_secondary();
-        rig.cut_power();
-        rig.diverge();
+        rig.cut_secondary_power();
+        rig.make_replicas_diverge();
         rig.interrupt_resync();
-        rig.start_secondary(rig.receive());
-        assert_eq!(rig.snapshot()["crash_consistent"], false);
-        rig.assert_restores();
+        rig.start_secondary(rig.secondary_engine_builder());
+        assert_eq!(rig.query_snapshot_status()["crash_consistent"], false);
+        rig.assert_snapshot_restores();
         assert!(has_arrived().is_some());
-        rig.heal();
-        rig.pair.finish();
+        rig.resync_and_assert_equal();
+        rig.pair.stop_and_compare();
     });
 }
 
 #[test]
 fn after_a_power_cut_the_snapshot_is_crash_consistent() {
-    scenario("snapshot-power-cut", LIMIT, |lab| {
+    run_scenario("snapshot-power-cut", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
-        // Created after the last checkpoint, so the power cut also loses their object IDs.
-        write_and_fsync(&rig.pair.mounted().join("flushed"), "durable");
-        rig.modify();
-        rig.cut_power();
-        // A clean stop after the crash must not upgrade the label.
-        rig.start_secondary(rig.receive());
+        // These files are created after the last checkpoint, so the power cut also loses their
+        // object IDs.
+        write_and_fsync(&rig.pair.mount_path().join("flushed"), "durable");
+        rig.modify_primary_files();
+        rig.cut_secondary_power();
+        // A clean stop after the crash must not change the snapshot from crash-consistent to
+        // consistent.
+        rig.start_secondary(rig.secondary_engine_builder());
         rig.stop_secondary();
-        fs::write(rig.pair.mounted().join("flushed"), "changed later").expect("write");
-        rig.diverge();
+        fs::write(rig.pair.mount_path().join("flushed"), "changed later").expect("write");
+        rig.make_replicas_diverge();
 
         // The second round is a full comparison that starts from the restored data.
         for _ in 0..2 {
             rig.interrupt_resync();
-            rig.cut_power();
+            rig.cut_secondary_power();
             rig.interrupt_resync();
-            rig.start_secondary(rig.receive());
-            assert_eq!(rig.snapshot()["crash_consistent"], true);
+            rig.start_secondary(rig.secondary_engine_builder());
+            assert_eq!(rig.query_snapshot_status()["crash_consistent"], true);
             for verb in ["kept", "status"] {
-                let text = rig.text(&[verb, "pair"]);
+                let text = rig.cli_stdout_on_secondary(&[verb, "pair"]);
                 assert!(text.contains("crash-consistent"), "{text}");
             }
-            rig.assert_restores();
-            let flushed = fs::read_to_string(rig.pair.replica().join("flushed"));
+            rig.assert_snapshot_restores();
+            let flushed = fs::read_to_string(rig.pair.replica_path().join("flushed"));
             assert_eq!(flushed.expect("read"), "durable");
-            let status = rig.text(&["status", "pair"]);
+            let status = rig.cli_stdout_on_secondary(&["status", "pair"]);
             assert!(status.contains("crash-consistent"), "{status}");
             rig.stop_secondary();
         }
-        rig.start_secondary(rig.receive());
-        rig.heal();
-        assert!(!rig.text(&["status", "pair"]).contains("crash-consistent"));
-        rig.pair.finish();
+        rig.start_secondary(rig.secondary_engine_builder());
+        rig.resync_and_assert_equal();
+        assert!(
+            !rig.cli_stdout_on_secondary(&["status", "pair"])
+                .contains("crash-consistent")
+        );
+        rig.pair.stop_and_compare();
     });
 }
 
 #[test]
 fn a_disabled_snapshot_is_reported() {
-    scenario("snapshot-disabled", LIMIT, |lab| {
+    run_scenario("snapshot-disabled", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         rig.stop_secondary();
-        rig.diverge();
-        let receive = |rig: &Rig| rig.receive().args(["--keep-budget", "0"]);
-        rig.resync_until_exit(receive(&rig).env(FAIL, BEFORE_COMPLETION));
+        rig.make_replicas_diverge();
+        let receive = |rig: &Rig| rig.secondary_engine_builder().args(["--keep-budget", "0"]);
+        rig.resync_until_secondary_exits(receive(&rig).env(FAIL, BEFORE_COMPLETION));
         rig.start_secondary(receive(&rig));
         rig.assert_reports_no_snapshot();
     });
 }
 
-/// The secondary's state when the primary is lost after a fault during saving.
+/// The secondary's state when the primary is lost after a fault during the saving of the pre-resync
+/// snapshot.
 #[derive(Clone, Copy, Debug)]
 enum Outcome {
-    /// The session was never recorded, and the tree is unchanged.
+    /// The secondary never recorded the start of the resync, and its tree is unchanged.
     Untouched,
     Restorable,
     /// The snapshot was abandoned so that the resync could continue.
     Reported,
 }
 
-/// Injects `fault` at each step of saving.
-fn fault_while_saving(name: &'static str, fault: Fault) {
+/// Injects `fault` at each step of saving the pre-resync snapshot, and checks the outcome.
+fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
     use Outcome::{Reported, Restorable, Untouched};
     // The outcomes of a crash, ENOSPC and EIO.
     let steps = [
@@ -331,56 +359,60 @@ fn fault_while_saving(name: &'static str, fault: Fault) {
         ("snapshot-move:2", [Restorable, Reported, Reported]),
         ("snapshot-abandon:1", [Restorable, Reported, Reported]),
     ];
-    scenario(name, LIMIT, move |lab| {
+    run_scenario(name, LIMIT, move |lab| {
         let mut rig = Rig::new(lab);
         for (done, (point, outcomes)) in steps.into_iter().enumerate() {
             eprintln!("{fault:?} at {point}");
             rig.stop_secondary();
-            rig.diverge();
-            let mut start = rig.receive().env(FAIL, BEFORE_COMPLETION);
+            rig.make_replicas_diverge();
+            let mut engine_builder = rig.secondary_engine_builder().env(FAIL, BEFORE_COMPLETION);
             if point.starts_with("snapshot-abandon") {
-                start = start.args(["--keep-budget", "64KiB"]);
+                engine_builder = engine_builder.args(["--keep-budget", "64KiB"]);
             }
-            rig.resync_until_exit(fault.inject(start, point));
-            rig.cut_power();
-            rig.start_secondary(rig.receive());
-            assert_eq!(rig.injected(), done + 1, "{point} was not reached");
+            rig.resync_until_secondary_exits(fault.inject_at_point(engine_builder, point));
+            rig.cut_secondary_power();
+            rig.start_secondary(rig.secondary_engine_builder());
+            assert_eq!(
+                rig.count_injected_faults(),
+                done + 1,
+                "{point} was not reached"
+            );
             match outcomes[fault as usize] {
                 Untouched => {
-                    assert_eq!(rig.differences(), [""; 0]);
+                    assert_eq!(rig.differences_from_expected_tree(), [""; 0]);
                     rig.pair.secondary().wait_state("WAIT", "outdated");
                 }
-                Restorable => rig.assert_restores(),
+                Restorable => rig.assert_snapshot_restores(),
                 Reported => rig.assert_reports_no_snapshot(),
             }
-            rig.heal();
+            rig.resync_and_assert_equal();
         }
-        rig.pair.finish();
+        rig.pair.stop_and_compare();
     });
 }
 
 #[test]
 fn crash_while_saving_is_handled_at_every_step() {
-    fault_while_saving("snapshot-save-crash", Fault::Crash);
+    check_fault_at_each_snapshot_step("snapshot-save-crash", Fault::Crash);
 }
 
 #[test]
 fn enospc_while_saving_is_handled_at_every_step() {
-    fault_while_saving("snapshot-save-enospc", Fault::NoSpace);
+    check_fault_at_each_snapshot_step("snapshot-save-enospc", Fault::NoSpace);
 }
 
 #[test]
 fn eio_while_saving_is_handled_at_every_step() {
-    fault_while_saving("snapshot-save-eio", Fault::Io);
+    check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
 }
 
 /// All faults hit one rollback, which must make progress and end with the right data.
 #[test]
 fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
-    scenario("snapshot-rollback", LIMIT, |lab| {
+    run_scenario("snapshot-rollback", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         rig.stop_secondary();
-        rig.diverge();
+        rig.make_replicas_diverge();
         rig.interrupt_resync();
         let points = [
             "rollback-unlink:2",
@@ -394,13 +426,13 @@ fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
         for point in points {
             for fault in Fault::ALL {
                 eprintln!("{fault:?} at {point}");
-                rig.start_secondary(fault.inject(rig.receive(), point));
-                let injected = rig.injected();
-                assert_eq!(rig.snapshot()["state"], "kept");
-                assert!(!rig.restore().status.success());
-                assert_eq!(rig.injected(), injected + 1);
+                rig.start_secondary(fault.inject_at_point(rig.secondary_engine_builder(), point));
+                let injected = rig.count_injected_faults();
+                assert_eq!(rig.query_snapshot_status()["state"], "kept");
+                assert!(!rig.run_snapshot_restore().status.success());
+                assert_eq!(rig.count_injected_faults(), injected + 1);
                 if fault == Fault::Crash {
-                    rig.cut_power();
+                    rig.cut_secondary_power();
                 } else {
                     rig.stop_secondary();
                 }
@@ -410,43 +442,43 @@ fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
                 rig.interrupt_resync();
             }
         }
-        rig.start_secondary(rig.receive());
-        assert_eq!(rig.snapshot()["crash_consistent"], false);
-        rig.assert_restores();
-        rig.heal();
-        rig.pair.finish();
+        rig.start_secondary(rig.secondary_engine_builder());
+        assert_eq!(rig.query_snapshot_status()["crash_consistent"], false);
+        rig.assert_snapshot_restores();
+        rig.resync_and_assert_equal();
+        rig.pair.stop_and_compare();
     });
 }
 
 /// A snapshot that could not be discarded must never be restored over newer data.
 #[test]
 fn a_stale_snapshot_is_never_restored() {
-    scenario("snapshot-discard", LIMIT, |lab| {
+    run_scenario("snapshot-discard", LIMIT, |lab| {
         let mut rig = Rig::new(lab);
         for point in ["snapshot-discard:1", "snapshot-discarded:1"] {
             for fault in Fault::ALL {
                 eprintln!("{fault:?} at {point}");
-                let injected = rig.injected();
+                let injected = rig.count_injected_faults();
                 rig.stop_secondary();
-                rig.diverge();
-                let start = fault.inject(rig.receive(), point);
+                rig.make_replicas_diverge();
+                let engine_builder = fault.inject_at_point(rig.secondary_engine_builder(), point);
                 if fault == Fault::Crash {
-                    rig.resync_until_exit(start);
-                    rig.cut_power();
-                    rig.start_secondary(rig.receive());
-                    assert_eq!(rig.restore().status.code(), Some(3));
+                    rig.resync_until_secondary_exits(engine_builder);
+                    rig.cut_secondary_power();
+                    rig.start_secondary(rig.secondary_engine_builder());
+                    assert_eq!(rig.run_snapshot_restore().status.code(), Some(3));
                 } else {
-                    rig.start_secondary(start);
+                    rig.start_secondary(engine_builder);
                 }
-                rig.heal();
-                assert_eq!(rig.injected(), injected + 1);
-                assert!(rig.snapshot().is_null());
+                rig.resync_and_assert_equal();
+                assert_eq!(rig.count_injected_faults(), injected + 1);
+                assert!(rig.query_snapshot_status().is_null());
             }
         }
         rig.stop_secondary();
-        rig.diverge();
+        rig.make_replicas_diverge();
         rig.interrupt_resync();
-        rig.start_secondary(rig.receive());
-        rig.assert_restores();
+        rig.start_secondary(rig.secondary_engine_builder());
+        rig.assert_snapshot_restores();
     });
 }

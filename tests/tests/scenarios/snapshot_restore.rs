@@ -9,11 +9,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::disk::Disk;
-use tests::engine::{DEFAULT_TIMEOUT, command, wait_for};
-use tests::files::{copy_tree, create_varied_tree, pattern};
-use tests::lab::{Lab, scenario};
+use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::files::{copy_tree, create_varied_tree, patterned_bytes};
+use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
-use tests::tree::{Ignore, differences};
+use tests::tree::{Ignore, list_tree_differences};
 
 const LIMIT: Duration = Duration::from_secs(240);
 /// The number of large files, enough for the resync to be interrupted midway.
@@ -28,17 +28,17 @@ enum SecondaryFault {
     PowerCut,
 }
 
-fn prepare(lab: &Arc<Lab>, fs_type: &str) -> (Pair, Disk) {
-    let (a, b) = (lab.host("a"), lab.host("b"));
+fn prepare_populated_pair(lab: &Arc<Lab>, fs_type: &str) -> (Pair, Disk) {
+    let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = Disk::new(&b, fs_type, 512);
     let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
     let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
     pair.start();
-    let root = pair.mounted();
+    let root = pair.mount_path();
     create_varied_tree(&root);
     fs::create_dir_all(root.join("large/deep")).expect("mkdir");
     for n in 0..FILES {
-        fs::write(root.join(format!("large/{n}")), pattern(SIZE)).expect("write");
+        fs::write(root.join(format!("large/{n}")), patterned_bytes(SIZE)).expect("write");
     }
     for n in 0..20 {
         fs::write(root.join(format!("large/deep/{n}")), format!("small {n}")).expect("write");
@@ -48,7 +48,7 @@ fn prepare(lab: &Arc<Lab>, fs_type: &str) -> (Pair, Disk) {
 }
 
 /// Makes every kind of change that a resync must handle.
-fn make_changes(root: &Path) {
+fn make_varied_file_changes(root: &Path) {
     for n in 0..FILES {
         let file = fs::File::options()
             .write(true)
@@ -62,7 +62,7 @@ fn make_changes(root: &Path) {
     }
     for n in 0..5 {
         fs::remove_file(root.join(format!("large/deep/{n}"))).expect("remove");
-        fs::write(root.join(format!("new {n}")), pattern(9000)).expect("write");
+        fs::write(root.join(format!("new {n}")), patterned_bytes(9000)).expect("write");
     }
     fs::rename(root.join("large/deep/7"), root.join("moved")).expect("rename");
     fs::remove_file(root.join("large/deep/8")).expect("remove");
@@ -80,8 +80,8 @@ fn make_changes(root: &Path) {
 }
 
 /// Returns the secondary's snapshot status.
-fn snapshot_status(pair: &Pair) -> Value {
-    let output = command(&pair.b)
+fn query_snapshot_status(pair: &Pair) -> Value {
+    let output = understudy_command(&pair.b)
         .args(["kept", "pair", "--json"])
         .output()
         .expect("run nsenter");
@@ -92,75 +92,83 @@ fn snapshot_status(pair: &Pair) -> Value {
 
 /// Starts a resync, waits until it has changed some data, and kills the primary.
 fn interrupt_resync(pair: &mut Pair) {
-    pair.secondary = Some(pair.receive().spawn());
+    pair.secondary = Some(pair.receive_command().spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().args(["--resync-max-rate", "1MiB/s"]).spawn());
+    pair.primary = Some(
+        pair.mount_command()
+            .args(["--resync-max-rate", "1MiB/s"])
+            .spawn(),
+    );
     let caught = wait_for(DEFAULT_TIMEOUT, || {
-        snapshot_status(pair)["bytes"]
+        query_snapshot_status(pair)["bytes"]
             .as_u64()
             .filter(|bytes| *bytes > 2 << 20)
     });
     assert!(
         caught.is_some(),
         "the snapshot did not grow: {}; {}",
-        snapshot_status(pair),
+        query_snapshot_status(pair),
         pair.secondary().stderr()
     );
     pair.primary.take().expect("the engine is running").kill();
     pair.secondary().wait_state("WAIT", "inconsistent");
 }
 
-fn restore(pair: &Pair, arguments: &[&str]) -> std::process::Output {
-    command(&pair.b)
+fn run_snapshot_restore(pair: &Pair, arguments: &[&str]) -> std::process::Output {
+    understudy_command(&pair.b)
         .args(["kept", "pair", "restore"])
         .args(arguments)
         .output()
         .expect("run nsenter")
 }
 
-fn restore_after_primary_loss(name: &'static str, fs_type: &'static str, fault: SecondaryFault) {
-    scenario(name, LIMIT, move |lab| {
-        let (mut pair, mut disk) = prepare(lab, fs_type);
-        let mark = pair.primary().mark();
+fn check_snapshot_restore_after_primary_loss(
+    name: &'static str,
+    fs_type: &'static str,
+    fault: SecondaryFault,
+) {
+    run_scenario(name, LIMIT, move |lab| {
+        let (mut pair, mut disk) = prepare_populated_pair(lab, fs_type);
+        let mark = pair.primary().event_count();
         pair.secondary.take().expect("the engine is running").stop();
         pair.wait_alone_since(mark);
-        make_changes(&pair.mounted());
+        make_varied_file_changes(&pair.mount_path());
         pair.primary.take().expect("the engine is running").stop();
         // Keep the reference copy on the same disk, because XFS also lists ACLs under other
         // attribute names.
-        let before = |pair: &Pair| pair.replica().with_file_name("before");
-        copy_tree(&pair.replica(), &before(&pair));
+        let before = |pair: &Pair| pair.replica_path().with_file_name("before");
+        copy_tree(&pair.replica_path(), &before(&pair));
         pair.b.run(["sync"]);
 
         interrupt_resync(&mut pair);
-        let torn = differences(&before(&pair), &pair.replica(), &Ignore::default());
+        let torn = list_tree_differences(&before(&pair), &pair.replica_path(), &Ignore::default());
         assert!(!torn.is_empty(), "the resync changed nothing");
         match fault {
             SecondaryFault::Nothing => {}
             SecondaryFault::Killed => {
                 pair.secondary.take().expect("the engine is running").kill();
-                pair.secondary = Some(pair.receive().spawn());
+                pair.secondary = Some(pair.receive_command().spawn());
                 pair.secondary().wait_ready();
             }
             SecondaryFault::PowerCut => {
                 let image = disk.snapshot(&pair.b);
                 pair.secondary.take().expect("the engine is running").kill();
-                disk.boot(&pair.b, image);
+                disk.boot_from_image(&pair.b, image);
                 pair.secondary = Some(
-                    pair.receive()
+                    pair.receive_command()
                         .env("UNDERSTUDY_TEST_BOOT_ID", "another")
                         .spawn(),
                 );
                 pair.secondary().wait_ready();
             }
         }
-        let dry_run = restore(&pair, &["--dry-run"]);
+        let dry_run = run_snapshot_restore(&pair, &["--dry-run"]);
         assert!(
             dry_run.status.success(),
             "{}",
             String::from_utf8_lossy(&dry_run.stderr)
         );
-        let restored = restore(&pair, &[]);
+        let restored = run_snapshot_restore(&pair, &[]);
         assert!(
             restored.status.success(),
             "{}; {}",
@@ -168,14 +176,14 @@ fn restore_after_primary_loss(name: &'static str, fs_type: &'static str, fault: 
             pair.secondary().stderr()
         );
         pair.secondary().wait_state("WAIT", "outdated");
-        let found = differences(&before(&pair), &pair.replica(), &Ignore::default());
+        let found = list_tree_differences(&before(&pair), &pair.replica_path(), &Ignore::default());
         assert!(
             found.is_empty(),
             "the restored tree differs from the original:\n{}",
             found.join("\n")
         );
         // A second restore is refused, because no snapshot remains.
-        let again = restore(&pair, &[]);
+        let again = run_snapshot_restore(&pair, &[]);
         assert_eq!(
             again.status.code(),
             Some(3),
@@ -183,57 +191,61 @@ fn restore_after_primary_loss(name: &'static str, fs_type: &'static str, fault: 
             String::from_utf8_lossy(&again.stderr)
         );
 
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert!(
-            snapshot_status(&pair).is_null(),
+            query_snapshot_status(&pair).is_null(),
             "a snapshot remains although the pair is in sync: {}",
-            snapshot_status(&pair)
+            query_snapshot_status(&pair)
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn snapshot_is_restored_on_ext4() {
-    restore_after_primary_loss("put-back", "ext4", SecondaryFault::Nothing);
+    check_snapshot_restore_after_primary_loss("put-back", "ext4", SecondaryFault::Nothing);
 }
 
 #[test]
 fn snapshot_is_restored_on_xfs_with_reflinks() {
-    restore_after_primary_loss("put-back-xfs", "xfs", SecondaryFault::Nothing);
+    check_snapshot_restore_after_primary_loss("put-back-xfs", "xfs", SecondaryFault::Nothing);
 }
 
 #[test]
 fn snapshot_survives_killed_secondary_on_ext4() {
-    restore_after_primary_loss("put-back-kill", "ext4", SecondaryFault::Killed);
+    check_snapshot_restore_after_primary_loss("put-back-kill", "ext4", SecondaryFault::Killed);
 }
 
 #[test]
 fn snapshot_survives_power_cut_on_ext4() {
-    restore_after_primary_loss("put-back-cut", "ext4", SecondaryFault::PowerCut);
+    check_snapshot_restore_after_primary_loss("put-back-cut", "ext4", SecondaryFault::PowerCut);
 }
 
 #[test]
 fn snapshot_survives_power_cut_on_xfs() {
-    restore_after_primary_loss("put-back-cut-x", "xfs", SecondaryFault::PowerCut);
+    check_snapshot_restore_after_primary_loss("put-back-cut-x", "xfs", SecondaryFault::PowerCut);
 }
 
 /// The snapshot exceeds its budget. That is logged, and the resync completes.
 #[test]
 fn resync_completes_when_snapshot_exceeds_budget() {
-    scenario("put-back-budget", LIMIT, |lab| {
-        let (mut pair, _disk) = prepare(lab, "ext4");
-        let mark = pair.primary().mark();
+    run_scenario("put-back-budget", LIMIT, |lab| {
+        let (mut pair, _disk) = prepare_populated_pair(lab, "ext4");
+        let mark = pair.primary().event_count();
         pair.secondary.take().expect("the engine is running").stop();
         pair.wait_alone_since(mark);
-        make_changes(&pair.mounted());
-        pair.secondary = Some(pair.receive().args(["--keep-budget", "1MiB"]).spawn());
+        make_varied_file_changes(&pair.mount_path());
+        pair.secondary = Some(
+            pair.receive_command()
+                .args(["--keep-budget", "1MiB"])
+                .spawn(),
+        );
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         let log = pair.secondary().stderr();
         assert!(log.contains("abandoned the pre-resync snapshot"), "{log}");
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

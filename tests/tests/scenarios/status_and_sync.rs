@@ -3,17 +3,17 @@
 use crate::LIMIT;
 use serde_json::Value;
 use std::fs;
-use tests::engine::command;
-use tests::lab::scenario;
+use tests::engine::understudy_command;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn status_and_sync_reach_engine_by_name() {
-    scenario("status", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("file"), "content").expect("write");
+    run_scenario("status", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "content").expect("write");
         for (host, state) in [(&pair.a, "PRIM"), (&pair.b, "SECOND")] {
-            let output = command(host)
+            let output = understudy_command(host)
                 .args(["status", "pair", "--json"])
                 .output()
                 .expect("run");
@@ -33,13 +33,16 @@ fn status_and_sync_reach_engine_by_name() {
             assert_eq!(module["state"], state, "{status}");
             assert_eq!(module["data"], "uptodate", "{status}");
             assert_eq!(module["reason_code"], "in_sync", "{status}");
-            let text_output = command(host).args(["status"]).output().expect("run");
+            let text_output = understudy_command(host)
+                .args(["status"])
+                .output()
+                .expect("run");
             assert!(String::from_utf8_lossy(&text_output.stdout).contains(state));
         }
         // `sync` reports the number of nodes that were flushed, which excludes a disconnected
         // secondary.
         for nodes in [2, 1] {
-            let output = command(&pair.a)
+            let output = understudy_command(&pair.a)
                 .args(["sync", "pair", "--json"])
                 .output()
                 .expect("run");
@@ -53,14 +56,14 @@ fn status_and_sync_reach_engine_by_name() {
                 pair.lose_secondary();
             }
         }
-        let output = command(&pair.a)
+        let output = understudy_command(&pair.a)
             .args(["sync", "pair"])
             .output()
             .expect("run");
         assert!(output.status.success());
         assert!(String::from_utf8_lossy(&output.stderr).contains("only this node was flushed"));
         pair.restart_secondary();
-        let unknown = command(&pair.a)
+        let unknown = understudy_command(&pair.a)
             .args(["sync", "nobody"])
             .output()
             .expect("run");
@@ -70,6 +73,6 @@ fn status_and_sync_reach_engine_by_name() {
             1,
             "the error must be a single line"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

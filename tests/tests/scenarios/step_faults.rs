@@ -6,7 +6,7 @@
 //! `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` restricts a sweep to the cases that contain
 //! TEXT.
 
-use crate::out_of_band::wait_for_clock;
+use crate::out_of_band::wait_for_fs_clock_tick;
 use rustix::process::Signal;
 use serde_json::json;
 use std::collections::HashMap;
@@ -14,20 +14,22 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use testbed::SlowSuite;
-use tests::engine::{DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, command, wait_for};
-use tests::hosts::kill;
-use tests::lab::scenario;
+use tests::engine::{
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+};
+use tests::hosts::send_signal;
+use tests::lab::run_scenario;
 use tests::pair::{PORT, Pair};
-use tests::rng::{Rng, seed};
-use tests::survivors::{Versions, conflict_copies, write_files};
-use tests::tree::{Ignore, differences};
+use tests::rng::{Rng, choose_and_print_seed};
+use tests::survivors::{Versions, list_conflict_copies, write_labelled_files};
+use tests::tree::{Ignore, list_tree_differences};
 
 const VARIABLE: &str = "UNDERSTUDY_TEST_STEP";
 const FULL_SWEEP: SlowSuite = SlowSuite {
     name: "every step fault",
     files: &[],
 };
-/// Cases of each procedure in the default tier.
+/// The number of fault cases that the default test tier runs for each procedure.
 const SAMPLE: usize = 5;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const BASE: &[&str] = &["same", "changed", "gone/file", "moved/file"];
@@ -49,7 +51,7 @@ impl<'a> Supervised<'a> {
     /// `options` are those of `mount` and of `receive`.
     fn start(pair: &'a Pair, options: [&'a [&'a str]; 2], faults: &PerHost) -> Supervised<'a> {
         let spawn = |host: usize| {
-            let start = Self::command(pair, host).args(options[host]);
+            let start = Self::engine_builder_for_host(pair, host).args(options[host]);
             start.env(VARIABLE, &faults[host]).spawn()
         };
         let mut secondary = spawn(1);
@@ -64,21 +66,21 @@ impl<'a> Supervised<'a> {
         }
     }
 
-    fn command(pair: &Pair, host: usize) -> EngineBuilder {
+    fn engine_builder_for_host(pair: &Pair, host: usize) -> EngineBuilder {
         if host == 0 {
-            pair.mount()
+            pair.mount_command()
         } else {
-            pair.receive()
+            pair.receive_command()
         }
     }
 
     /// Restarts engines until `is_done` returns true.
-    fn run_until(&mut self, goal: &str, is_done: impl Fn(&[Engine; 2]) -> bool) {
+    fn restart_engines_until(&mut self, goal: &str, is_done: impl Fn(&[Engine; 2]) -> bool) {
         let done = wait_for(RECOVERY_TIMEOUT, || {
             for (host, engine) in self.engines.iter_mut().enumerate() {
                 if !engine.is_running() {
                     engine.wait_exit(DEFAULT_TIMEOUT);
-                    *engine = Self::command(self.pair, host)
+                    *engine = Self::engine_builder_for_host(self.pair, host)
                         .args(self.options[host])
                         .spawn();
                 }
@@ -91,12 +93,12 @@ impl<'a> Supervised<'a> {
     /// Waits until both engines have been in sync, and stops them. The fault may still strike
     /// during the stop, so the exit status is ignored.
     fn synchronise_and_stop(mut self) -> PerHost {
-        self.run_until("the resync", |[primary, secondary]| {
+        self.restart_engines_until("the resync", |[primary, secondary]| {
             is_up_to_date(primary, "PRIM") && is_up_to_date(secondary, "SECOND")
         });
         self.engines.map(|mut engine| {
             if engine.is_running() {
-                kill(engine.pid(), Signal::TERM);
+                send_signal(engine.pid(), Signal::TERM);
             }
             engine.wait_exit(DEFAULT_TIMEOUT);
             engine.stderr()
@@ -113,7 +115,7 @@ fn is_up_to_date(engine: &Engine, expected: &str) -> bool {
         && matches!(last, Some(OutputEvent::State { state, data, .. }) if state == expected && data == "uptodate")
 }
 
-fn stop(pair: &mut Pair) {
+fn stop_both_engines(pair: &mut Pair) {
     pair.primary.take().expect("the primary is running").stop();
     pair.secondary
         .take()
@@ -123,9 +125,9 @@ fn stop(pair: &mut Pair) {
 
 /// Leaves a stopped pair that has `BASE` on both nodes.
 fn prepare_replicas(pair: &mut Pair) {
-    write_files(&pair.dir_a, "base", BASE);
+    write_labelled_files(&pair.dir_a, "base", BASE);
     pair.start();
-    stop(pair);
+    stop_both_engines(pair);
 }
 
 /// Checks that a restart without faults finds a converged pair with the primary's versions.
@@ -135,20 +137,20 @@ fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
     if identity.is_ok_and(|text| text.contains(r#""lost""#)) {
         pair.exchange_hosts();
         pair.start_with(options);
-        stop(pair);
+        stop_both_engines(pair);
         pair.exchange_hosts();
     }
     pair.start_with(options);
-    stop(pair);
-    primary.assert_in(&pair.dir_a);
-    let mut found = differences(&pair.dir_a, &pair.dir_b, &Ignore::default());
+    stop_both_engines(pair);
+    primary.assert_all_in_tree(&pair.dir_a);
+    let mut found = list_tree_differences(&pair.dir_a, &pair.dir_b, &Ignore::default());
     found.retain(|line| !line.contains(".log"));
     assert!(found.is_empty(), "the replicas differ: {found:#?}");
 }
 
 /// Makes changes that a resync replicates by overwriting, truncating, moving and deleting.
-fn modify(root: &Path) {
-    write_files(root, "v2", &["changed", "new/file"]);
+fn modify_tree(root: &Path) {
+    write_labelled_files(root, "v2", &["changed", "new/file"]);
     fs::remove_dir_all(root.join("gone")).expect("remove");
     fs::rename(root.join("moved"), root.join("new/moved")).expect("rename");
 }
@@ -156,11 +158,11 @@ fn modify(root: &Path) {
 /// An outdated secondary catches up.
 fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let mut primary = pair.mount().args(["--alone"]).spawn();
+    let mut primary = pair.mount_command().args(["--alone"]).spawn();
     primary.wait_ready();
-    modify(&pair.mounted());
+    modify_tree(&pair.mount_path());
     primary.stop();
-    let latest = Versions::read(&pair.dir_a);
+    let latest = Versions::read_from_tree(&pair.dir_a);
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &latest);
     output
@@ -169,14 +171,17 @@ fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// The primary was modified out of band, so the secondary's versions must survive too.
 fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    wait_for_clock(&pair.a.dir);
-    modify(&pair.dir_a);
-    let (edited, earlier) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
+    wait_for_fs_clock_tick(&pair.a.dir);
+    modify_tree(&pair.dir_a);
+    let (edited, earlier) = (
+        Versions::read_from_tree(&pair.dir_a),
+        Versions::read_from_tree(&pair.dir_b),
+    );
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &edited);
     // The file in the renamed directory is unmodified, and `edited` has it under its new path.
-    let missing =
-        earlier.missing_from(&[conflict_copies(&pair.dir_b), vec![pair.dir_b.clone()]].concat());
+    let missing = earlier
+        .find_missing_from(&[list_conflict_copies(&pair.dir_b), vec![pair.dir_b.clone()]].concat());
     assert!(
         missing.iter().all(|path| *path == Path::new("moved/file")),
         "lost: {missing:?}"
@@ -187,19 +192,26 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// Both nodes continued degraded, and the secondary's history is discarded.
 fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let mut winner = pair.mount().args(["--alone"]).spawn();
+    let mut winner = pair.mount_command().args(["--alone"]).spawn();
     winner.wait_ready();
-    modify(&pair.mounted());
+    modify_tree(&pair.mount_path());
     winner.stop();
-    let unreachable = pair.link.first_socket(PORT).to_string();
+    let unreachable = pair.link.first_host_socket_addr(PORT).to_string();
     let mut loser = EngineBuilder::new(&pair.b, "mount", &pair.dir_b)
         .args(["--alone", "--to", &unreachable, "--name", "pair", "--key"])
         .args([&pair.key])
         .spawn();
     loser.wait_ready();
-    write_files(&pair.b.view(&pair.dir_b), "lost", &["changed", "only/file"]);
+    write_labelled_files(
+        &pair.b.external_path(&pair.dir_b),
+        "lost",
+        &["changed", "only/file"],
+    );
     loser.stop();
-    let (latest, discarded) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
+    let (latest, discarded) = (
+        Versions::read_from_tree(&pair.dir_a),
+        Versions::read_from_tree(&pair.dir_b),
+    );
     let options = [&[][..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &[], &latest);
@@ -210,13 +222,16 @@ fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// The secondary has unrelated data, some of it excluded and in a directory that the primary lacks.
 fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let exclude = ["--exclude", "/**/*.log"];
-    write_files(&pair.dir_a, "primary", &["same", "dir/file"]);
-    write_files(
+    write_labelled_files(&pair.dir_a, "primary", &["same", "dir/file"]);
+    write_labelled_files(
         &pair.dir_b,
         "local",
         &["same", "top.log", "only/file", "only/x.log"],
     );
-    let (primary, local) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
+    let (primary, local) = (
+        Versions::read_from_tree(&pair.dir_a),
+        Versions::read_from_tree(&pair.dir_b),
+    );
     let options = [&exclude[..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &exclude, &primary);
@@ -228,30 +243,31 @@ fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// The secondary's disk is replaced by one with unrelated data. The old disk then returns.
 fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let primary = Versions::read(&pair.dir_a);
+    let primary = Versions::read_from_tree(&pair.dir_a);
     let new_disk = pair.dir_b.with_extension("new");
     let old_disk = std::mem::replace(&mut pair.dir_b, new_disk);
-    write_files(&pair.dir_b, "local", &["same", "only/file"]);
-    let local = Versions::read(&pair.dir_b);
+    write_labelled_files(&pair.dir_b, "local", &["same", "only/file"]);
+    let local = Versions::read_from_tree(&pair.dir_b);
 
-    // This is the request that the daemon sends for `node replace`. It precedes the first session
-    // with the new disk, so it needs a separate run with its own step count.
+    // This is the request that the daemon sends for `node replace`. It precedes the first
+    // replication session with the new disk, so it needs a separate engine run with its own step
+    // count.
     let change = serde_json::from_value(json!("replace_peer")).expect("a change");
     let mut engine = pair
-        .mount()
+        .mount_command()
         .args(["--alone"])
         .env(VARIABLE, &faults[0])
         .spawn();
     let recorded = wait_for(RECOVERY_TIMEOUT, || {
         if !engine.is_running() {
             engine.wait_exit(DEFAULT_TIMEOUT);
-            engine = pair.mount().args(["--alone"]).spawn();
+            engine = pair.mount_command().args(["--alone"]).spawn();
         }
         engine
             .events_since(0)
             .contains(&OutputEvent::Ready)
             .then_some(())?;
-        cluster::engine::record_change(&pair.a.dir.join("run"), "pair", &change).ok()
+        cluster::engine::record_identity_change(&pair.a.dir.join("run"), "pair", &change).ok()
     });
     assert!(recorded.is_some(), "the replacement was never recorded");
     engine.kill();
@@ -264,41 +280,47 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     local.assert_preserved(&pair.dir_b);
 
     pair.dir_b = old_disk;
-    let returned = pair.receive().args(["--discard-local"]).spawn();
+    let returned = pair.receive_command().args(["--discard-local"]).spawn();
     returned.wait_ready();
-    pair.mount().spawn().assert_refuses(&["replaced"]);
-    primary.assert_in(&pair.dir_b);
+    pair.mount_command()
+        .spawn()
+        .assert_refuses_to_start(&["replaced"]);
+    primary.assert_all_in_tree(&pair.dir_b);
     [replacing, joining]
 }
 
-/// A secondary with a conflict copy is released.
+/// Runs `understudy release` on a secondary that has a conflict copy.
 fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    write_files(&pair.dir_a, "base", BASE);
-    write_files(&pair.dir_b, "local", &["one", "dir/two"]);
-    let (primary, local) = (Versions::read(&pair.dir_a), Versions::read(&pair.dir_b));
+    write_labelled_files(&pair.dir_a, "base", BASE);
+    write_labelled_files(&pair.dir_b, "local", &["one", "dir/two"]);
+    let (primary, local) = (
+        Versions::read_from_tree(&pair.dir_a),
+        Versions::read_from_tree(&pair.dir_b),
+    );
     let options = [&[][..], &["--discard-local"]];
     Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
     let run = |fault: &str| {
-        let mut release = command(&pair.b);
+        let mut release = understudy_command(&pair.b);
         release
             .args(["release", "--accept", "kept"])
             .env(VARIABLE, fault);
         release.output().expect("run nsenter")
     };
     let output = String::from_utf8_lossy(&run(&faults[1]).stderr).into_owned();
-    primary.assert_in(&pair.dir_b);
+    primary.assert_all_in_tree(&pair.dir_b);
     let meta_dir = pair.dir_b.join(".understudy");
-    // Until the identity is revoked nothing is removed, and a listed copy is always complete.
-    if meta_dir.join("identity").exists() || !conflict_copies(&pair.dir_b).is_empty() {
+    // Nothing is removed until the replica's identity file is revoked, and a listed conflict copy
+    // is always complete.
+    if meta_dir.join("identity").exists() || !list_conflict_copies(&pair.dir_b).is_empty() {
         local.assert_preserved(&pair.dir_b);
     }
     assert!(run("").status.success(), "the repeated release fails");
     let mut leftovers = fs::read_dir(&meta_dir).into_iter().flatten().flatten();
     assert!(leftovers.all(|entry| entry.file_name() == "released"));
 
-    // Files that are written to the plain directory survive if it becomes a replica again.
-    write_files(&pair.dir_b, "plain", &["changed", "later"]);
-    let plain = Versions::read(&pair.dir_b);
+    // Files that are written to the released directory survive if it becomes a replica again.
+    write_labelled_files(&pair.dir_b, "plain", &["changed", "later"]);
+    let plain = Versions::read_from_tree(&pair.dir_b);
     Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
     plain.assert_preserved(&pair.dir_b);
     assert_converged(pair, &[], &primary);
@@ -306,21 +328,29 @@ fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
 }
 
 /// Runs `procedure` in new directories, without the records and logs of earlier runs.
-fn run_case(pair: &mut Pair, number: usize, procedure: Procedure, faults: &PerHost) -> PerHost {
-    for (host, dir, verb) in [
+fn run_fault_case(
+    pair: &mut Pair,
+    number: usize,
+    procedure: Procedure,
+    faults: &PerHost,
+) -> PerHost {
+    for (host, dir, subcommand) in [
         (&pair.a, &mut pair.dir_a, "mount"),
         (&pair.b, &mut pair.dir_b, "receive"),
     ] {
         *dir = host.dir.join(format!("data{number}"));
         fs::create_dir(&dir).expect("create the directory");
         let _ = fs::remove_dir_all(host.dir.join("state"));
-        let _ = fs::remove_file(host.dir.with_file_name(format!("{}-{verb}.log", host.name)));
+        let _ = fs::remove_file(
+            host.dir
+                .with_file_name(format!("{}-{subcommand}.log", host.name)),
+        );
     }
     procedure(pair, faults)
 }
 
 /// Returns one case for each fault at each step that `trace` lists.
-fn cases(trace: &PerHost) -> Vec<PerHost> {
+fn build_fault_cases(trace: &PerHost) -> Vec<PerHost> {
     let mut cases = Vec::new();
     for (host, output) in trace.iter().enumerate() {
         let mut counts = HashMap::new();
@@ -343,27 +373,27 @@ fn cases(trace: &PerHost) -> Vec<PerHost> {
 /// Runs `sample` random cases of `procedure`, or all of them.
 fn sweep(name: &'static str, procedure: Procedure, sample: Option<usize>) {
     let limit = Duration::from_secs(if sample.is_some() { 300 } else { 1400 });
-    scenario(name, limit, move |lab| {
+    run_scenario(name, limit, move |lab| {
         let mut pair = Pair::prepare(lab);
-        let trace = run_case(
+        let trace = run_fault_case(
             &mut pair,
             0,
             procedure,
             &["trace", "trace"].map(String::from),
         );
-        let mut cases = cases(&trace);
+        let mut cases = build_fault_cases(&trace);
         let filter = std::env::var("UNDERSTUDY_STEP").unwrap_or_default();
         cases.retain(|case| case.concat().contains(&filter));
         if let Some(sample) = sample {
-            let mut rng = Rng::new(seed(name));
+            let mut rng = Rng::new(choose_and_print_seed(name));
             while cases.len() > sample {
-                cases.swap_remove(rng.below(cases.len() as u64) as usize);
+                cases.swap_remove(rng.random_below(cases.len() as u64) as usize);
             }
         }
         let mut injected = 0;
         for (index, case) in cases.iter().enumerate() {
             eprintln!("{name}: case {} of {}: {case:?}", index + 1, cases.len());
-            let output = run_case(&mut pair, index + 1, procedure, case);
+            let output = run_fault_case(&mut pair, index + 1, procedure, case);
             injected += usize::from(output.concat().contains("test fault: "));
         }
         eprintln!(

@@ -5,11 +5,11 @@ use crate::{LIMIT, THREADS, WORK};
 use std::fs;
 use std::time::{Duration, Instant};
 use tests::engine::{DEFAULT_TIMEOUT, Engine};
-use tests::files::pattern;
-use tests::lab::scenario;
+use tests::files::patterned_bytes;
+use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 /// An exiting engine may wait for one connection attempt or handshake, but no longer.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
@@ -26,49 +26,49 @@ fn assert_stops_promptly(mut engine: Engine, state: &str) {
 
 #[test]
 fn sigterm_exits_promptly_without_a_peer() {
-    scenario("term-connecting", LIMIT, |lab| {
+    run_scenario("term-connecting", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        let refused = pair.mount().spawn();
-        refused.wait_since(0, "unreachable", DEFAULT_TIMEOUT, |reported| {
+        let refused = pair.mount_command().spawn();
+        refused.wait_for_event_since(0, "unreachable", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
         assert_stops_promptly(refused, "connection refused");
         pair.b.block_incoming(pair.link.second.0);
-        let silent = pair.mount().spawn();
-        silent.wait_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
+        let silent = pair.mount_command().spawn();
+        silent.wait_for_event_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
         assert_stops_promptly(silent, "packets dropped");
         pair.b.unblock_incoming(pair.link.second.0);
-        let receiver = pair.receive().spawn();
+        let receiver = pair.receive_command().spawn();
         receiver.wait_ready();
         receiver.freeze();
-        let in_handshake = pair.mount().spawn();
-        in_handshake.wait_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
+        let in_handshake = pair.mount_command().spawn();
+        in_handshake.wait_for_event_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
         assert_stops_promptly(in_handshake, "peer paused");
         receiver.thaw();
         assert_stops_promptly(receiver, "no primary connected");
         pair.start();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Starts a pair with enough data that the signal arrives during the resync.
 fn start_resync(pair: &mut Pair) {
     for n in 0..2000 {
-        fs::write(pair.dir_a.join(format!("file{n}")), pattern(10_000)).expect("write");
+        fs::write(pair.dir_a.join(format!("file{n}")), patterned_bytes(10_000)).expect("write");
     }
-    pair.secondary = Some(pair.receive().spawn());
+    pair.secondary = Some(pair.receive_command().spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount().spawn());
+    pair.primary = Some(pair.mount_command().spawn());
     pair.primary().wait_ready();
 }
 
 #[test]
 fn sigterm_stops_primary_during_resync() {
-    scenario("term-resync-a", LIMIT, |lab| {
+    run_scenario("term-resync-a", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         start_resync(&mut pair);
         assert_stops_promptly(
@@ -76,41 +76,41 @@ fn sigterm_stops_primary_during_resync() {
             "primary in a resync",
         );
         pair.secondary().wait_state("WAIT", "inconsistent");
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn sigterm_stops_secondary_during_resync() {
-    scenario("term-resync-b", LIMIT, |lab| {
+    run_scenario("term-resync-b", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         start_resync(&mut pair);
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         assert_stops_promptly(
             pair.secondary.take().expect("the engine is running"),
             "secondary in a resync",
         );
         pair.wait_alone_since(mark);
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn sigterm_exits_promptly_while_peer_is_paused() {
-    scenario("term-frozen", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("file"), "content").expect("write");
+    run_scenario("term-frozen", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "content").expect("write");
         pair.secondary().freeze();
         assert_stops_promptly(
             pair.primary.take().expect("the engine is running"),
             "primary, the secondary is frozen",
         );
         pair.secondary().thaw();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.primary().freeze();
@@ -120,15 +120,20 @@ fn sigterm_exits_promptly_while_peer_is_paused() {
         );
         pair.primary().thaw();
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn sigterm_stops_secondary_under_load() {
-    scenario("term-load", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("term-load"), true);
+    run_scenario("term-load", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("term-load"),
+            true,
+        );
         for _ in 0..3 {
             workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
             assert_stops_promptly(
@@ -139,23 +144,28 @@ fn sigterm_stops_secondary_under_load() {
             pair.restart_secondary();
         }
         workload.stop();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Pauses each node, and then both, for longer than the peer timeout.
 #[test]
 fn pair_recovers_from_long_pauses() {
-    scenario("long-pauses", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let workload = Workload::start(&pair.mounted(), THREADS, seed("long-pauses"), false);
+    run_scenario("long-pauses", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed("long-pauses"),
+            false,
+        );
         workload.wait_acknowledged(300, WORK);
         pair.primary().freeze();
         std::thread::sleep(Duration::from_secs(5));
         pair.primary().thaw();
         pair.wait_in_sync();
         workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
-        let mark = pair.primary().mark();
+        let mark = pair.primary().event_count();
         pair.secondary().freeze();
         pair.wait_alone_since(mark);
         std::thread::sleep(Duration::from_secs(3));
@@ -170,28 +180,29 @@ fn pair_recovers_from_long_pauses() {
         workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
         pair.wait_in_sync();
         workload.stop();
-        // A killed secondary leaves its read-only cover, which the next start removes.
+        // A killed secondary leaves the read-only mount over its directory, which the next start
+        // removes.
         pair.lose_secondary();
-        let stale = fs::write(pair.replica().join("new"), "").expect_err("covered");
+        let stale = fs::write(pair.replica_path().join("new"), "").expect_err("covered");
         assert_eq!(stale.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
         pair.restart_secondary();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// A secondary that cannot accept the data is reported once, not at every attempt.
 #[test]
 fn repeated_resync_failure_does_not_flood_log() {
-    scenario("no-storm", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
+    run_scenario("no-storm", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let (dir_a, dir_b) = (
             a.dir.join("data"),
-            b.small_disk("disk", "ext4", 32).join("data"),
+            b.create_small_disk("disk", "ext4", 32).join("data"),
         );
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        fs::write(pair.mounted().join("big"), vec![7; 64 << 20]).expect("write");
-        let (mark_a, mark_b) = (pair.primary().mark(), pair.secondary().mark());
+        fs::write(pair.mount_path().join("big"), vec![7; 64 << 20]).expect("write");
+        let (mark_a, mark_b) = (pair.primary().event_count(), pair.secondary().event_count());
         std::thread::sleep(Duration::from_secs(12));
         for (engine, mark) in [(pair.primary(), mark_a), (pair.secondary(), mark_b)] {
             let reported = engine.events_since(mark);
@@ -202,8 +213,8 @@ fn repeated_resync_failure_does_not_flood_log() {
             );
             assert!(engine.stderr().lines().count() <= 12, "{}", engine.stderr());
         }
-        fs::remove_file(pair.mounted().join("big")).expect("remove");
+        fs::remove_file(pair.mount_path().join("big")).expect("remove");
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

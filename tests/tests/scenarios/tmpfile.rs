@@ -12,26 +12,26 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::engine::{DEFAULT_TIMEOUT, wait_for};
-use tests::files::pattern;
-use tests::lab::{Lab, scenario};
-use tests::machines::scenario_in_guest;
+use tests::files::patterned_bytes;
+use tests::lab::{Lab, run_scenario};
+use tests::machines::run_scenario_in_guest;
 use tests::pair::Pair;
-use tests::tree::{Ignore, differences};
+use tests::tree::{Ignore, list_tree_differences};
 
 const MIB: usize = 1 << 20;
 
-fn open(dir: &Path, flags: OFlags) -> File {
+fn open_tmpfile(dir: &Path, flags: OFlags) -> File {
     let flags = flags | OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
     File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(0o640)).expect("open O_TMPFILE"))
 }
 
-fn tmpfile(dir: &Path, content: &[u8]) -> File {
-    let mut file = open(dir, OFlags::empty());
+fn create_tmpfile_with_content(dir: &Path, content: &[u8]) -> File {
+    let mut file = open_tmpfile(dir, OFlags::empty());
     file.write_all(content).expect("write");
     file
 }
 
-fn link(file: &File, to: &Path) -> Result<(), Errno> {
+fn link_by_descriptor(file: &File, to: &Path) -> Result<(), Errno> {
     rustix::fs::linkat(file, "", CWD, to, AtFlags::EMPTY_PATH)
 }
 
@@ -40,12 +40,12 @@ fn link_through_proc(file: &File, to: &Path) -> Result<(), Errno> {
     rustix::fs::linkat(CWD, from, CWD, to, AtFlags::SYMLINK_FOLLOW)
 }
 
-fn nlink(file: &File) -> u64 {
+fn read_link_count(file: &File) -> u64 {
     file.metadata().expect("fstat").nlink()
 }
 
 fn assert_replica_has(pair: &Pair, name: &str, content: &[u8]) {
-    let found = fs::read(pair.replica().join(name)).expect("read the replica");
+    let found = fs::read(pair.replica_path().join(name)).expect("read the replica");
     assert!(found == content, "{name} differs on the secondary");
 }
 
@@ -58,20 +58,23 @@ fn assert_never_degraded(pair: &Pair, mark: usize) {
 }
 
 /// Returns a pair whose nodes have a file system each, so that free space can be observed.
-fn pair_on_own_disks(lab: &Arc<Lab>) -> Pair {
-    let (a, b) = (lab.host("a"), lab.host("b"));
-    let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "ext4", 128).join("data"));
+fn prepare_pair_on_separate_disks(lab: &Arc<Lab>) -> Pair {
+    let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+    let [dir_a, dir_b] =
+        [&a, &b].map(|host| host.create_small_disk("disk", "ext4", 128).join("data"));
     Pair::on_hosts(lab, a, b, dir_a, dir_b)
 }
 
 /// Returns the bytes in use on the file system that contains `dir`.
-fn used(dir: &Path) -> usize {
+fn used_disk_bytes(dir: &Path) -> usize {
     let stats = rustix::fs::statvfs(dir).expect("statvfs");
     ((stats.f_blocks - stats.f_bfree) * stats.f_frsize) as usize
 }
 
-fn wait_until_freed(dir: &Path, used_before: usize) {
-    let freed = wait_for(WORK, || (used(dir) < used_before + 8 * MIB).then_some(()));
+fn wait_until_space_freed(dir: &Path, used_before: usize) {
+    let freed = wait_for(WORK, || {
+        (used_disk_bytes(dir) < used_before + 8 * MIB).then_some(())
+    });
     assert!(
         freed.is_some(),
         "space is still in use in {}",
@@ -82,16 +85,16 @@ fn wait_until_freed(dir: &Path, used_before: usize) {
 #[test]
 fn a_link_is_replicated_in_each_ack_mode() {
     for ack in ["memory", "disk", "fsync", "async"] {
-        scenario(&format!("tmpfile-{ack}"), LIMIT, move |lab| {
+        run_scenario(&format!("tmpfile-{ack}"), LIMIT, move |lab| {
             let mut pair = Pair::prepare(lab);
             pair.start_with(&["--ack", ack]);
-            let (root, mark) = (pair.mounted(), pair.primary().mark());
-            let content = pattern(3 * MIB + 5);
+            let (root, mark) = (pair.mount_path(), pair.primary().event_count());
+            let content = patterned_bytes(3 * MIB + 5);
             for (name, link) in [
-                ("by-fd", link as fn(&File, &Path) -> _),
+                ("by-fd", link_by_descriptor as fn(&File, &Path) -> _),
                 ("by-proc", link_through_proc),
             ] {
-                let file = tmpfile(&root, &content);
+                let file = create_tmpfile_with_content(&root, &content);
                 file.set_permissions(fs::Permissions::from_mode(0o2751))
                     .expect("fchmod");
                 rustix::fs::fsetxattr(&file, "user.a", b"1", XattrFlags::empty()).expect("set");
@@ -110,58 +113,70 @@ fn a_link_is_replicated_in_each_ack_mode() {
                     _ => {}
                 }
                 assert_replica_has(&pair, name, &content);
-                // From here on it is an ordinary file.
+                // Once linked, the file behaves like an ordinary one.
                 file.write_all_at(b"later", 1).expect("write");
                 link(&file, &root.join(format!("{name}-again"))).expect("link again");
-                assert_eq!(nlink(&file), 2);
+                assert_eq!(read_link_count(&file), 2);
             }
             assert_never_degraded(&pair, mark);
-            pair.finish();
+            pair.stop_and_compare();
         });
     }
 }
 
 #[test]
 fn a_large_file_is_linked_without_losing_the_secondary() {
-    scenario("tmpfile-large", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let (content, mark) = (pattern(MIB).repeat(80), pair.primary().mark());
-        let file = tmpfile(&pair.mounted(), &content);
-        link(&file, &pair.mounted().join("large")).expect("link");
+    run_scenario("tmpfile-large", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let (content, mark) = (
+            patterned_bytes(MIB).repeat(80),
+            pair.primary().event_count(),
+        );
+        let file = create_tmpfile_with_content(&pair.mount_path(), &content);
+        link_by_descriptor(&file, &pair.mount_path().join("large")).expect("link");
         assert_replica_has(&pair, "large", &content);
         assert_never_degraded(&pair, mark);
         drop(file);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn refused_links_change_nothing() {
-    scenario("tmpfile-refused", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let root = pair.mounted();
+    run_scenario("tmpfile-refused", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let root = pair.mount_path();
         fs::write(root.join("existing"), "old").expect("write");
-        let (exclusive, file) = (open(&root, OFlags::EXCL), tmpfile(&root, b"new"));
-        for link in [link, link_through_proc] {
+        let (exclusive, file) = (
+            open_tmpfile(&root, OFlags::EXCL),
+            create_tmpfile_with_content(&root, b"new"),
+        );
+        for link in [link_by_descriptor, link_through_proc] {
             assert_eq!(link(&exclusive, &root.join("never")), Err(Errno::NOENT));
             assert_eq!(link(&file, &root.join("existing")), Err(Errno::EXIST));
             assert_eq!(link(&file, &root.join(".understudy")), Err(Errno::PERM));
         }
-        assert_eq!((nlink(&exclusive), nlink(&file)), (0, 0));
+        assert_eq!(
+            (read_link_count(&exclusive), read_link_count(&file)),
+            (0, 0)
+        );
         assert_replica_has(&pair, "existing", b"old");
-        link(&file, &root.join("new")).expect("link");
+        link_by_descriptor(&file, &root.join("new")).expect("link");
         assert_replica_has(&pair, "new", b"new");
         // Only an `O_TMPFILE` file that was never linked can be given a name; an unlinked one
         // cannot.
         fs::remove_file(root.join("new")).expect("unlink");
-        assert_eq!(link(&file, &root.join("new")), Err(Errno::NOENT));
+        assert_eq!(
+            link_by_descriptor(&file, &root.join("new")),
+            Err(Errno::NOENT)
+        );
         drop((exclusive, file));
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
-fn owner_mode_and_acl_are_those_of_a_plain_directory() {
+fn owner_mode_and_acl_match_an_unreplicated_directory() {
     const SCRIPT: &str = r#"set -e; cd "$0"; chmod 777 .
 mkdir team acl; chown 0:77 team; chmod 2775 team; chmod 777 acl; setfacl -d -m u:99:rwx acl
 for groups in --groups=77 --clear-groups; do
@@ -173,8 +188,8 @@ for groups in --groups=77 --clear-groups; do
       system("ln", "-L", $proc, "from-$dir$groups") == 0 or die "link from $dir";
     }' "$1" $groups
 done"#;
-    scenario("tmpfile-owners", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("tmpfile-owners", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         let plain = pair.a.dir.join("plain");
         fs::create_dir(&plain).expect("mkdir");
         let flags = (OFlags::TMPFILE | OFlags::RDWR).bits().to_string();
@@ -182,7 +197,8 @@ done"#;
             pair.a
                 .run(["sh", "-c", SCRIPT, dir.to_str().expect("UTF-8"), &flags]);
         }
-        let inherited = fs::metadata(pair.replica().join("from-team--groups=77")).expect("stat");
+        let inherited =
+            fs::metadata(pair.replica_path().join("from-team--groups=77")).expect("stat");
         assert_eq!(
             (inherited.uid(), inherited.gid(), inherited.mode() & 0o7777),
             (1234, 77, 0o2750)
@@ -191,46 +207,54 @@ done"#;
             mtime: true,
             ..Ignore::default()
         };
-        assert_eq!(differences(&plain, &pair.mounted(), &ignore), [""; 0]);
-        pair.finish();
+        assert_eq!(
+            list_tree_differences(&plain, &pair.mount_path(), &ignore),
+            [""; 0]
+        );
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn exclusion_depends_on_link_name() {
-    scenario("tmpfile-excluded", LIMIT, |lab| {
+    run_scenario("tmpfile-excluded", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.start_with(&["--exclude", "/cache", "--exclude", "/*.tmp"]);
-        let (root, mark) = (pair.mounted(), pair.primary().mark());
+        let (root, mark) = (pair.mount_path(), pair.primary().event_count());
         fs::create_dir(root.join("cache")).expect("mkdir");
-        link(&tmpfile(&root.join("cache"), b"out"), &root.join("out")).expect("link");
+        link_by_descriptor(
+            &create_tmpfile_with_content(&root.join("cache"), b"out"),
+            &root.join("out"),
+        )
+        .expect("link");
         assert_replica_has(&pair, "out", b"out");
         for name in ["cache/in", "in.tmp"] {
-            let mut file = tmpfile(&root, b"in");
-            link(&file, &root.join(name)).expect("link");
+            let mut file = create_tmpfile_with_content(&root, b"in");
+            link_by_descriptor(&file, &root.join(name)).expect("link");
             file.write_all(b" and more").expect("write");
-            assert!(!pair.replica().join(name).exists());
+            assert!(!pair.replica_path().join(name).exists());
         }
         fs::rename(root.join("in.tmp"), root.join("in")).expect("rename");
         assert_replica_has(&pair, "in", b"in and more");
         fs::remove_dir_all(root.join("cache")).expect("remove");
         assert_never_degraded(&pair, mark);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn a_file_is_linked_in_a_later_state_or_session() {
-    scenario("tmpfile-sessions", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let root = pair.mounted();
-        let create =
-            |state: &'static str| [(); 3].map(|()| (state, tmpfile(&root, state.as_bytes())));
+    run_scenario("tmpfile-sessions", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let root = pair.mount_path();
+        let create = |state: &'static str| {
+            [(); 3].map(|()| (state, create_tmpfile_with_content(&root, state.as_bytes())))
+        };
         let publish = |(state, file): (&str, File), when: &str| {
-            link(&file, &root.join(format!("{state}-{when}"))).expect("link");
+            link_by_descriptor(&file, &root.join(format!("{state}-{when}"))).expect("link");
         };
         let [first, second, third] = create("synced");
-        // A checkpoint raises the ID high-water mark above these files.
+        // A checkpoint raises the object ID high-water mark above the IDs of these unnamed files.
         pair.sync();
         pair.lose_secondary();
         let [fourth, fifth, sixth] = create("alone");
@@ -245,24 +269,31 @@ fn a_file_is_linked_in_a_later_state_or_session() {
         pair.restart_secondary();
         publish(third, "restarted");
         publish(sixth, "restarted");
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
-    scenario("tmpfile-resync", LIMIT, |lab| {
-        let mut pair = Pair::in_sync(lab);
-        let (root, stop) = (pair.mounted(), AtomicBool::new(false));
+    run_scenario("tmpfile-resync", LIMIT, |lab| {
+        let mut pair = Pair::start_in_sync(lab);
+        let (root, stop) = (pair.mount_path(), AtomicBool::new(false));
         std::thread::scope(|threads| {
             threads.spawn(|| {
-                // Several are open at once, so each is linked later than it is created.
+                // Several unnamed files are open at once, so time passes between creating and
+                // linking each.
                 let mut open = std::collections::VecDeque::new();
                 for n in (0..).take_while(|_| !stop.load(SeqCst)) {
-                    open.push_back(tmpfile(&root, &pattern(n % 9000)));
+                    open.push_back(create_tmpfile_with_content(
+                        &root,
+                        &patterned_bytes(n % 9000),
+                    ));
                     if open.len() > 20 {
-                        link(&open.pop_front().expect("not empty"), &root.join("next"))
-                            .expect("link");
+                        link_by_descriptor(
+                            &open.pop_front().expect("not empty"),
+                            &root.join("next"),
+                        )
+                        .expect("link");
                         fs::rename(root.join("next"), root.join((n % 50).to_string()))
                             .expect("rename");
                     }
@@ -274,147 +305,168 @@ fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
             }
             stop.store(true, SeqCst);
         });
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn closing_without_a_link_frees_the_space() {
-    scenario("tmpfile-closed", LIMIT, |lab| {
-        let mut pair = pair_on_own_disks(lab);
+    run_scenario("tmpfile-closed", LIMIT, |lab| {
+        let mut pair = prepare_pair_on_separate_disks(lab);
         pair.start();
-        let (root, replica) = (pair.mounted(), pair.replica());
-        let before = (used(&root), used(&replica));
-        let file = tmpfile(&root, &pattern(32 * MIB));
+        let (root, replica) = (pair.mount_path(), pair.replica_path());
+        let before = (used_disk_bytes(&root), used_disk_bytes(&replica));
+        let file = create_tmpfile_with_content(&root, &patterned_bytes(32 * MIB));
         file.sync_all().expect("fsync");
-        assert!(used(&root) >= before.0 + 24 * MIB);
+        assert!(used_disk_bytes(&root) >= before.0 + 24 * MIB);
         drop(file);
-        wait_until_freed(&root, before.0);
-        wait_until_freed(&replica, before.1);
-        pair.finish();
+        wait_until_space_freed(&root, before.0);
+        wait_until_space_freed(&replica, before.1);
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
-    scenario("tmpfile-killed", LIMIT, |lab| {
-        let mut pair = pair_on_own_disks(lab);
-        pair.secondary = Some(pair.receive().spawn());
+    run_scenario("tmpfile-killed", LIMIT, |lab| {
+        let mut pair = prepare_pair_on_separate_disks(lab);
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
         let failing = pair
-            .mount()
+            .mount_command()
             .env("UNDERSTUDY_TEST_FAIL", "tmpfile-chunk-staged:24");
         pair.primary = Some(failing.spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let (root, replica) = (pair.mounted(), pair.replica());
-        let before = (used(&root), used(&replica));
-        let files = [(); 2].map(|()| tmpfile(&root, &pattern(32 * MIB)));
-        link(&files[0], &root.join("never")).expect_err("the engine dies while it sends the file");
+        let (root, replica) = (pair.mount_path(), pair.replica_path());
+        let before = (used_disk_bytes(&root), used_disk_bytes(&replica));
+        let files =
+            [(); 2].map(|()| create_tmpfile_with_content(&root, &patterned_bytes(32 * MIB)));
+        link_by_descriptor(&files[0], &root.join("never"))
+            .expect_err("the engine dies while it sends the file");
         pair.primary
             .take()
             .expect("started")
             .wait_exit(DEFAULT_TIMEOUT);
         drop(files);
         pair.secondary().wait_state("WAIT", "uptodate");
-        wait_until_freed(&replica, before.1);
-        pair.primary = Some(pair.mount().spawn());
+        wait_until_space_freed(&replica, before.1);
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        wait_until_freed(&root, before.0);
+        wait_until_space_freed(&root, before.0);
         assert_eq!(fs::read_dir(&root).expect("list").count(), 0);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
-    scenario("tmpfile-interrupted", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let (root, mark) = (pair.mounted(), pair.primary().mark());
+    run_scenario("tmpfile-interrupted", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let (root, mark) = (pair.mount_path(), pair.primary().event_count());
         // The file is larger than the socket buffers, so the link cannot finish sending.
-        let content = pattern(MIB).repeat(32);
-        let file = tmpfile(&root, &content);
+        let content = patterned_bytes(MIB).repeat(32);
+        let file = create_tmpfile_with_content(&root, &content);
         pair.secondary().freeze();
-        link(&file, &root.join("file")).expect("link");
+        link_by_descriptor(&file, &root.join("file")).expect("link");
         pair.wait_alone_since(mark);
         pair.secondary().thaw();
         pair.wait_in_sync();
         assert_replica_has(&pair, "file", &content);
         drop(file);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn unnamed_files_may_exceed_descriptor_limit() {
-    scenario("tmpfile-many", LIMIT, |lab| {
+    run_scenario("tmpfile-many", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         pair.wrapper = ["prlimit", "--nofile=300"].map(String::from).to_vec();
         pair.start();
-        let root = pair.mounted();
-        let files: Vec<_> = (0..400).map(|n| tmpfile(&root, &pattern(n))).collect();
+        let root = pair.mount_path();
+        let files: Vec<_> = (0..400)
+            .map(|n| create_tmpfile_with_content(&root, &patterned_bytes(n)))
+            .collect();
         for (n, file) in files.into_iter().enumerate() {
-            assert_eq!(nlink(&file), 0);
+            assert_eq!(read_link_count(&file), 0);
             if n % 2 == 0 {
-                link(&file, &root.join(n.to_string())).expect("link");
-                assert_eq!(nlink(&file), 1);
+                link_by_descriptor(&file, &root.join(n.to_string())).expect("link");
+                assert_eq!(read_link_count(&file), 1);
             }
         }
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// The guest runs Debian 12's Linux 6.1, the first version whose FUSE has TMPFILE.
 #[test]
 fn a_link_is_replicated_on_the_oldest_kernel_that_supports_it() {
-    scenario_in_guest("tmpfile-guest", 4 * LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let root = pair.mounted();
-        let (exclusive, file) = (open(&root, OFlags::EXCL), tmpfile(&root, b"content"));
-        assert_eq!(link(&exclusive, &root.join("never")), Err(Errno::NOENT));
-        assert_eq!(nlink(&file), 0);
+    run_scenario_in_guest("tmpfile-guest", 4 * LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let root = pair.mount_path();
+        let (exclusive, file) = (
+            open_tmpfile(&root, OFlags::EXCL),
+            create_tmpfile_with_content(&root, b"content"),
+        );
+        assert_eq!(
+            link_by_descriptor(&exclusive, &root.join("never")),
+            Err(Errno::NOENT)
+        );
+        assert_eq!(read_link_count(&file), 0);
         link_through_proc(&file, &root.join("file")).expect("link");
-        assert_eq!(nlink(&file), 1);
+        assert_eq!(read_link_count(&file), 1);
         assert_replica_has(&pair, "file", b"content");
         drop((exclusive, file));
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn a_refused_link_of_an_immutable_file_keeps_the_pair_in_sync() {
-    scenario("tmpfile-immutable", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let (root, mark) = (pair.mounted(), pair.primary().mark());
+    run_scenario("tmpfile-immutable", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let (root, mark) = (pair.mount_path(), pair.primary().event_count());
         for flag in [IFlags::IMMUTABLE, IFlags::APPEND] {
-            let file = tmpfile(&root, b"content");
+            let file = create_tmpfile_with_content(&root, b"content");
             let flags = rustix::fs::ioctl_getflags(&file).expect("get the flags");
             rustix::fs::ioctl_setflags(&file, flags | flag).expect("set the flag");
-            assert_eq!(link(&file, &root.join("name")), Err(Errno::PERM));
+            assert_eq!(
+                link_by_descriptor(&file, &root.join("name")),
+                Err(Errno::PERM)
+            );
             rustix::fs::ioctl_setflags(&file, flags).expect("clear the flag");
         }
         pair.assert_equal();
         assert_never_degraded(&pair, mark);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
-fn a_link_into_a_project_directory_keeps_the_pair_in_sync() {
-    scenario("tmpfile-project", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let [dir_a, dir_b] = [&a, &b].map(|host| host.small_disk("disk", "xfs", 320).join("data"));
+fn a_link_into_an_xfs_project_quota_directory_keeps_the_pair_in_sync() {
+    run_scenario("tmpfile-project", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let [dir_a, dir_b] =
+            [&a, &b].map(|host| host.create_small_disk("disk", "xfs", 320).join("data"));
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        let (project, mark) = (pair.mounted().join("project"), pair.primary().mark());
+        let (project, mark) = (
+            pair.mount_path().join("project"),
+            pair.primary().event_count(),
+        );
         fs::create_dir(&project).expect("mkdir");
         let on_host = pair.dir_a.join("project");
         pair.a
             .run(["chattr", "-p", "7", "+P", on_host.to_str().expect("UTF-8")]);
-        link(&tmpfile(&project, b"content"), &project.join("name")).expect("link");
+        link_by_descriptor(
+            &create_tmpfile_with_content(&project, b"content"),
+            &project.join("name"),
+        )
+        .expect("link");
         assert_replica_has(&pair, "project/name", b"content");
         assert_never_degraded(&pair, mark);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -10,12 +10,12 @@ use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::{Child, ChildStderr, Command, Stdio};
-use tests::engine::{Engine, EngineBuilder, command};
+use tests::engine::{Engine, EngineBuilder, understudy_command};
 use tests::hosts::Host;
-use tests::lab::scenario;
-use tests::ledger::{Workload, check_final, read_all};
+use tests::lab::run_scenario;
+use tests::ledger::{Workload, check_final_state, read_all_registers};
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 
 const WRITES: u64 = 2000;
 const SOCKET_SENDS: [&str; 3] = ["sendto", "sendmsg", "sendmmsg"];
@@ -26,14 +26,15 @@ const RING_CALLS: [&str; 1] = ["io_uring_enter"];
 #[derive(Clone, Copy, Debug)]
 enum Node {
     Default,
-    /// `--transport plain`, under a seccomp filter that kills the engine if it creates a ring.
+    /// `--transport plain`, under a seccomp filter that kills the engine if it creates an io_uring
+    /// instance.
     Plain,
     /// Default options, under a seccomp filter that fails this system call with `EPERM`.
     Denied(libc::c_long),
 }
 
 impl Node {
-    fn spawn(self, start: EngineBuilder) -> Engine {
+    fn spawn_engine(self, start: EngineBuilder) -> Engine {
         let (start, syscall, action) = match self {
             Node::Default => return start.spawn(),
             Node::Plain => (
@@ -62,9 +63,12 @@ impl Node {
         spawner.join().expect("start the engine")
     }
 
-    fn assert_reported(self, host: &Host, engine: &Engine) {
+    fn assert_transport_reported(self, host: &Host, engine: &Engine) {
         let status = |args: &[&str]| {
-            let output = command(host).args(["status", "pair"]).args(args).output();
+            let output = understudy_command(host)
+                .args(["status", "pair"])
+                .args(args)
+                .output();
             String::from_utf8(output.expect("run status").stdout).expect("status is UTF-8")
         };
         let json: Value = serde_json::from_str(&status(&["--json"])).expect("status is JSON");
@@ -95,7 +99,7 @@ impl Node {
     }
 
     /// Every write is one frame and one acknowledgement, so each node sends and receives once.
-    fn assert_syscalls(self, summary: &str) {
+    fn assert_transport_syscall_counts(self, summary: &str) {
         let count = |names: &[&str]| -> u64 {
             let rows = summary
                 .lines()
@@ -156,38 +160,44 @@ impl SyscallCounter {
     }
 
     /// Detaches, and returns one `NAME COUNT` line per system call.
-    fn finish(mut self) -> String {
+    fn detach_and_read_summary(mut self) -> String {
         kill_process(Pid::from_child(&self.strace), Signal::INT).expect("interrupt strace");
         self.strace.wait().expect("wait for strace");
         fs::read_to_string(&self.summary).expect("read the summary")
     }
 }
 
-fn replicate_between(name: &'static str, primary: Node, secondary: Node) {
+fn check_replication_with_transports(name: &'static str, primary: Node, secondary: Node) {
     if Command::new("strace").arg("--version").output().is_err() {
         return testbed::skip("strace is not installed; run tests/setup");
     }
-    scenario(name, LIMIT, move |lab| {
+    run_scenario(name, LIMIT, move |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(secondary.spawn(pair.receive()));
+        pair.secondary = Some(secondary.spawn_engine(pair.receive_command()));
         pair.secondary().wait_ready();
-        pair.primary = Some(primary.spawn(pair.mount()));
+        pair.primary = Some(primary.spawn_engine(pair.mount_command()));
         pair.primary().wait_ready();
         pair.wait_in_sync();
 
-        let file = fs::File::create(pair.mounted().join("blocks")).expect("create a file");
+        let file = fs::File::create(pair.mount_path().join("blocks")).expect("create a file");
         let counters = [pair.primary(), pair.secondary()].map(SyscallCounter::attach);
-        // One more, because the receive for the first may have begun before strace attached.
+        // Write one extra block, because the receive call for the first may have begun before
+        // strace attached.
         for block in 0..=WRITES {
             file.write_all_at(&[block as u8; 4096], block * 4096)
                 .expect("write a block");
         }
-        let [on_primary, on_secondary] = counters.map(SyscallCounter::finish);
-        primary.assert_syscalls(&on_primary);
-        secondary.assert_syscalls(&on_secondary);
+        let [on_primary, on_secondary] = counters.map(SyscallCounter::detach_and_read_summary);
+        primary.assert_transport_syscall_counts(&on_primary);
+        secondary.assert_transport_syscall_counts(&on_secondary);
 
         // Concurrent writers, large writes, a lost connection and a resync.
-        let workload = Workload::start(&pair.mounted(), THREADS, seed(name), true);
+        let workload = Workload::start(
+            &pair.mount_path(),
+            THREADS,
+            choose_and_print_seed(name),
+            true,
+        );
         workload.wait_acknowledged(200, WORK);
         file.write_all_at(&vec![1; 8 << 20], 0)
             .expect("write while in sync");
@@ -195,31 +205,35 @@ fn replicate_between(name: &'static str, primary: Node, secondary: Node) {
         file.write_all_at(&vec![2; 8 << 20], 4 << 20)
             .expect("write while degraded");
         drop(file);
-        pair.secondary = Some(secondary.spawn(pair.receive()));
+        pair.secondary = Some(secondary.spawn_engine(pair.receive_command()));
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         workload.wait_acknowledged(workload.acknowledged() + 200, WORK);
-        check_final(&workload.stop(), &read_all(&pair.replica(), THREADS)).assert_clean();
+        check_final_state(
+            &workload.stop(),
+            &read_all_registers(&pair.replica_path(), THREADS),
+        )
+        .assert_no_problems();
 
-        primary.assert_reported(&pair.a, pair.primary());
-        secondary.assert_reported(&pair.b, pair.secondary());
-        pair.finish();
+        primary.assert_transport_reported(&pair.a, pair.primary());
+        secondary.assert_transport_reported(&pair.b, pair.secondary());
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn io_uring_carries_the_writes_by_default() {
-    replicate_between("transport-default", Node::Default, Node::Default);
+    check_replication_with_transports("transport-default", Node::Default, Node::Default);
 }
 
 #[test]
 fn plain_sockets_can_be_selected() {
-    replicate_between("transport-plain", Node::Plain, Node::Plain);
+    check_replication_with_transports("transport-plain", Node::Plain, Node::Plain);
 }
 
 #[test]
 fn primary_falls_back_when_it_cannot_create_a_ring() {
-    replicate_between(
+    check_replication_with_transports(
         "transport-setup",
         Node::Denied(libc::SYS_io_uring_setup),
         Node::Default,
@@ -228,7 +242,7 @@ fn primary_falls_back_when_it_cannot_create_a_ring() {
 
 #[test]
 fn secondary_falls_back_when_it_cannot_enter_a_ring() {
-    replicate_between(
+    check_replication_with_transports(
         "transport-enter",
         Node::Default,
         Node::Denied(libc::SYS_io_uring_enter),

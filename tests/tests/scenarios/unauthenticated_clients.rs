@@ -7,22 +7,23 @@ use crate::LIMIT;
 use std::io::Write;
 use std::net::TcpStream;
 use tests::cluster::client::enter_namespace;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::{PORT, Pair};
 
 const CONNECTIONS: usize = 3000;
 
 #[test]
 fn unauthenticated_client_cannot_fill_the_log() {
-    scenario("strangers", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("strangers", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         let (namespace, address) = (
             format!("/proc/{}/ns/net", pair.a.init_pid()),
-            pair.link.second_socket(PORT),
+            pair.link.second_host_socket_addr(PORT),
         );
         let client = std::thread::spawn(move || {
             enter_namespace(&namespace).expect("enter the host's network");
-            // Some connections stay open to exhaust the slots, and some send garbage.
+            // Some connections stay open to exhaust the secondary's handshake slots, and some send
+            // garbage.
             let mut open = std::collections::VecDeque::new();
             for number in 0..CONNECTIONS {
                 let Ok(mut stream) = TcpStream::connect(address) else {
@@ -40,6 +41,6 @@ fn unauthenticated_client_cannot_fill_the_log() {
         client.join().expect("the client thread does not panic");
         let lines = pair.secondary().stderr().lines().count();
         assert!(lines < 100, "{lines} lines for {CONNECTIONS} connections");
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 use tests::engine::{DEFAULT_TIMEOUT, Engine, wait_for};
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 /// The number of times that the directory is unmounted.
@@ -21,7 +21,7 @@ fn unmount(host: &Host, dir: &Path) {
 }
 
 /// Unmounts all layers, faster than the engine can restore them.
-fn unmount_all(host: &Host, dir: &Path) {
+fn unmount_all_layers(host: &Host, dir: &Path) {
     let script = "for time in 1 2 3 4 5 6; do umount -l \"$1\" 2> /dev/null; done; true";
     host.run([
         "sh",
@@ -46,7 +46,7 @@ fn wait_for_log(engine: &Engine, message: &str, times: usize) {
 
 /// Writes one file after another by path until `stop` is set. Counts the successes in `written`,
 /// and returns the number of refused writes.
-fn write_by_path(dir: &Path, stop: &AtomicBool, written: &AtomicU32) -> u32 {
+fn write_files_until_stopped(dir: &Path, stop: &AtomicBool, written: &AtomicU32) -> u32 {
     let mut refused = 0;
     while !stop.load(SeqCst) {
         let number = written.load(SeqCst);
@@ -63,12 +63,12 @@ fn write_by_path(dir: &Path, stop: &AtomicBool, written: &AtomicU32) -> u32 {
 
 #[test]
 fn unmounted_primary_is_remounted_without_losing_writes() {
-    scenario("unmounted-a", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let (dir, stop, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
+    run_scenario("unmounted-a", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let (dir, stop, written) = (pair.mount_path(), AtomicBool::new(false), AtomicU32::new(0));
         let mut open = File::create(dir.join("open")).expect("create a file");
         let refused = std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
+            let writer = scope.spawn(|| write_files_until_stopped(&dir, &stop, &written));
             for time in 1..=UNMOUNTS {
                 let before = written.load(SeqCst);
                 unmount(&pair.a, &pair.dir_a);
@@ -94,34 +94,35 @@ fn unmounted_primary_is_remounted_without_losing_writes() {
         pair.primary().wait_state("PRIM", "uptodate");
         pair.sync();
         for number in 0..written {
-            let on_secondary = fs::read_to_string(pair.replica().join(format!("by-path-{number}")));
+            let on_secondary =
+                fs::read_to_string(pair.replica_path().join(format!("by-path-{number}")));
             assert_eq!(
                 on_secondary.expect("every acknowledged file is on the secondary"),
                 number.to_string()
             );
         }
         assert_eq!(
-            fs::read_to_string(pair.replica().join("open"))
+            fs::read_to_string(pair.replica_path().join("open"))
                 .expect("read")
                 .lines()
                 .count(),
             UNMOUNTS
         );
         drop(open);
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 /// Any write that reaches the backing directory is found there and replicated to the secondary.
 #[test]
 fn writes_to_exposed_backing_directory_are_replicated() {
-    scenario("unmounted-bare", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        let (dir, stop, written) = (pair.mounted(), AtomicBool::new(false), AtomicU32::new(0));
+    run_scenario("unmounted-bare", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        let (dir, stop, written) = (pair.mount_path(), AtomicBool::new(false), AtomicU32::new(0));
         std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
+            let writer = scope.spawn(|| write_files_until_stopped(&dir, &stop, &written));
             for _ in 0..5 {
-                unmount_all(&pair.a, &pair.dir_a);
+                unmount_all_layers(&pair.a, &pair.dir_a);
                 let before = written.load(SeqCst);
                 let resumed = wait_for(DEFAULT_TIMEOUT, || {
                     (written.load(SeqCst) > before + 10).then_some(())
@@ -145,7 +146,7 @@ fn writes_to_exposed_backing_directory_are_replicated() {
         );
         for number in 0..written {
             let on_secondary = || {
-                fs::read_to_string(pair.replica().join(format!("by-path-{number}")))
+                fs::read_to_string(pair.replica_path().join(format!("by-path-{number}")))
                     .is_ok_and(|text| text == number.to_string())
             };
             assert!(
@@ -155,14 +156,14 @@ fn writes_to_exposed_backing_directory_are_replicated() {
             );
         }
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn foreign_mount_over_primary_is_moved_away() {
-    scenario("mounted-over", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
+    run_scenario("mounted-over", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
         pair.a.run([
             Path::new("mount"),
             Path::new("-t"),
@@ -171,24 +172,28 @@ fn foreign_mount_over_primary_is_moved_away() {
             &pair.dir_a,
         ]);
         wait_for_log(pair.primary(), "has been moved to", 1);
-        fs::write(pair.mounted().join("file"), "replicated").expect("write");
+        fs::write(pair.mount_path().join("file"), "replicated").expect("write");
         pair.sync();
         assert_eq!(
-            fs::read_to_string(pair.replica().join("file")).expect("read"),
+            fs::read_to_string(pair.replica_path().join("file")).expect("read"),
             "replicated"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
-fn removed_read_only_cover_is_restored() {
-    scenario("unmounted-b", LIMIT, |lab| {
-        let pair = Pair::in_sync(lab);
-        fs::write(pair.mounted().join("file"), "of the primary").expect("write");
-        let (dir, stop, written) = (pair.replica(), AtomicBool::new(false), AtomicU32::new(0));
+fn secondary_restores_its_unmounted_read_only_mount() {
+    run_scenario("unmounted-b", LIMIT, |lab| {
+        let pair = Pair::start_in_sync(lab);
+        fs::write(pair.mount_path().join("file"), "of the primary").expect("write");
+        let (dir, stop, written) = (
+            pair.replica_path(),
+            AtomicBool::new(false),
+            AtomicU32::new(0),
+        );
         std::thread::scope(|scope| {
-            let writer = scope.spawn(|| write_by_path(&dir, &stop, &written));
+            let writer = scope.spawn(|| write_files_until_stopped(&dir, &stop, &written));
             for time in 1..=UNMOUNTS {
                 unmount(&pair.b, &pair.dir_b);
                 wait_for_log(
@@ -198,7 +203,7 @@ fn removed_read_only_cover_is_restored() {
                 );
             }
             assert_eq!(written.load(SeqCst), 0, "the secondary was modified");
-            unmount_all(&pair.b, &pair.dir_b);
+            unmount_all_layers(&pair.b, &pair.dir_b);
             wait_for_log(
                 pair.secondary(),
                 "was unmounted and has been restored",
@@ -221,6 +226,6 @@ fn removed_read_only_cover_is_restored() {
             pair.secondary().stderr()
         );
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -3,25 +3,29 @@
 
 use crate::LIMIT;
 use std::fs;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn engines_refuse_to_start_without_their_disk() {
-    scenario("unmounted-disk", LIMIT, |lab| {
-        let (a, b) = (lab.host("a"), lab.host("b"));
-        let dir_a = a.small_disk("disk-a", "ext4", 64);
-        let dir_b = b.small_disk("disk-b", "ext4", 64);
+    run_scenario("unmounted-disk", LIMIT, |lab| {
+        let (a, b) = (lab.start_host("a"), lab.start_host("b"));
+        let dir_a = a.create_small_disk("disk-a", "ext4", 64);
+        let dir_b = b.create_small_disk("disk-b", "ext4", 64);
         let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
-        fs::write(pair.mounted().join("precious"), "data").expect("write");
+        fs::write(pair.mount_path().join("precious"), "data").expect("write");
         pair.sync();
         pair.primary.take().expect("the engine is running").stop();
         pair.secondary.take().expect("the engine is running").stop();
 
         pair.a.run([std::path::Path::new("umount"), &pair.dir_a]);
-        pair.mount().spawn().assert_refuses(&["mount"]);
+        pair.mount_command()
+            .spawn()
+            .assert_refuses_to_start(&["mount"]);
         pair.b.run([std::path::Path::new("umount"), &pair.dir_b]);
-        pair.receive().spawn().assert_refuses(&["mount"]);
+        pair.receive_command()
+            .spawn()
+            .assert_refuses_to_start(&["mount"]);
     });
 }

@@ -3,18 +3,18 @@
 
 use crate::LIMIT;
 use std::fs;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn unrelated_data_is_refused_then_preserved() {
-    scenario("unrelated-data", LIMIT, |lab| {
+    run_scenario("unrelated-data", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("mine"), "of the primary").expect("write");
         fs::write(pair.dir_b.join("theirs"), "not a replica").expect("write");
-        let mut secondary = pair.receive().spawn();
-        let mut primary = pair.mount().spawn();
-        secondary.assert_explains(&["discard-local"]);
+        let mut secondary = pair.receive_command().spawn();
+        let mut primary = pair.mount_command().spawn();
+        secondary.assert_explains_not_replicating(&["discard-local"]);
         assert_eq!(
             fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"),
             "not a replica"
@@ -23,12 +23,12 @@ fn unrelated_data_is_refused_then_preserved() {
         secondary.kill();
         primary.kill();
 
-        pair.secondary = Some(pair.receive().args(["--discard-local"]).spawn());
+        pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().spawn());
+        pair.primary = Some(pair.mount_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        assert!(!pair.replica().join("theirs").exists());
+        assert!(!pair.replica_path().join("theirs").exists());
         // Regression check: the data used to be overwritten without a conflict copy.
         let kept = fs::read_dir(pair.dir_b.join(".understudy/kept"))
             .expect("the conflict copy directory exists")
@@ -39,6 +39,6 @@ fn unrelated_data_is_refused_then_preserved() {
             fs::read_to_string(kept.path().join("tree/theirs")).expect("kept"),
             "not a replica"
         );
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

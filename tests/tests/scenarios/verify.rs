@@ -6,12 +6,12 @@ use serde_json::Value;
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use tests::engine::command;
-use tests::files::pattern;
+use tests::engine::understudy_command;
+use tests::files::patterned_bytes;
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
-use tests::rng::seed;
+use tests::rng::choose_and_print_seed;
 use tests::storm::{Shape, Storm, generate_tree};
 
 const SHAPE: Shape = Shape {
@@ -24,8 +24,8 @@ const SHAPE: Shape = Shape {
 const THREADS: usize = 3;
 
 /// Runs `verify --json` and returns its exit code and output.
-pub(super) fn verify(host: &Host, arguments: &[&str]) -> (Option<i32>, Value) {
-    let output = command(host)
+pub(super) fn run_verify(host: &Host, arguments: &[&str]) -> (Option<i32>, Value) {
+    let output = understudy_command(host)
         .args(["verify", "pair", "--json"])
         .args(arguments)
         .output()
@@ -36,7 +36,7 @@ pub(super) fn verify(host: &Host, arguments: &[&str]) -> (Option<i32>, Value) {
 }
 
 /// Returns the reported differences as sorted `kind path` strings.
-pub(super) fn reported_differences(report: &Value) -> Vec<String> {
+pub(super) fn list_reported_differences(report: &Value) -> Vec<String> {
     let as_string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let listed = report["differences"]
         .as_array()
@@ -55,19 +55,19 @@ pub(super) fn reported_differences(report: &Value) -> Vec<String> {
     found
 }
 
-/// Returns the secondary's backing directory, under the engine's read-only cover.
-fn secondary_backing_dir(pair: &Pair) -> PathBuf {
+/// Returns a path to the secondary's backing directory that bypasses the engine's read-only mount.
+fn expose_secondary_backing_dir(pair: &Pair) -> PathBuf {
     let parent = pair.dir_b.parent().expect("the directory has a parent");
     let alias = parent.join("beneath");
     pair.b.run([Path::new("mkdir"), Path::new("-p"), &alias]);
     pair.b
         .run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
     pair.b
-        .view(&alias.join(pair.dir_b.file_name().expect("the directory has a name")))
+        .external_path(&alias.join(pair.dir_b.file_name().expect("the directory has a name")))
 }
 
 /// Flips one bit and restores the modification time, so that only the content differs.
-fn corrupt(path: &Path, offset: u64) {
+fn corrupt_file_content(path: &Path, offset: u64) {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -97,19 +97,23 @@ fn with_preserved_mtime(dir: &Path, change: impl FnOnce()) {
 
 #[test]
 fn verify_finds_and_repairs_out_of_band_changes() {
-    scenario("verify", LIMIT, |lab| {
+    run_scenario("verify", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive().spawn());
+        pair.secondary = Some(pair.receive_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount().args(["--exclude", "/d/local/**"]).spawn());
+        pair.primary = Some(
+            pair.mount_command()
+                .args(["--exclude", "/d/local/**"])
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
-        let mount = pair.mounted();
+        let mount = pair.mount_path();
         fs::create_dir_all(mount.join("d/e")).expect("mkdir");
         fs::create_dir_all(mount.join("d/local/inner")).expect("mkdir");
         fs::write(mount.join("d/local/inner/file"), "only here").expect("write");
         for name in ["bytes", "gone", "mode", "kept", "e/xattr"] {
-            fs::write(mount.join("d").join(name), pattern(200_000)).expect("write");
+            fs::write(mount.join("d").join(name), patterned_bytes(200_000)).expect("write");
         }
         rustix::fs::setxattr(
             mount.join("d/e/xattr"),
@@ -119,14 +123,14 @@ fn verify_finds_and_repairs_out_of_band_changes() {
         )
         .expect("setxattr");
         pair.sync();
-        let (code, report) = verify(&pair.a, &[]);
+        let (code, report) = run_verify(&pair.a, &[]);
         assert_eq!(
             (code, report["difference_count"].as_u64()),
             (Some(0), Some(0)),
             "{report}"
         );
-        let files = secondary_backing_dir(&pair).join("d");
-        corrupt(&files.join("bytes"), 150_000);
+        let files = expose_secondary_backing_dir(&pair).join("d");
+        corrupt_file_content(&files.join("bytes"), 150_000);
         with_preserved_mtime(&files, || {
             fs::remove_file(files.join("gone")).expect("remove");
             fs::write(files.join("stranger"), "nobody's").expect("write");
@@ -147,9 +151,9 @@ fn verify_finds_and_repairs_out_of_band_changes() {
             "missing /d/gone",
         ];
         for arguments in [&[][..], &["--direct"]] {
-            let (code, report) = verify(&pair.a, arguments);
+            let (code, report) = run_verify(&pair.a, arguments);
             assert_eq!(
-                (code, reported_differences(&report)),
+                (code, list_reported_differences(&report)),
                 (Some(5), expected.map(String::from).to_vec()),
                 "{report}"
             );
@@ -163,49 +167,49 @@ fn verify_finds_and_repairs_out_of_band_changes() {
                 "{report}"
             );
         }
-        let (code, _) = verify(&pair.b, &[]);
+        let (code, _) = run_verify(&pair.b, &[]);
         assert_eq!(code, Some(3), "verify must be run on the primary");
         // A repair reports the differences that it found, and `left_count` shows whether it
         // succeeded.
-        let (code, report) = verify(&pair.a, &["--repair"]);
+        let (code, report) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(
             (
                 code,
-                reported_differences(&report),
+                list_reported_differences(&report),
                 report["left_count"].as_u64()
             ),
             (Some(5), expected.map(String::from).to_vec(), Some(0)),
             "{report}"
         );
         pair.wait_in_sync();
-        let (code, report) = verify(&pair.a, &[]);
+        let (code, report) = run_verify(&pair.a, &[]);
         assert_eq!(
             (code, report["difference_count"].as_u64()),
             (Some(0), Some(0)),
             "{report}"
         );
         pair.lose_secondary();
-        let (code, _) = verify(&pair.a, &[]);
+        let (code, _) = run_verify(&pair.a, &[]);
         assert_eq!(code, Some(3), "verify requires a connected secondary");
         pair.restart_secondary();
         fs::remove_dir_all(mount.join("d/local/inner")).expect("remove");
-        pair.finish();
+        pair.stop_and_compare();
     });
 }
 
 #[test]
 fn verify_under_load_reports_only_real_differences() {
-    scenario("verify-storm", 2 * LIMIT, |lab| {
-        let seed = seed("verify-storm");
+    run_scenario("verify-storm", 2 * LIMIT, |lab| {
+        let seed = choose_and_print_seed("verify-storm");
         let mut pair = Pair::prepare(lab);
         generate_tree(&pair.dir_a, SHAPE, seed);
         fs::create_dir(pair.dir_a.join("calm")).expect("mkdir");
-        fs::write(pair.dir_a.join("calm/victim"), pattern(300_000)).expect("write");
+        fs::write(pair.dir_a.join("calm/victim"), patterned_bytes(300_000)).expect("write");
         pair.start();
-        let storm = Storm::start(&pair.mounted(), SHAPE, THREADS, seed);
+        let storm = Storm::start(&pair.mount_path(), SHAPE, THREADS, seed);
         let mut rechecked = 0;
         for _ in 0..6 {
-            let (code, report) = verify(&pair.a, &[]);
+            let (code, report) = run_verify(&pair.a, &[]);
             assert_eq!(
                 (code, report["difference_count"].as_u64()),
                 (Some(0), Some(0)),
@@ -218,14 +222,17 @@ fn verify_under_load_reports_only_real_differences() {
             "the load was too light to cause any transient difference"
         );
         // The negative control: a real difference is still found.
-        corrupt(&secondary_backing_dir(&pair).join("calm/victim"), 70_000);
-        let (code, report) = verify(&pair.a, &[]);
+        corrupt_file_content(
+            &expose_secondary_backing_dir(&pair).join("calm/victim"),
+            70_000,
+        );
+        let (code, report) = run_verify(&pair.a, &[]);
         assert_eq!(
-            (code, reported_differences(&report)),
+            (code, list_reported_differences(&report)),
             (Some(5), vec!["content /calm/victim".to_owned()]),
             "{report}"
         );
-        let (code, report) = verify(&pair.a, &["--repair"]);
+        let (code, report) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(
             (code, report["left_count"].as_u64()),
             (Some(5), Some(0)),
@@ -233,6 +240,6 @@ fn verify_under_load_reports_only_real_differences() {
         );
         storm.stop();
         pair.wait_in_sync();
-        pair.finish();
+        pair.stop_and_compare();
     });
 }

@@ -2,21 +2,21 @@
 
 use crate::LIMIT;
 use std::fs;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
 fn incompatible_protocol_version_is_refused() {
-    scenario("version-skew", LIMIT, |lab| {
+    run_scenario("version-skew", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("file"), "must not travel").expect("write");
         let secondary = pair
-            .receive()
+            .receive_command()
             .env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "9999")
             .spawn();
         secondary.wait_ready();
-        let mut primary = pair.mount().spawn();
-        primary.assert_explains(&["version"]);
+        let mut primary = pair.mount_command().spawn();
+        primary.assert_explains_not_replicating(&["version"]);
         assert!(!pair.dir_b.join("file").exists());
     });
 }

@@ -2,20 +2,20 @@
 
 use crate::LIMIT;
 use std::fs;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::pair::{Pair, create_key};
 
 #[test]
 fn mismatched_keys_are_reported_on_both_nodes() {
-    scenario("wrong-key", LIMIT, |lab| {
+    run_scenario("wrong-key", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
         fs::write(pair.dir_a.join("secret"), "must not travel").expect("write");
-        let mut secondary = pair.receive().spawn();
+        let mut secondary = pair.receive_command().spawn();
         secondary.wait_ready();
         pair.key = create_key(&lab.dir.join("other.key"), 2);
-        let mut primary = pair.mount().spawn();
-        primary.assert_explains(&["key"]);
-        secondary.assert_explains(&["key"]);
+        let mut primary = pair.mount_command().spawn();
+        primary.assert_explains_not_replicating(&["key"]);
+        secondary.assert_explains_not_replicating(&["key"]);
         assert!(!pair.dir_b.join("secret").exists());
         assert!(
             secondary.is_running(),
@@ -26,11 +26,11 @@ fn mismatched_keys_are_reported_on_both_nodes() {
 
 #[test]
 fn group_readable_key_file_is_refused() {
-    scenario("open-key", LIMIT, |lab| {
+    run_scenario("open-key", LIMIT, |lab| {
         let pair = Pair::prepare(lab);
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o640);
         fs::set_permissions(&pair.key, mode).expect("chmod");
-        let mut primary = pair.mount().spawn();
+        let mut primary = pair.mount_command().spawn();
         let status = primary.wait_exit(tests::engine::DEFAULT_TIMEOUT);
         assert!(matches!(status.code(), Some(2 | 3)), "{status}");
         assert!(

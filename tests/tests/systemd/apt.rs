@@ -57,16 +57,16 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     let mut machine = Machine {
         name: "server",
         image: image.to_owned(),
-        host: lab.host("server"),
+        host: lab.start_host("server"),
         container: None,
     };
     machine.power_on();
-    machine.wait_up();
+    machine.wait_until_booted();
     let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/apt");
     let target = machine.host.dir.join("root/opt").display().to_string();
     machine.host.run(["cp", "-a", installer, &target]);
     machine.run(PREPARE);
-    // Control: without the installer, apt enables and starts a service.
+    // Negative control: without the installer, apt enables and starts a service.
     machine.run("systemctl is-enabled memcached && systemctl is-active memcached");
     let before = machine.run(SNAPSHOT);
 
@@ -110,7 +110,8 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     };
     assert_new_units_are_off();
 
-    // The choice also survives the administrator's own use of apt, and a reboot.
+    // The new units also stay disabled after the administrator's own use of apt, and after a
+    // reboot.
     machine.run(
         "DEBIAN_FRONTEND=noninteractive apt-get install -y --reinstall nginx-common rpcbind \
          anacron",

@@ -61,7 +61,7 @@ const PAGES: [&str; 2] = [
 ];
 
 /// Runs `lines` on `nodes`, after asserting that each appears in the manual.
-fn run_documented(nodes: &[&Machine], lines: &[&str]) {
+fn run_documented_commands(nodes: &[&Machine], lines: &[&str]) {
     for line in lines {
         assert!(
             PAGES.iter().any(|page| page.contains(line)),
@@ -111,12 +111,12 @@ fn revert_migration(pair: &Pair, module: &str) {
     }
 }
 
-const VIRTUAL: &str = "10.0.0.100";
+const VIRTUAL_IP: &str = "10.0.0.100";
 
 pub fn run_migrations(lab: &Arc<Lab>, image: &Path) {
-    let pair = Pair::without_a_module(lab, image);
+    let pair = Pair::set_up_without_module(lab, image);
     pair.nodes.iter().for_each(|node| drop(node.run(INSTALL)));
-    // Start it early, because it searches for other nodes for 20 s.
+    // Start Pacemaker early, because it searches for other nodes for 20 s.
     pair.nodes[0].run("systemctl start pacemaker");
     migrate_from_unit(&pair);
     migrate_from_keepalived(&pair);
@@ -129,12 +129,12 @@ fn migrate_from_unit(pair: &Pair) {
         .iter()
         .for_each(|node| drop(node.run("systemctl enable --now shop")));
     assert_serves(pair, "10.0.0.1", "node1:", "tea");
-    run_documented(
+    run_documented_commands(
         &[one],
         &["understudy module create shop --from-unit shop.service --set address=10.0.0.100/24"],
     );
-    run_documented(&[one, two], &["systemctl disable --now shop.service"]);
-    run_documented(
+    run_documented_commands(&[one, two], &["systemctl disable --now shop.service"]);
+    run_documented_commands(
         &[one],
         &[
             "understudy config push",
@@ -142,9 +142,9 @@ fn migrate_from_unit(pair: &Pair) {
         ],
     );
     pair.wait_in_sync(0);
-    assert_serves(pair, VIRTUAL, "node1: tea", "milk");
+    assert_serves(pair, VIRTUAL_IP, "node1: tea", "milk");
     one.run("! mountpoint /var/log/shop && understudy swap shop");
-    assert_serves(pair, VIRTUAL, "node2: tea milk", "");
+    assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
     pair.wait_in_sync(1);
     revert_migration(pair, "shop");
 }
@@ -156,31 +156,31 @@ fn migrate_from_keepalived(pair: &Pair) {
         .for_each(|node| drop(node.run(KEEPALIVED)));
     for node in [one, two] {
         node.run("systemctl start shop; systemctl enable --now keepalived");
-        assert_serves(pair, VIRTUAL, "node1: tea milk", "");
+        assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
     }
-    run_documented(&[one, two], &["mkdir -p /srv/edge"]);
-    run_documented(
+    run_documented_commands(&[one, two], &["mkdir -p /srv/edge"]);
+    run_documented_commands(
         &[one],
         &[
             "understudy import keepalived /etc/keepalived/keepalived.conf --directory /srv/edge \
              --name edge",
         ],
     );
-    run_documented(
+    run_documented_commands(
         &[one],
         &["understudy config check", "understudy config push"],
     );
-    run_documented(&[two, one], &["systemctl disable --now keepalived"]);
-    run_documented(&[one], &["understudy promote edge --accept first"]);
+    run_documented_commands(&[two, one], &["systemctl disable --now keepalived"]);
+    run_documented_commands(&[one], &["understudy promote edge --accept first"]);
     pair.wait_in_sync(0);
-    assert_serves(pair, VIRTUAL, "node1: tea milk", "");
+    assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
     one.run("touch /run/sick");
-    assert_serves(pair, VIRTUAL, "node2: tea milk", "");
+    assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
     one.run("rm /run/sick; understudy reset edge");
     pair.wait_in_sync(1);
     revert_migration(pair, "edge");
-    run_documented(&[one], &["systemctl enable --now keepalived"]);
-    assert_serves(pair, VIRTUAL, "node1: tea milk", "");
+    run_documented_commands(&[one], &["systemctl enable --now keepalived"]);
+    assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
     pair.nodes
         .iter()
         .for_each(|node| drop(node.run("systemctl stop keepalived shop")));
@@ -189,7 +189,7 @@ fn migrate_from_keepalived(pair: &Pair) {
 fn migrate_from_pacemaker(pair: &Pair) {
     let [one, two] = &pair.nodes;
     one.run(PACEMAKER);
-    assert_serves(pair, VIRTUAL, "node1:", "jam");
+    assert_serves(pair, VIRTUAL_IP, "node1:", "jam");
     two.run("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
     let change = [
         "understudy module create shop --from mirror --set directory=/srv/shop --set \
@@ -200,22 +200,22 @@ fn migrate_from_pacemaker(pair: &Pair) {
         "pcs property set maintenance-mode=true",
         "understudy promote shop --accept first",
     ];
-    run_documented(&[one], &change);
+    run_documented_commands(&[one], &change);
     for (primary, expected, order) in [(0, "node1: jam", "rye"), (1, "node2: jam rye", "figs")] {
         pair.wait_in_sync(primary);
-        assert_serves(pair, VIRTUAL, expected, order);
-        run_documented(&[one], &["understudy swap shop"]);
+        assert_serves(pair, VIRTUAL_IP, expected, order);
+        run_documented_commands(&[one], &["understudy swap shop"]);
     }
     pair.wait_in_sync(0);
     revert_migration(pair, "shop");
-    run_documented(&[two], &["umount /srv/shop"]);
-    run_documented(
+    run_documented_commands(&[two], &["umount /srv/shop"]);
+    run_documented_commands(
         &[one],
         &[
             "pcs property set maintenance-mode=false",
             "pcs resource enable shop-address",
         ],
     );
-    assert_serves(pair, VIRTUAL, "node1: jam rye figs", "");
+    assert_serves(pair, VIRTUAL_IP, "node1: jam rye figs", "");
     assert_eq!(one.run("cat /srv/drbd0/orders"), " jam rye figs");
 }

@@ -41,21 +41,21 @@ const EXPLANATION: &str = "this node is not the primary of module cache";
 const MAIN_PID: &str = "systemctl show --property=MainPID --value redis-server";
 
 pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
-    let pair = Pair::without_a_module(lab, image);
+    let pair = Pair::set_up_without_module(lab, image);
     let [one, two] = &pair.nodes;
-    set_up(&pair);
+    set_up_redis_module(&pair);
     assert_start_is_refused(two);
-    primary_does_not_depend_on_the_daemon(one);
+    assert_primary_runs_without_daemon(one);
     pair.wait_in_sync(0);
 
     // Without the drop-in, redis starts on the secondary and loads the data of this moment.
     two.run(&format!("rm {DROP_IN}; systemctl daemon-reload"));
     two.run("systemctl restart redis-server");
     wait_until(two, "[ $(redis-cli GET key) = first ]");
-    request(one, "SET key second");
+    send_redis_command(one, "SET key second");
     one.run("understudy swap cache");
     pair.wait_in_sync(1);
-    assert_eq!(request(one, "GET key"), "second");
+    assert_eq!(send_redis_command(one, "GET key"), "second");
     two.run("understudy log cache | grep 'started outside understudy'");
 
     // The unit is enabled, and no daemon runs during the boot.
@@ -70,18 +70,18 @@ pub fn run_scenario(lab: &Arc<Lab>, image: &Path) {
     ));
     one.run("systemctl start understudy");
     pair.wait_in_sync(1);
-    request(one, "SET key third");
+    send_redis_command(one, "SET key third");
     two.run("understudy swap cache");
     pair.wait_in_sync(0);
-    assert_eq!(request(two, "GET key"), "third");
+    assert_eq!(send_redis_command(two, "GET key"), "third");
     wait_until_guarded(two);
     assert_start_is_refused(two);
 
-    drop_ins_are_removed(one, two);
-    socket_activated_unit(&pair);
+    assert_drop_ins_are_removed(one, two);
+    check_socket_activated_unit(&pair);
 }
 
-fn set_up(pair: &Pair) {
+fn set_up_redis_module(pair: &Pair) {
     let [one, two] = &pair.nodes;
     for node in [one, two] {
         node.run(INSTALL);
@@ -91,12 +91,12 @@ fn set_up(pair: &Pair) {
         "understudy module create cache --from-unit redis-server.service --set \
          directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config push",
     );
-    // Until the first start, the service is not affected.
+    // Until the module's first start, the redis service is not guarded.
     one.run("systemctl restart redis-server && systemctl disable --now redis-server");
     one.run("understudy promote cache --accept first");
     pair.wait_in_sync(0);
     pair.nodes.iter().for_each(wait_until_guarded);
-    assert_eq!(request(two, "GET key"), "first");
+    assert_eq!(send_redis_command(two, "GET key"), "first");
 }
 
 fn assert_start_is_refused(node: &Machine) {
@@ -110,7 +110,7 @@ fn assert_start_is_refused(node: &Machine) {
     node.run("! pidof redis-server");
 }
 
-fn primary_does_not_depend_on_the_daemon(node: &Machine) {
+fn assert_primary_runs_without_daemon(node: &Machine) {
     let pid = node.run(MAIN_PID);
     node.run("systemctl restart understudy && understudy wait cache --state PRIM");
     assert_eq!(node.run(MAIN_PID), pid, "redis was restarted");
@@ -123,7 +123,7 @@ fn primary_does_not_depend_on_the_daemon(node: &Machine) {
     assert_eq!(node.run(MAIN_PID), pid, "redis was restarted");
 }
 
-fn drop_ins_are_removed(one: &Machine, two: &Machine) {
+fn assert_drop_ins_are_removed(one: &Machine, two: &Machine) {
     let is_removed = format!("[ ! -e {DROP_IN} ]");
     one.run("understudy stop cache");
     assert_start_is_refused(one);
@@ -142,8 +142,8 @@ fn drop_ins_are_removed(one: &Machine, two: &Machine) {
     two.run("systemctl start redis-server && [ $(redis-cli GET key) = third ]");
 }
 
-/// A module with `unit =` and no scripts, whose service is started by a client of its socket.
-fn socket_activated_unit(pair: &Pair) {
+/// Tests a module with `unit =` and no scripts, whose service is started by a client of its socket.
+fn check_socket_activated_unit(pair: &Pair) {
     let [one, two] = &pair.nodes;
     two.run("systemctl stop redis-server; systemctl start understudy");
     two.run("rm -r /etc/understudy/modules/cache && understudy reload");
@@ -169,7 +169,7 @@ fn socket_activated_unit(pair: &Pair) {
 }
 
 /// Sends a command to the virtual address and returns the response.
-fn request(node: &Machine, command: &str) -> String {
+fn send_redis_command(node: &Machine, command: &str) -> String {
     let response = node.run(&format!("redis-cli -h 10.0.0.100 {command}"));
     response.trim().to_owned()
 }

@@ -12,7 +12,7 @@ const FOREVER: Ms = 10_000_000;
 
 #[track_caller]
 fn assert_transcript(name: &str, title: &str, transcript: &Transcript) {
-    let actual = transcript.text(title);
+    let actual = transcript.render_text(title);
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/transcripts")
         .join(format!("{name}.txt"));
@@ -28,7 +28,7 @@ fn assert_transcript(name: &str, title: &str, transcript: &Transcript) {
     );
 }
 
-fn power_off(node: usize, downtime: Ms) -> Fault {
+fn power_off_fault(node: usize, downtime: Ms) -> Fault {
     Fault::PowerOff {
         node,
         loses_unflushed: true,
@@ -37,7 +37,7 @@ fn power_off(node: usize, downtime: Ms) -> Fault {
     }
 }
 
-fn cut(length: Ms) -> Fault {
+fn network_cut_fault(length: Ms) -> Fault {
     Fault::Cut {
         networks: 3,
         directions: 3,
@@ -48,7 +48,7 @@ fn cut(length: Ms) -> Fault {
 #[test]
 fn first_start() {
     let mut transcript = Transcript::from_first_start(QuorumKind::Witness);
-    transcript.run(1_000);
+    transcript.advance_time(1_000);
     assert_transcript(
         "first_start",
         "Two nodes without data; the operator chooses the source.",
@@ -59,7 +59,9 @@ fn first_start() {
 #[test]
 fn secondary_lost() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
-    transcript.inject(power_off(1, 8_000)).run(15_000);
+    transcript
+        .inject_fault(power_off_fault(1, 8_000))
+        .advance_time(15_000);
     assert_transcript(
         "secondary_lost",
         "The secondary loses power and returns.",
@@ -70,7 +72,9 @@ fn secondary_lost() {
 #[test]
 fn primary_lost() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
-    transcript.inject(power_off(0, 10_000)).run(20_000);
+    transcript
+        .inject_fault(power_off_fault(0, 10_000))
+        .advance_time(20_000);
     assert_transcript(
         "primary_lost",
         "The primary loses power and returns.",
@@ -82,12 +86,12 @@ fn primary_lost() {
 fn primary_paused() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::Pause {
+        .inject_fault(Fault::Pause {
             node: 0,
             process: None,
             length: 8_000,
         })
-        .run(20_000);
+        .advance_time(20_000);
     assert_transcript(
         "primary_paused",
         "The primary is paused and resumes after the failover.",
@@ -99,11 +103,11 @@ fn primary_paused() {
 fn engine_killed() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::Kill {
+        .inject_fault(Fault::Kill {
             node: 0,
             process: Proc::Engine,
         })
-        .run(10_000);
+        .advance_time(10_000);
     assert_transcript(
         "engine_killed",
         "The primary's engine is killed while its host keeps running.",
@@ -112,14 +116,16 @@ fn engine_killed() {
 }
 
 #[test]
-fn isolated_with_each_quorum() {
+fn network_partition_with_each_quorum_kind() {
     for (name, kind) in [
         ("witness", QuorumKind::Witness),
         ("tiebreaker", QuorumKind::Tiebreaker),
         ("none", QuorumKind::None),
     ] {
         let mut transcript = Transcript::new(kind);
-        transcript.inject(cut(10_000)).run(25_000);
+        transcript
+            .inject_fault(network_cut_fault(10_000))
+            .advance_time(25_000);
         let title =
             format!("All networks between the nodes are cut for ten seconds; quorum: {name}.");
         assert_transcript(&format!("isolated_{name}"), &title, &transcript);
@@ -130,13 +136,13 @@ fn isolated_with_each_quorum() {
 fn primary_isolated_from_all() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(cut(15_000))
-        .inject(Fault::CutQuorum {
+        .inject_fault(network_cut_fault(15_000))
+        .inject_fault(Fault::CutQuorum {
             nodes: 1,
             directions: 3,
             length: 15_000,
         })
-        .run(30_000);
+        .advance_time(30_000);
     assert_transcript(
         "primary_isolated",
         "The primary is cut off from the secondary and from the witness.",
@@ -164,8 +170,8 @@ fn double_power_cut() {
     ] {
         let mut transcript = Transcript::new(QuorumKind::Witness);
         transcript
-            .inject(Fault::PowerOffBoth { first, second })
-            .run(40_000);
+            .inject_fault(Fault::PowerOffBoth { first, second })
+            .advance_time(40_000);
         assert_transcript(
             &format!("power_cut_{name}"),
             &format!("{title}; {how}"),
@@ -178,16 +184,16 @@ fn double_power_cut() {
 fn power_cut_and_only_the_primary_returns() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::PowerOffBoth {
+        .inject_fault(Fault::PowerOffBoth {
             first: 5_000,
             second: FOREVER,
         })
-        .run(20_000);
+        .advance_time(20_000);
     transcript
         .run_command(0, Command::Promote(None))
-        .run(1_000)
+        .advance_time(1_000)
         .run_command(0, Command::Promote(Some(Accept::Outdated)))
-        .run(5_000);
+        .advance_time(5_000);
     assert_transcript(
         "power_cut_primary_only",
         "Both nodes lose power; only the last primary returns, and the operator decides.",
@@ -196,13 +202,13 @@ fn power_cut_and_only_the_primary_returns() {
 }
 
 #[test]
-fn stale_node_first() {
+fn outdated_secondary_returns_first_and_waits() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(power_off(1, 20_000))
-        .run(5_000)
-        .inject(power_off(0, 30_000))
-        .run(50_000);
+        .inject_fault(power_off_fault(1, 20_000))
+        .advance_time(5_000)
+        .inject_fault(power_off_fault(0, 30_000))
+        .advance_time(50_000);
     assert_transcript(
         "stale_first",
         "The secondary fails, then the primary; the outdated secondary returns first and waits.",
@@ -211,13 +217,13 @@ fn stale_node_first() {
 }
 
 #[test]
-fn swap() {
+fn switchover_moves_the_primary() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .run_command(0, Command::Swap)
-        .run(3_000)
+        .advance_time(3_000)
         .run_command(0, Command::Swap)
-        .run(2_000);
+        .advance_time(2_000);
     assert_transcript(
         "swap",
         "A switchover; the second command goes to a node that is no longer the primary.",
@@ -230,11 +236,13 @@ fn swap_is_handed_back_when_the_application_fails() {
     let mut transcript = Transcript::without_restarts(QuorumKind::Witness);
     transcript
         .run_command(0, Command::Swap)
-        .run(200)
-        .inject(Fault::AppFails { node: 1 })
-        .run(5_000);
+        .advance_time(200)
+        .inject_fault(Fault::AppFails { node: 1 })
+        .advance_time(5_000);
     // The module is handed back only once. If it fails again after that, it stops.
-    transcript.inject(Fault::AppFails { node: 0 }).run(2_000);
+    transcript
+        .inject_fault(Fault::AppFails { node: 0 })
+        .advance_time(2_000);
     assert_transcript(
         "swap_handed_back",
         "After a switchover, the application fails on the new primary before the previous one is \
@@ -246,12 +254,12 @@ fn swap_is_handed_back_when_the_application_fails() {
 #[test]
 fn both_stopped_cleanly() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
-    transcript.inject(Fault::StopAll).run(3_000);
+    transcript.inject_fault(Fault::StopAll).advance_time(3_000);
     transcript
         .run_command(1, Command::Start)
-        .run(8_000)
+        .advance_time(8_000)
         .run_command(0, Command::Start)
-        .run(5_000);
+        .advance_time(5_000);
     assert_transcript(
         "leave_leave",
         "Both nodes are stopped cleanly; the last secondary is started first.",
@@ -264,9 +272,9 @@ fn secondary_stopped() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
         .run_command(1, Command::Stop)
-        .run(3_000)
+        .advance_time(3_000)
         .run_command(1, Command::Start)
-        .run(3_000);
+        .advance_time(3_000);
     assert_transcript(
         "secondary_stopped",
         "The secondary is stopped cleanly and started again.",
@@ -275,9 +283,11 @@ fn secondary_stopped() {
 }
 
 #[test]
-fn failback() {
+fn preferred_node_becomes_primary_again() {
     let mut transcript = Transcript::with_failback(QuorumKind::Witness);
-    transcript.inject(power_off(0, 10_000)).run(90_000);
+    transcript
+        .inject_fault(power_off_fault(0, 10_000))
+        .advance_time(90_000);
     assert_transcript(
         "failback",
         "The preferred node fails, returns, and becomes primary again after a stable minute.",
@@ -286,15 +296,15 @@ fn failback() {
 }
 
 #[test]
-fn flapping() {
+fn flapping_networks_cause_no_failover() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::Flap {
+        .inject_fault(Fault::Flap {
             period: 1_300,
             times: 4,
             directions: 3,
         })
-        .run(25_000);
+        .advance_time(25_000);
     assert_transcript(
         "flapping",
         "All networks flap every 1.3 s; the application does not move.",
@@ -303,15 +313,15 @@ fn flapping() {
 }
 
 #[test]
-fn one_way() {
+fn one_way_network_failure() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::Cut {
+        .inject_fault(Fault::Cut {
             networks: 3,
             directions: 1,
             length: 8_000,
         })
-        .run(16_000);
+        .advance_time(16_000);
     assert_transcript(
         "one_way",
         "The secondary receives nothing from the primary; the other direction works.",
@@ -323,12 +333,14 @@ fn one_way() {
 fn witness_lost() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::QuorumHostOff {
+        .inject_fault(Fault::QuorumHostOff {
             blank: false,
             length: 20_000,
         })
-        .run(8_000);
-    transcript.inject(power_off(1, FOREVER)).run(6_000);
+        .advance_time(8_000);
+    transcript
+        .inject_fault(power_off_fault(1, FOREVER))
+        .advance_time(6_000);
     assert_transcript(
         "witness_lost_then_secondary",
         "The witness is unreachable, then the secondary fails; the primary continues.",
@@ -336,12 +348,14 @@ fn witness_lost() {
     );
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::QuorumHostOff {
+        .inject_fault(Fault::QuorumHostOff {
             blank: false,
             length: 30_000,
         })
-        .run(8_000);
-    transcript.inject(power_off(0, 15_000)).run(25_000);
+        .advance_time(8_000);
+    transcript
+        .inject_fault(power_off_fault(0, 15_000))
+        .advance_time(25_000);
     assert_transcript(
         "witness_lost_then_primary",
         "The witness is unreachable, then the primary fails; the secondary waits for it.",
@@ -350,15 +364,17 @@ fn witness_lost() {
 }
 
 #[test]
-fn witness_blank() {
+fn witness_loses_its_disk() {
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(Fault::QuorumHostOff {
+        .inject_fault(Fault::QuorumHostOff {
             blank: true,
             length: 1_000,
         })
-        .run(6_000);
-    transcript.inject(power_off(0, FOREVER)).run(6_000);
+        .advance_time(6_000);
+    transcript
+        .inject_fault(power_off_fault(0, FOREVER))
+        .advance_time(6_000);
     assert_transcript(
         "witness_blank",
         "The witness loses its disk, the pair registers again, and then the primary fails.",
@@ -366,14 +382,14 @@ fn witness_blank() {
     );
     let mut transcript = Transcript::new(QuorumKind::Witness);
     transcript
-        .inject(power_off(1, FOREVER))
-        .inject(Fault::QuorumHostOff {
+        .inject_fault(power_off_fault(1, FOREVER))
+        .inject_fault(Fault::QuorumHostOff {
             blank: true,
             length: 500,
         })
-        .run(4_000)
-        .inject(power_off(0, 3_000))
-        .run(15_000);
+        .advance_time(4_000)
+        .inject_fault(power_off_fault(0, 3_000))
+        .advance_time(15_000);
     assert_transcript(
         "witness_blank_then_alone",
         "The witness loses its disk while the pair is not in sync.",

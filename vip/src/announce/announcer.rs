@@ -4,7 +4,7 @@
 //! or IPv6), and sends and receives complete Ethernet frames.
 
 use super::conflict::{Claim, parse_claim};
-use super::{announcement_frames, probe_frame};
+use super::{build_announcement_frames, build_probe_frame};
 use crate::interface::Interface;
 use pnet_base::MacAddr;
 use pnet_datalink::{Channel, ChannelType, Config, NetworkInterface};
@@ -132,11 +132,11 @@ impl Announcer {
     }
 
     /// Sends a probe for `ip` and starts monitoring it for conflicts.
-    pub fn probe(&self, ip: IpAddr) {
+    pub fn probe_address(&self, ip: IpAddr) {
         let mut state = self.shared.lock();
         state.entries.entry(ip).or_default().last_claimant = None;
         self.shared
-            .send(&mut state, ip, DueAction::AnnounceAndProbe, false);
+            .send_address_frames(&mut state, ip, DueAction::AnnounceAndProbe, false);
     }
 
     /// Returns the conflicts detected since `addresses` were probed. Waits until `deadline`, or
@@ -174,15 +174,15 @@ impl Announcer {
         let now = Instant::now();
         let mut state = self.shared.lock();
         let mut schedule = Schedule::new(now);
-        let due = schedule.take_due(now);
+        let due = schedule.take_due_action(now);
         state.entries.entry(ip).or_default().schedule = Some(schedule);
-        self.shared.send(&mut state, ip, due, true);
+        self.shared.send_address_frames(&mut state, ip, due, true);
         drop(state);
-        self.shared.wake();
+        self.shared.wake_thread();
     }
 
     /// Stops announcing and monitoring `ip`.
-    pub fn withdraw(&self, ip: IpAddr) {
+    pub fn withdraw_address(&self, ip: IpAddr) {
         self.shared.lock().entries.remove(&ip);
     }
 
@@ -193,7 +193,12 @@ impl Announcer {
 
     /// Updates the addresses of the interface. If its MAC address has changed, all announcement
     /// schedules restart.
-    pub fn update(&self, mac: MacAddr, local_macs: Vec<MacAddr>, link_local: Option<Ipv6Addr>) {
+    pub fn update_interface_addresses(
+        &self,
+        mac: MacAddr,
+        local_macs: Vec<MacAddr>,
+        link_local: Option<Ipv6Addr>,
+    ) {
         let mut state = self.shared.lock();
         let mac_changed = state.identity.mac != mac;
         state.identity = Identity {
@@ -209,7 +214,7 @@ impl Announcer {
                 .filter_map(|entry| entry.schedule.as_mut())
                 .for_each(|schedule| *schedule = Schedule::new(now));
             drop(state);
-            self.shared.wake();
+            self.shared.wake_thread();
         }
     }
 }
@@ -217,7 +222,7 @@ impl Announcer {
 impl Drop for Announcer {
     fn drop(&mut self) {
         self.shared.lock().stop = true;
-        self.shared.wake();
+        self.shared.wake_thread();
         if let Some(thread) = self.thread.take() {
             // The thread panics only if `on_conflict` does, and that has already been printed to
             // stderr.
@@ -231,7 +236,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn wake(&self) {
+    fn wake_thread(&self) {
         // The write fails only if the counter is full, in which case the thread wakes anyway.
         let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
     }
@@ -246,18 +251,18 @@ impl Shared {
                 state
                     .entries
                     .values()
-                    .filter_map(|entry| Some(entry.schedule.as_ref()?.next()))
+                    .filter_map(|entry| Some(entry.schedule.as_ref()?.next_due_at()))
                     .min()
             };
-            self.wait(next);
+            self.wait_for_frame_or_deadline(next);
             for socket in [&self.arp, &self.neighbor] {
                 self.receive_frames(socket, on_conflict);
             }
-            self.send_due();
+            self.send_due_announcements();
         }
     }
 
-    fn wait(&self, next: Option<Instant>) {
+    fn wait_for_frame_or_deadline(&self, next: Option<Instant>) {
         let remaining = next.map(|next| next.saturating_duration_since(Instant::now()));
         let remaining = remaining.and_then(|remaining| Timespec::try_from(remaining).ok());
         let mut poll_fds = [self.wake.as_fd(), self.arp.as_fd(), self.neighbor.as_fd()]
@@ -290,8 +295,8 @@ impl Shared {
         }
     }
 
-    /// Handles a claim and schedules the defence of the address. Returns the conflict if it must be
-    /// reported.
+    /// Handles another host's claim to an IP address by restarting that address's announcement
+    /// burst. Returns the conflict if it must be reported.
     fn handle_claim(&self, claim: Claim, now: Instant) -> Option<AddressConflict> {
         let mut state = self.lock();
         if state.identity.local_macs.contains(&claim.mac) || state.identity.mac == claim.mac {
@@ -319,32 +324,32 @@ impl Shared {
         })
     }
 
-    fn send_due(&self) {
+    fn send_due_announcements(&self) {
         let now = Instant::now();
         let mut state = self.lock();
         let due: Vec<(IpAddr, DueAction)> = state
             .entries
             .iter_mut()
-            .filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take_due(now))))
+            .filter_map(|(ip, entry)| Some((*ip, entry.schedule.as_mut()?.take_due_action(now))))
             .collect();
         for (ip, due) in due {
             if due != DueAction::Nothing {
-                self.send(&mut state, ip, due, true);
+                self.send_address_frames(&mut state, ip, due, true);
             }
         }
     }
 
     /// Sends the frames that are due. Failed sends are not retried, because the schedule repeats
     /// them and the interface is monitored elsewhere.
-    fn send(&self, state: &mut State, ip: IpAddr, due: DueAction, announce: bool) {
+    fn send_address_frames(&self, state: &mut State, ip: IpAddr, due: DueAction, announce: bool) {
         let identity = &state.identity;
         let mut outgoing = if announce {
-            announcement_frames(ip, identity.mac)
+            build_announcement_frames(ip, identity.mac)
         } else {
             Vec::new()
         };
         if due == DueAction::AnnounceAndProbe {
-            outgoing.push(probe_frame(ip, identity.mac, identity.link_local));
+            outgoing.push(build_probe_frame(ip, identity.mac, identity.link_local));
         }
         let socket = if ip.is_ipv4() {
             &self.arp
@@ -387,9 +392,9 @@ impl PacketSocket {
             None,
         )?;
         if kind == Kind::Neighbor {
-            socket2::SockRef::from(&fd).attach_filter(&neighbor_discovery_filter())?;
+            socket2::SockRef::from(&fd).attach_filter(&build_neighbor_discovery_filter())?;
         }
-        bind(&fd, interface, kind)?;
+        bind_packet_socket(&fd, interface, kind)?;
         Ok(PacketSocket { fd })
     }
 
@@ -417,7 +422,7 @@ impl AsFd for PacketSocket {
 
 /// Binds the socket to the interface and protocol. `pnet_datalink` binds a duplicate of the
 /// descriptor and closes it, but the binding belongs to the socket and remains.
-fn bind(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
+fn bind_packet_socket(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
     let duplicate = fd.try_clone()?;
     let protocol = match kind {
         Kind::Arp => 0x0806,
@@ -445,7 +450,7 @@ fn bind(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Result<()> {
 
 /// Returns a classic BPF filter that accepts ICMPv6 types 135 and 136. Offsets are relative to the
 /// Ethernet header.
-fn neighbor_discovery_filter() -> [SockFilter; 7] {
+fn build_neighbor_discovery_filter() -> [SockFilter; 7] {
     const LOAD_BYTE: u16 = 0x30;
     const EQUAL: u16 = 0x15; // Takes jump offsets for true and false.
     const RETURN: u16 = 0x06;
@@ -512,13 +517,13 @@ impl Schedule {
     }
 
     /// Returns the time at which the next action is due.
-    pub fn next(&self) -> Instant {
+    pub fn next_due_at(&self) -> Instant {
         self.next
     }
 
     /// Returns the action that is due at `now` and advances the schedule. Missed announcements are
     /// skipped.
-    pub fn take_due(&mut self, now: Instant) -> DueAction {
+    pub fn take_due_action(&mut self, now: Instant) -> DueAction {
         if now < self.next {
             return DueAction::Nothing;
         }
@@ -560,7 +565,8 @@ mod tests {
         from: Instant,
         until: Duration,
     ) -> Vec<(u64, DueAction)> {
-        let polled = (0..until.as_millis() as u64).map(|at| (at, schedule.take_due(from + ms(at))));
+        let polled =
+            (0..until.as_millis() as u64).map(|at| (at, schedule.take_due_action(from + ms(at))));
         polled
             .filter(|(_, due)| *due != DueAction::Nothing)
             .collect()
@@ -584,13 +590,16 @@ mod tests {
     fn missed_announcements_are_sent_once() {
         let start = Instant::now();
         let mut schedule = Schedule::new(start);
-        assert_eq!(schedule.take_due(start + ms(1500)), DueAction::Announce);
-        assert_eq!(schedule.next(), start + ms(2000));
         assert_eq!(
-            schedule.take_due(start + ms(90_000)),
+            schedule.take_due_action(start + ms(1500)),
+            DueAction::Announce
+        );
+        assert_eq!(schedule.next_due_at(), start + ms(2000));
+        assert_eq!(
+            schedule.take_due_action(start + ms(90_000)),
             DueAction::AnnounceAndProbe
         );
-        assert_eq!(schedule.next(), start + ms(150_000));
+        assert_eq!(schedule.next_due_at(), start + ms(150_000));
     }
 
     #[test]
@@ -615,7 +624,7 @@ mod tests {
         for at in 0..1000 {
             let now = start + ms(at);
             schedule.restart_burst(now);
-            sent += u64::from(schedule.take_due(now) != DueAction::Nothing);
+            sent += u64::from(schedule.take_due_action(now) != DueAction::Nothing);
         }
         assert_eq!(sent, 1000 / DEFENCE_GAP.as_millis() as u64);
     }

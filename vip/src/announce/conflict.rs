@@ -33,7 +33,7 @@ pub struct Claim {
 }
 
 /// Returns the MAC address that claims `ip` in this frame, unless it is one of `local_macs`.
-pub fn conflicting_mac(frame: &[u8], ip: IpAddr, local_macs: &[MacAddr]) -> Option<MacAddr> {
+pub fn find_conflicting_mac(frame: &[u8], ip: IpAddr, local_macs: &[MacAddr]) -> Option<MacAddr> {
     parse_claim(frame)
         .filter(|claim| claim.ip == ip && !local_macs.contains(&claim.mac))
         .map(|claim| claim.mac)
@@ -93,7 +93,7 @@ fn parse_neighbor_discovery(body: &[u8], sender: MacAddr) -> Option<Claim> {
         ),
         _ => return None,
     };
-    let option_mac = link_layer_address(&message[MESSAGE_LEN..], option)?;
+    let option_mac = find_link_layer_address(&message[MESSAGE_LEN..], option)?;
     (!ip.is_unspecified() && !ip.is_multicast()).then(|| Claim {
         ip: ip.into(),
         mac: option_mac.unwrap_or(sender),
@@ -102,7 +102,7 @@ fn parse_neighbor_discovery(body: &[u8], sender: MacAddr) -> Option<Claim> {
 
 /// Finds the link-layer address option of type `option_type`. Returns `None` if the options are
 /// malformed, and `Some(None)` if there is no such option.
-fn link_layer_address(mut options: &[u8], option_type: u8) -> Option<Option<MacAddr>> {
+fn find_link_layer_address(mut options: &[u8], option_type: u8) -> Option<Option<MacAddr>> {
     let mut found = None;
     while !options.is_empty() {
         let length = usize::from(*options.get(1)?) * OPTION_UNIT;
@@ -127,7 +127,7 @@ fn has_valid_checksum(message: &[u8], packet: &Ipv6Packet) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::{self, announcement_frames, probe_frame};
+    use crate::announce::{self, build_announcement_frames, build_probe_frame};
     use proptest::prelude::*;
 
     const OTHER_MAC: MacAddr = MacAddr(2, 0, 0, 0, 0, 9);
@@ -140,23 +140,29 @@ mod tests {
     #[test]
     fn foreign_announcements_are_conflicts() {
         for ip in test_addresses() {
-            for frame in announcement_frames(ip, OTHER_MAC) {
-                assert_eq!(conflicting_mac(&frame, ip, &[LOCAL_MAC]), Some(OTHER_MAC));
+            for frame in build_announcement_frames(ip, OTHER_MAC) {
                 assert_eq!(
-                    conflicting_mac(&frame, ip, &[LOCAL_MAC, OTHER_MAC]),
+                    find_conflicting_mac(&frame, ip, &[LOCAL_MAC]),
+                    Some(OTHER_MAC)
+                );
+                assert_eq!(
+                    find_conflicting_mac(&frame, ip, &[LOCAL_MAC, OTHER_MAC]),
                     None,
                     "another interface of this node is not a conflict"
                 );
                 assert_eq!(
-                    conflicting_mac(&frame, "10.0.0.101".parse().unwrap(), &[LOCAL_MAC]),
+                    find_conflicting_mac(&frame, "10.0.0.101".parse().unwrap(), &[LOCAL_MAC]),
                     None
                 );
                 let mut padded = frame.clone();
                 padded.resize(frame.len() + 18, 0);
-                assert_eq!(conflicting_mac(&padded, ip, &[LOCAL_MAC]), Some(OTHER_MAC));
+                assert_eq!(
+                    find_conflicting_mac(&padded, ip, &[LOCAL_MAC]),
+                    Some(OTHER_MAC)
+                );
             }
-            for frame in announcement_frames(ip, LOCAL_MAC) {
-                assert_eq!(conflicting_mac(&frame, ip, &[LOCAL_MAC]), None);
+            for frame in build_announcement_frames(ip, LOCAL_MAC) {
+                assert_eq!(find_conflicting_mac(&frame, ip, &[LOCAL_MAC]), None);
             }
         }
     }
@@ -164,10 +170,10 @@ mod tests {
     #[test]
     fn probes_do_not_claim_their_target() {
         for ip in test_addresses() {
-            assert_eq!(parse_claim(&probe_frame(ip, OTHER_MAC, None)), None);
+            assert_eq!(parse_claim(&build_probe_frame(ip, OTHER_MAC, None)), None);
         }
         let from = "fe80::9".parse().unwrap();
-        let parsed = parse_claim(&probe_frame(
+        let parsed = parse_claim(&build_probe_frame(
             "fd00::64".parse().unwrap(),
             OTHER_MAC,
             Some(from),
@@ -185,9 +191,10 @@ mod tests {
     #[test]
     fn solicitation_claims_its_source_address() {
         let ip = "fd00::64".parse().unwrap();
-        let frame = announce::solicitation("fd00::1".parse().unwrap(), OTHER_MAC, Some(ip));
+        let frame =
+            announce::build_neighbor_solicitation("fd00::1".parse().unwrap(), OTHER_MAC, Some(ip));
         assert_eq!(
-            conflicting_mac(&frame, ip.into(), &[LOCAL_MAC]),
+            find_conflicting_mac(&frame, ip.into(), &[LOCAL_MAC]),
             Some(OTHER_MAC)
         );
     }
@@ -200,7 +207,10 @@ mod tests {
             MacAddr(1, 0, 0x5e, 0, 0, 1),
         ] {
             assert_eq!(
-                parse_claim(&announce::arp_reply("10.0.0.100".parse().unwrap(), mac)),
+                parse_claim(&announce::build_arp_reply(
+                    "10.0.0.100".parse().unwrap(),
+                    mac
+                )),
                 None
             );
         }
@@ -209,7 +219,7 @@ mod tests {
     #[test]
     fn truncated_or_corrupt_frames_are_ignored() {
         for ip in test_addresses() {
-            for frame in announcement_frames(ip, OTHER_MAC) {
+            for frame in build_announcement_frames(ip, OTHER_MAC) {
                 for length in 0..frame.len() {
                     assert_eq!(
                         parse_claim(&frame[..length]),
@@ -219,7 +229,7 @@ mod tests {
                 }
             }
         }
-        let intact = announce::advertisement("fd00::64".parse().unwrap(), OTHER_MAC);
+        let intact = announce::build_neighbor_advertisement("fd00::64".parse().unwrap(), OTHER_MAC);
         for index in 20..intact.len() {
             let mut broken = intact.clone();
             broken[index] ^= 0x40;
@@ -238,7 +248,7 @@ mod tests {
 
         #[test]
         fn mutated_frames_do_not_panic(index in 0_usize..86, value: u8, length in 0_usize..87, v6: bool) {
-            let mut frame = announcement_frames(test_addresses()[usize::from(v6)], OTHER_MAC).remove(0);
+            let mut frame = build_announcement_frames(test_addresses()[usize::from(v6)], OTHER_MAC).remove(0);
             if let Some(byte) = frame.get_mut(index) {
                 *byte = value;
             }
@@ -247,7 +257,7 @@ mod tests {
 
         #[test]
         fn option_parsing_terminates(options in proptest::collection::vec(any::<u8>(), 0..100)) {
-            link_layer_address(&options, TARGET_OPTION);
+            find_link_layer_address(&options, TARGET_OPTION);
         }
     }
 }

@@ -27,19 +27,22 @@ use pnet_packet::ipv6::MutableIpv6Packet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Returns the frames for one announcement of `address` on the interface with `mac`.
-pub fn announcement_frames(address: IpAddr, mac: MacAddr) -> Vec<Vec<u8>> {
+pub fn build_announcement_frames(address: IpAddr, mac: MacAddr) -> Vec<Vec<u8>> {
     match address {
-        IpAddr::V4(address) => vec![arp_request(address, mac), arp_reply(address, mac)],
-        IpAddr::V6(address) => vec![advertisement(address, mac)],
+        IpAddr::V4(address) => vec![
+            build_arp_request(address, mac),
+            build_arp_reply(address, mac),
+        ],
+        IpAddr::V6(address) => vec![build_neighbor_advertisement(address, mac)],
     }
 }
 
 /// Returns a frame that probes for the owner of `address`. `link_local` is the interface's
 /// link-local IPv6 address, if it has one.
-pub fn probe_frame(address: IpAddr, mac: MacAddr, link_local: Option<Ipv6Addr>) -> Vec<u8> {
+pub fn build_probe_frame(address: IpAddr, mac: MacAddr, link_local: Option<Ipv6Addr>) -> Vec<u8> {
     match address {
-        IpAddr::V4(address) => arp_probe(address, mac),
-        IpAddr::V6(address) => solicitation(address, mac, link_local),
+        IpAddr::V4(address) => build_arp_probe(address, mac),
+        IpAddr::V6(address) => build_neighbor_solicitation(address, mac, link_local),
     }
 }
 
@@ -48,8 +51,8 @@ const ARP_LEN: usize = 28;
 
 /// Builds a gratuitous ARP request: `address` is both sender and target, and the target MAC is
 /// zero.
-pub fn arp_request(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
-    arp(
+pub fn build_arp_request(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
+    build_arp_frame(
         ArpOperations::Request,
         address,
         mac,
@@ -60,14 +63,14 @@ pub fn arp_request(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
 
 /// Builds a gratuitous ARP reply. The target MAC must equal the sender's, or Linux keeps a recent
 /// cache entry.
-pub fn arp_reply(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
-    arp(ArpOperations::Reply, address, mac, mac, address)
+pub fn build_arp_reply(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
+    build_arp_frame(ArpOperations::Reply, address, mac, mac, address)
 }
 
 /// Builds an ARP probe. Its sender address is unspecified, so it claims nothing and updates no
 /// caches.
-pub fn arp_probe(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
-    arp(
+pub fn build_arp_probe(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
+    build_arp_frame(
         ArpOperations::Request,
         address,
         mac,
@@ -76,7 +79,7 @@ pub fn arp_probe(address: Ipv4Addr, mac: MacAddr) -> Vec<u8> {
     )
 }
 
-fn arp(
+fn build_arp_frame(
     operation: ArpOperation,
     address: Ipv4Addr,
     mac: MacAddr,
@@ -118,7 +121,7 @@ const HOP_LIMIT: u8 = 255;
 
 /// Builds an unsolicited neighbour advertisement to all nodes. The override flag makes neighbours
 /// replace their cached link-layer address.
-pub fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
+pub fn build_neighbor_advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
     let mut bytes = vec![0; ETHERNET_LEN + IPV6_HEADER_LEN + MESSAGE_LEN];
     write_ipv6_headers(&mut bytes, (mac, address), (ALL_NODES_MAC, ALL_NODES));
     let message = &mut bytes[ETHERNET_LEN + IPV6_HEADER_LEN..];
@@ -143,7 +146,11 @@ pub fn advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> {
 /// If `from` is the interface's link-local address, the owner replies only to this node. With
 /// `None`, the source is unspecified as in duplicate address detection, and the owner replies to
 /// all nodes.
-pub fn solicitation(address: Ipv6Addr, mac: MacAddr, from: Option<Ipv6Addr>) -> Vec<u8> {
+pub fn build_neighbor_solicitation(
+    address: Ipv6Addr,
+    mac: MacAddr,
+    from: Option<Ipv6Addr>,
+) -> Vec<u8> {
     let length = if from.is_some() {
         MESSAGE_LEN
     } else {
@@ -224,7 +231,7 @@ mod tests {
     fn each_address_family_gets_its_frame_types() {
         let mac = MacAddr::new(2, 0, 0, 0, 0, 1);
         let kinds = |address: &str| -> Vec<[u8; 2]> {
-            announcement_frames(address.parse().unwrap(), mac)
+            build_announcement_frames(address.parse().unwrap(), mac)
                 .iter()
                 .map(|frame| [frame[12], frame[13]])
                 .collect()
@@ -239,7 +246,7 @@ mod tests {
     #[rustfmt::skip]
     #[test]
     fn arp_request_matches_expected_bytes() {
-        assert_eq!(arp_request(ADDRESS, MAC), [
+        assert_eq!(build_arp_request(ADDRESS, MAC), [
             0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x08, 0x06, // broadcast, local MAC, ARP
             0x00, 0x01, 0x08, 0x00, 6, 4, 0x00, 0x01, // Ethernet, IPv4, request
             0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 10, 0, 0, 100, // sender
@@ -250,7 +257,7 @@ mod tests {
     #[rustfmt::skip]
     #[test]
     fn arp_reply_matches_expected_bytes() {
-        assert_eq!(arp_reply(ADDRESS, MAC), [
+        assert_eq!(build_arp_reply(ADDRESS, MAC), [
             0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x08, 0x06,
             0x00, 0x01, 0x08, 0x00, 6, 4, 0x00, 0x02, // reply
             0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 10, 0, 0, 100,
@@ -260,16 +267,16 @@ mod tests {
 
     #[test]
     fn arp_probe_has_no_sender_address() {
-        let mut expected = arp_request(ADDRESS, MAC);
+        let mut expected = build_arp_request(ADDRESS, MAC);
         expected[28..32].fill(0);
-        assert_eq!(arp_probe(ADDRESS, MAC), expected);
+        assert_eq!(build_arp_probe(ADDRESS, MAC), expected);
     }
 
     #[rustfmt::skip]
     #[test]
     fn advertisement_matches_expected_bytes() {
         let mac = MacAddr(0x02, 0x42, 0x0a, 0x01, 0x02, 0x03);
-        let frame = advertisement("fd00::64".parse().unwrap(), mac);
+        let frame = build_neighbor_advertisement("fd00::64".parse().unwrap(), mac);
         assert_eq!(frame[..54], [
             0x33, 0x33, 0, 0, 0, 1, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd, // all-nodes multicast, local MAC, IPv6
             0x60, 0, 0, 0, 0, 32, 58, 255, // 32 bytes of ICMPv6, hop limit 255
@@ -291,7 +298,7 @@ mod tests {
     #[test]
     fn solicitation_matches_expected_bytes() {
         let mac = MacAddr(0x02, 0x42, 0x0a, 0x01, 0x02, 0x03);
-        let frame = solicitation("fd00::12:3456".parse().unwrap(), mac, Some("fe80::1".parse().unwrap()));
+        let frame = build_neighbor_solicitation("fd00::12:3456".parse().unwrap(), mac, Some("fe80::1".parse().unwrap()));
         assert_eq!(frame[..54], [
             0x33, 0x33, 0xff, 0x12, 0x34, 0x56, 0x02, 0x42, 0x0a, 0x01, 0x02, 0x03, 0x86, 0xdd, // to the solicited-node multicast group
             0x60, 0, 0, 0, 0, 32, 58, 255,
@@ -308,7 +315,11 @@ mod tests {
 
     #[test]
     fn solicitation_without_source_has_no_option() {
-        let frame = solicitation("fd00::64".parse().unwrap(), MacAddr(2, 0, 0, 0, 0, 1), None);
+        let frame = build_neighbor_solicitation(
+            "fd00::64".parse().unwrap(),
+            MacAddr(2, 0, 0, 0, 0, 1),
+            None,
+        );
         assert_eq!(frame.len(), 14 + 40 + 24);
         assert_eq!(frame[22..38], [0; 16]);
         assert_eq!(frame[18..20], [0, 24]);

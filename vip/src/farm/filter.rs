@@ -80,7 +80,7 @@ impl Filter {
     }
 
     /// Returns true if `process` is one of this filter's recent `nft` runs.
-    pub fn is_local_change(&self, process: u32) -> bool {
+    pub fn is_own_nft_process(&self, process: u32) -> bool {
         self.recent_pids.contains(&process)
     }
 
@@ -90,20 +90,21 @@ impl Filter {
     }
 
     /// Replaces the rules atomically. After an error, the previous rules remain in effect.
-    pub fn load(&mut self, rules: Ruleset) -> Result<(), FilterError> {
+    pub fn load_ruleset(&mut self, rules: Ruleset) -> Result<(), FilterError> {
         self.apply_script(&rules.text)?;
         self.chains = rules.chains;
         Ok(())
     }
 
-    /// Updates set elements. See [`rules::arp_lease_script`].
-    pub fn renew(&mut self, text: &str) -> Result<(), FilterError> {
+    /// Runs an `nft` script that updates or probes set elements, such as
+    /// [`rules::build_arp_lease_script`].
+    pub fn run_set_script(&mut self, text: &str) -> Result<(), FilterError> {
         self.apply_script(text)
     }
 
     fn apply_script(&mut self, text: &str) -> Result<(), FilterError> {
         let recent_pids = &mut self.recent_pids;
-        run_nft_with(
+        run_nft_with_spawn_hook(
             &self.nft,
             &["-f", "-"],
             text,
@@ -118,11 +119,11 @@ impl Filter {
 
     /// Removes all tables of the module, including those left by a crashed daemon. Succeeds if
     /// there are none.
-    pub fn remove(&mut self) -> Result<(), FilterError> {
+    pub fn remove_tables(&mut self) -> Result<(), FilterError> {
         run_nft(
             &self.nft,
             &["-f", "-"],
-            &rules::removal_script(&self.table),
+            &rules::build_removal_script(&self.table),
             limits::NFT_TIMEOUT,
         )?;
         self.chains.clear();
@@ -136,7 +137,7 @@ impl Filter {
 ///
 /// # Errors
 /// Fails if `nft` is missing, fails or times out.
-pub fn remove_stale(nft: &str, keep: &[&str]) -> Result<Vec<String>, FilterError> {
+pub fn remove_stale_tables(nft: &str, keep: &[&str]) -> Result<Vec<String>, FilterError> {
     let kept: BTreeSet<String> = keep
         .iter()
         .map(|module| rules::table_name(module))
@@ -151,7 +152,7 @@ pub fn remove_stale(nft: &str, keep: &[&str]) -> Result<Vec<String>, FilterError
     if !stale.is_empty() {
         let text: String = stale
             .iter()
-            .map(|table| rules::removal_script(table))
+            .map(|table| rules::build_removal_script(table))
             .collect();
         run_nft(nft, &["-f", "-"], &text, limits::NFT_TIMEOUT)?;
     }
@@ -165,11 +166,11 @@ fn run_nft(
     input: &str,
     timeout: Duration,
 ) -> Result<String, FilterError> {
-    run_nft_with(nft, args, input, timeout, |_| {})
+    run_nft_with_spawn_hook(nft, args, input, timeout, |_| {})
 }
 
 /// Like [`run_nft`], but passes the PID to `on_spawn` before the process receives any input.
-fn run_nft_with(
+fn run_nft_with_spawn_hook(
     nft: &str,
     args: &[&str],
     input: &str,
@@ -206,7 +207,7 @@ fn run_nft_with(
         let (out, err) = (text(out), text(err));
         match exit_status? {
             Some(status) if status.success() => Ok(out),
-            Some(_) => Err(classify_error(nft, &err)),
+            Some(_) => Err(classify_nft_error(nft, &err)),
             None => Err(FilterError::Timeout(timeout)),
         }
     })
@@ -238,7 +239,7 @@ fn wait_with_timeout(child: &mut Child, timeout: Duration) -> io::Result<Option<
 
 /// Classifies the error output of `nft`. A parse error means that `nft` is too old. Any other error
 /// is attributed to the kernel.
-fn classify_error(nft: &str, stderr: &str) -> FilterError {
+fn classify_nft_error(nft: &str, stderr: &str) -> FilterError {
     let stderr: String = stderr
         .trim()
         .chars()
@@ -338,7 +339,7 @@ impl Loader {
         let on_event = move |event| job_sender.send(Job::HostChanged(event)).is_ok();
         std::thread::Builder::new()
             .name("farm-watch".into())
-            .spawn(move || host::watch(&table, on_event))?;
+            .spawn(move || host::watch_host_changes(&table, on_event))?;
         let name = "farm-filter".to_owned();
         let thread = std::thread::Builder::new()
             .name(name)
@@ -353,14 +354,14 @@ impl Loader {
     }
 
     /// Starts loading the rules of `plan`. Does nothing while another load is in progress.
-    pub fn load(&mut self, plan: Plan) {
+    pub fn start_loading_plan(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
         }
     }
 
     /// Renews the lease for responding to ARP.
-    pub fn renew(&mut self) {
+    pub fn renew_arp_lease(&mut self) {
         if !self.renewing {
             self.renewing = self.jobs.send(Job::Renew).is_ok();
         }
@@ -411,20 +412,20 @@ fn run_worker(
             None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let done = match job {
-            Ok(Job::Load(plan)) => Some(worker.load(plan)),
+            Ok(Job::Load(plan)) => Some(worker.load_plan(plan)),
             Ok(Job::Renew) => {
                 let repaired = worker
                     .filter
-                    .renew(&rules::arp_lease_script(settings))
+                    .run_set_script(&rules::build_arp_lease_script(settings))
                     .err()
-                    .and_then(|_| worker.repair());
+                    .and_then(|_| worker.restore_rules_and_addresses());
                 if outbox.send(JobResult::Renewed).is_err() {
                     break;
                 }
                 repaired
             }
             Ok(Job::HostChanged(event)) => worker.handle_host_event(&event),
-            Err(RecvTimeoutError::Timeout) => worker.repair(),
+            Err(RecvTimeoutError::Timeout) => worker.restore_rules_and_addresses(),
             Ok(Job::Stop) | Err(RecvTimeoutError::Disconnected) => break,
         };
         if done.is_some_and(|done| outbox.send(done).is_err()) {
@@ -439,7 +440,8 @@ struct FilterWorker<'a> {
     filter: Filter,
     settings: &'a Settings,
     locals: &'a [LocalAddress],
-    /// For each server, the join epoch of the run whose connections are being tracked.
+    /// For each server, the epoch in which its run (the time between two restarts) joined the farm.
+    /// Only that run's connections are tracked.
     tracked_runs: BTreeMap<Member, u64>,
     /// The plan whose rules are loaded, or `None` while the rules that block all traffic are
     /// loaded.
@@ -451,12 +453,12 @@ struct FilterWorker<'a> {
 }
 
 impl FilterWorker<'_> {
-    fn load(&mut self, plan: Plan) -> JobResult {
+    fn load_plan(&mut self, plan: Plan) -> JobResult {
         let other_run = |(member, joined): (&Member, &u64)| {
             (self.tracked_runs.get(member) != Some(joined)).then_some(*member)
         };
         let fresh = plan.joined.iter().filter_map(other_run).collect();
-        let loaded = self.filter.load(rules::build_ruleset(
+        let loaded = self.filter.load_ruleset(rules::build_ruleset(
             self.settings,
             self.locals,
             &plan,
@@ -474,7 +476,7 @@ impl FilterWorker<'_> {
         let is_intact = match event {
             HostEvent::RulesChanged(pids) => pids
                 .iter()
-                .all(|process| self.filter.is_local_change(*process)),
+                .all(|process| self.filter.is_own_nft_process(*process)),
             HostEvent::AddressesChanged => self.locals.iter().all(host::is_assigned),
             HostEvent::Tick => self.locals.iter().all(host::is_assigned) && self.has_rules(),
         };
@@ -488,7 +490,7 @@ impl FilterWorker<'_> {
         if is_intact || repaired_recently {
             None
         } else {
-            self.repair()
+            self.restore_rules_and_addresses()
         }
     }
 
@@ -499,26 +501,29 @@ impl FilterWorker<'_> {
         self.plan.as_ref().is_none_or(|plan| plan.answers_arp)
             || self
                 .filter
-                .renew(&rules::presence_check_script(self.settings))
+                .run_set_script(&rules::build_rules_check_script(self.settings))
                 .is_ok()
     }
 
     /// Reloads the current rules and restores missing addresses. Connections that are still tracked
     /// remain so. The rules are restored first, because without them every server would respond for
     /// the address.
-    fn repair(&mut self) -> Option<JobResult> {
+    fn restore_rules_and_addresses(&mut self) -> Option<JobResult> {
         self.last_repair = Some(Instant::now());
         let none = BTreeSet::new();
         let same = match &self.plan {
             Some(plan) => {
                 rules::build_ruleset(self.settings, self.locals, plan, Members::NONE, &none)
             }
-            None => rules::closed_ruleset(self.settings, self.locals),
+            None => rules::build_drop_all_ruleset(self.settings, self.locals),
         };
-        let repaired = self.filter.load(same).map_err(FarmError::from);
+        let repaired = self.filter.load_ruleset(same).map_err(FarmError::from);
         let mut missing = self.locals.iter().filter(|local| !host::is_assigned(local));
-        let repaired =
-            repaired.and_then(|()| missing.try_for_each(host::add).map_err(FarmError::from));
+        let repaired = repaired.and_then(|()| {
+            missing
+                .try_for_each(host::add_address)
+                .map_err(FarmError::from)
+        });
         let repair_error = repaired.as_ref().err().map(ToString::to_string);
         let should_report = repair_error.is_none() || repair_error != self.repair_error;
         self.repair_error = repair_error;
@@ -532,7 +537,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     /// Creates a script that replaces `nft`.
-    fn fake_nft(script: &str) -> (tempfile::TempDir, String) {
+    fn create_fake_nft(script: &str) -> (tempfile::TempDir, String) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nft");
         std::fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
@@ -544,7 +549,7 @@ mod tests {
     #[test]
     fn missing_nft_error_names_package() {
         let err = Filter::new("/nowhere/nft", "web")
-            .remove()
+            .remove_tables()
             .unwrap_err()
             .to_string();
         assert!(
@@ -555,11 +560,14 @@ mod tests {
 
     #[test]
     fn outdated_nft_error_includes_version() {
-        let (_dir, nft) = fake_nft(
+        let (_dir, nft) = create_fake_nft(
             "[ \"$1\" = --version ] && echo 'nftables v0.8.1 (Joe)' && exit 0\n\
              echo '/dev/stdin:3: Error: syntax error, unexpected jhash' >&2; exit 1",
         );
-        let err = Filter::new(&nft, "web").remove().unwrap_err().to_string();
+        let err = Filter::new(&nft, "web")
+            .remove_tables()
+            .unwrap_err()
+            .to_string();
         assert!(
             err.contains("nftables v0.8.1 (Joe)") && err.contains("1.0.6 or newer"),
             "{err}"
@@ -568,11 +576,11 @@ mod tests {
 
     #[test]
     fn unsupported_kernel_is_reported() {
-        let (_dir, nft) = fake_nft(
+        let (_dir, nft) = create_fake_nft(
             "cat >/dev/null; echo 'Error: Could not process rule: Operation not supported' >&2; \
              exit 1",
         );
-        let err = Filter::new(&nft, "web").remove().unwrap_err();
+        let err = Filter::new(&nft, "web").remove_tables().unwrap_err();
         assert!(
             matches!(&err, FilterError::Kernel(stderr) if stderr.contains("Operation not supported")),
             "{err}"
@@ -585,11 +593,11 @@ mod tests {
              table netdev understudy_farm_old\n\
              table arp understudy_farm_old\n\
              table netdev understudy_farm_web";
-        let (dir, nft) = fake_nft(&format!(
+        let (dir, nft) = create_fake_nft(&format!(
             "[ \"$1\" = list ] && echo '{list}' && exit 0\ncat > $(dirname $0)/loaded"
         ));
         assert_eq!(
-            remove_stale(&nft, &["web"]).unwrap(),
+            remove_stale_tables(&nft, &["web"]).unwrap(),
             ["understudy_farm_old"]
         );
         let loaded = std::fs::read_to_string(dir.path().join("loaded")).unwrap();

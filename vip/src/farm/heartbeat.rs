@@ -12,7 +12,7 @@ pub const VERSION: u8 = 1;
 /// A MAC address.
 pub type Mac = [u8; 6];
 
-/// The version of a map. Maps are ordered by epoch, and within one epoch the map of the
+/// The version of a membership map. Maps are ordered by epoch, and within one epoch the map of the
 /// lower-numbered server wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct MapVersion {
@@ -22,12 +22,13 @@ pub struct MapVersion {
     pub by: Reverse<Member>,
 }
 
-/// The entry of a live server in a map.
+/// The entry of a live server in a membership map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MapEntry {
     /// The server's number.
     pub member: Member,
-    /// The ID of the server's current run. A new run has none of the old connections.
+    /// The ID of the server's current run, which changes with every restart. A new run has none of
+    /// the old connections.
     pub run: u64,
     /// The epoch in which this run joined the farm.
     pub joined: u64,
@@ -73,14 +74,14 @@ pub struct DrainCommand {
 pub struct FarmHeartbeat {
     /// The format version, [`VERSION`].
     pub version: u8,
-    /// The digest of the sender's settings, see [`super::Settings::digest`].
+    /// The digest of the sender's settings, see [`super::Settings::compute_digest`].
     pub digest: u64,
     /// The sender.
     pub from: Member,
     pub run: u64,
     /// The sequence number of this heartbeat within the run.
     pub number: u64,
-    /// True if the sender has just started and may not create maps yet.
+    /// True if the sender has just started and may not create membership maps yet.
     pub joining: bool,
     /// True if the sender is about to stop.
     pub leaving: bool,
@@ -91,14 +92,14 @@ pub struct FarmHeartbeat {
     /// The lowest-numbered server that has finished joining, among the sender and the servers that
     /// it is connected to in both directions.
     pub lowest: Option<Member>,
-    /// The newest map whose rules the sender has loaded. It no longer accepts traffic that this map
-    /// assigns to others.
+    /// The newest membership map whose rules the sender has loaded. The sender no longer accepts
+    /// traffic that this map assigns to other servers.
     pub loaded: MapVersion,
     /// The sender's MAC address for each virtual address.
     pub macs: Vec<Mac>,
     /// All drain commands that the sender knows.
     pub drains: Vec<DrainCommand>,
-    /// The map that the sender has adopted.
+    /// The membership map that the sender has adopted.
     pub map: Option<MembershipMap>,
 }
 
@@ -155,7 +156,7 @@ impl FarmHeartbeat {
     /// addresses.
     pub fn validate(&self, servers: usize, addresses: usize) -> Result<(), HeartbeatError> {
         let is_known = |member: Member| usize::from(member) < servers;
-        let all_servers = Members::first(servers);
+        let all_servers = Members::first_n(servers);
         let within = |members: Members| members.intersection(all_servers) == members;
         let reject = |reason| Err(HeartbeatError::Rejected(self.from, reason));
         if !is_known(self.from)
@@ -183,7 +184,7 @@ impl FarmHeartbeat {
 impl MembershipMap {
     fn is_valid(&self, servers: usize) -> bool {
         let live = self.live_members();
-        let within = |members: Members| members.intersection(Members::first(servers)) == members;
+        let within = |members: Members| members.intersection(Members::first_n(servers)) == members;
         live.count() == self.seats.len()
             && within(live)
             && self.serving.intersection(live) == self.serving
@@ -216,9 +217,9 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn largest_heartbeat() -> FarmHeartbeat {
+    fn build_largest_heartbeat() -> FarmHeartbeat {
         let high_epoch = limits::MAX_EPOCH - 1;
-        let all_servers = Members::first(limits::MAX_MEMBERS);
+        let all_servers = Members::first_n(limits::MAX_MEMBERS);
         let members = || 0..limits::MAX_MEMBERS as Member;
         FarmHeartbeat {
             version: VERSION,
@@ -270,7 +271,7 @@ mod tests {
 
     #[test]
     fn largest_heartbeat_fits_size_limit() {
-        let heartbeat = largest_heartbeat();
+        let heartbeat = build_largest_heartbeat();
         heartbeat
             .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
             .unwrap();
@@ -281,7 +282,7 @@ mod tests {
 
     #[test]
     fn version_mismatch_reports_version() {
-        let mut bytes = largest_heartbeat().encode();
+        let mut bytes = build_largest_heartbeat().encode();
         bytes[1] = 9;
         assert!(matches!(
             FarmHeartbeat::decode(&bytes),
@@ -289,7 +290,7 @@ mod tests {
         ));
         let mut small = FarmHeartbeat {
             version: 9,
-            ..largest_heartbeat()
+            ..build_largest_heartbeat()
         };
         small.map = None;
         assert_eq!(
@@ -301,7 +302,7 @@ mod tests {
     #[test]
     fn inconsistent_heartbeats_are_rejected() {
         let is_rejected = |change: &dyn Fn(&mut FarmHeartbeat)| {
-            let mut heartbeat = largest_heartbeat();
+            let mut heartbeat = build_largest_heartbeat();
             change(&mut heartbeat);
             heartbeat
                 .validate(limits::MAX_MEMBERS, limits::MAX_ADDRESSES)
@@ -339,7 +340,7 @@ mod tests {
 
         #[test]
         fn corrupt_heartbeats_do_not_panic(index in 0_usize..2_000, byte in any::<u8>(), truncated_len in 0_usize..3_000) {
-            let mut bytes = largest_heartbeat().encode();
+            let mut bytes = build_largest_heartbeat().encode();
             let length = bytes.len();
             bytes[index % length] = byte;
             bytes.truncate(truncated_len.min(length).max(1));

@@ -59,7 +59,7 @@ pub enum HostError {
 
 /// Finds the interface for a virtual address, its MAC address, and one of the host's own addresses
 /// on it. `virtual_ips` lists all virtual addresses, which never count as the host's own.
-pub fn resolve_local(
+pub fn resolve_local_address(
     address: &VirtualAddress,
     virtual_ips: &[IpAddr],
 ) -> Result<LocalAddress, HostError> {
@@ -76,9 +76,9 @@ pub fn resolve_local(
         None => interfaces
             .iter()
             .find(|interface| {
-                host_addresses(interface, address.ip, virtual_ips)
+                list_host_addresses(interface, address.ip, virtual_ips)
                     .iter()
-                    .any(|host_ip| same_network(*host_ip, address.ip, address.prefix))
+                    .any(|host_ip| is_same_subnet(*host_ip, address.ip, address.prefix))
             })
             .ok_or_else(|| {
                 no_interface(
@@ -91,10 +91,10 @@ pub fn resolve_local(
         .mac
         .filter(|mac| !mac.is_zero())
         .ok_or_else(|| no_interface(format!("{} has no MAC address", interface.name)))?;
-    let host_ip = host_addresses(interface, address.ip, virtual_ips);
+    let host_ip = list_host_addresses(interface, address.ip, virtual_ips);
     let node_ip = host_ip
         .iter()
-        .find(|host_ip| same_network(**host_ip, address.ip, address.prefix))
+        .find(|host_ip| is_same_subnet(**host_ip, address.ip, address.prefix))
         .or(host_ip.first())
         .copied();
     let node_ip = node_ip.ok_or_else(|| {
@@ -113,13 +113,17 @@ pub fn resolve_local(
 }
 
 /// Returns the non-virtual addresses of the interface that have the same family as `ip`.
-fn host_addresses(interface: &NetworkInterface, ip: IpAddr, virtual_ips: &[IpAddr]) -> Vec<IpAddr> {
+fn list_host_addresses(
+    interface: &NetworkInterface,
+    ip: IpAddr,
+    virtual_ips: &[IpAddr],
+) -> Vec<IpAddr> {
     let all = interface.ips.iter().map(|network| network.ip());
     all.filter(|host_ip| host_ip.is_ipv4() == ip.is_ipv4() && !virtual_ips.contains(host_ip))
         .collect()
 }
 
-fn same_network(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
+fn is_same_subnet(a: IpAddr, b: IpAddr, prefix: u8) -> bool {
     let bits = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => u128::from(u32::from(ip)) << 96,
         IpAddr::V6(ip) => u128::from(ip),
@@ -142,7 +146,7 @@ pub fn is_assigned(local: &LocalAddress) -> bool {
 }
 
 /// Adds the address to its interface.
-pub fn add(local: &LocalAddress) -> Result<(), HostError> {
+pub fn add_address(local: &LocalAddress) -> Result<(), HostError> {
     block_on_thread(add_via_netlink(local))?.map_err(|cause| HostError::Kernel {
         operation: format!("failed to add {} to {}", local.ip, local.interface),
         reason: cause,
@@ -150,7 +154,7 @@ pub fn add(local: &LocalAddress) -> Result<(), HostError> {
 }
 
 /// Removes the address from its interface. Succeeds if it is not assigned.
-pub fn remove(local: &LocalAddress) -> Result<(), HostError> {
+pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
     let address = Address {
         ip: local.ip,
         prefix: host_prefix_len(local.ip),
@@ -227,7 +231,7 @@ fn block_on_thread<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, H
 }
 
 /// Announces the address once, with gratuitous ARP or an unsolicited neighbour advertisement.
-pub fn announce(local: &LocalAddress) -> Result<(), HostError> {
+pub fn announce_address(local: &LocalAddress) -> Result<(), HostError> {
     let failed = |cause: io::Error| HostError::Announce {
         ip: local.ip,
         interface: local.interface.clone(),
@@ -245,7 +249,7 @@ pub fn announce(local: &LocalAddress) -> Result<(), HostError> {
         return Err(failed(io::ErrorKind::Unsupported.into()));
     };
     let mac = MacAddr::from(local.mac);
-    for frame in announce::announcement_frames(local.ip, mac) {
+    for frame in announce::build_announcement_frames(local.ip, mac) {
         sender
             .send_to(&frame, None)
             .unwrap_or_else(|| Err(io::ErrorKind::OutOfMemory.into()))
@@ -279,7 +283,7 @@ impl FarmSchedule {
     }
 
     /// Returns true if an announcement is due, and advances the schedule.
-    pub fn take_due(&mut self, now: Duration) -> bool {
+    pub fn take_due_announcement(&mut self, now: Duration) -> bool {
         let Some(since) = self.since else {
             return false;
         };
@@ -338,9 +342,9 @@ pub enum HostEvent {
 
 /// Passes events to `on_event` until it returns false. If the netlink subscriptions fail, only
 /// [`HostEvent::Tick`] is delivered.
-pub fn watch(table: &str, mut on_event: impl FnMut(HostEvent) -> bool) {
-    let rules = subscribe(NETFILTER, NFTABLES_GROUP);
-    let addresses = subscribe(None, LINK_ADDRESS_GROUPS);
+pub fn watch_host_changes(table: &str, mut on_event: impl FnMut(HostEvent) -> bool) {
+    let rules = subscribe_to_netlink_groups(NETFILTER, NFTABLES_GROUP);
+    let addresses = subscribe_to_netlink_groups(None, LINK_ADDRESS_GROUPS);
     let mut buffer = vec![0; READ_BUFFER_LEN];
     let mut last_tick = Instant::now();
     loop {
@@ -362,7 +366,7 @@ pub fn watch(table: &str, mut on_event: impl FnMut(HostEvent) -> bool) {
         }
         let (mut changed_by, mut addresses_changed) = (BTreeSet::new(), false);
         drain_messages(rules.as_ref(), &mut buffer, |message| {
-            changed_by.extend(table_modifier(message, table))
+            changed_by.extend(parse_table_change_sender(message, table))
         });
         drain_messages(addresses.as_ref(), &mut buffer, |message| {
             addresses_changed |= LINK_ADDRESS_EVENTS.contains(&message.kind)
@@ -378,7 +382,10 @@ pub fn watch(table: &str, mut on_event: impl FnMut(HostEvent) -> bool) {
     }
 }
 
-fn subscribe(protocol: impl Into<Option<Protocol>>, groups: u32) -> Option<OwnedFd> {
+fn subscribe_to_netlink_groups(
+    protocol: impl Into<Option<Protocol>>,
+    groups: u32,
+) -> Option<OwnedFd> {
     let open = || {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         let fd = socket_with(
@@ -431,7 +438,7 @@ fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 /// Returns the netlink port ID of the sender if the message reports a change to `table`.
-fn table_modifier(message: Message<'_>, table: &str) -> Option<u32> {
+fn parse_table_change_sender(message: Message<'_>, table: &str) -> Option<u32> {
     if message.kind >> 8 != NFTABLES_SUBSYSTEM
         || SET_ELEMENT_EVENTS.contains(&(message.kind & 0xff))
     {
@@ -457,8 +464,9 @@ mod tests {
 
     #[test]
     fn subnets_are_compared_by_prefix() {
-        let same =
-            |a: &str, b: &str, prefix| same_network(a.parse().unwrap(), b.parse().unwrap(), prefix);
+        let same = |a: &str, b: &str, prefix| {
+            is_same_subnet(a.parse().unwrap(), b.parse().unwrap(), prefix)
+        };
         assert!(same("10.0.0.1", "10.0.0.100", 24));
         assert!(!same("10.0.1.1", "10.0.0.100", 24));
         assert!(same("fd00::1", "fd00::64", 64));
@@ -466,12 +474,12 @@ mod tests {
         assert!(!same("0.0.0.0", "::", 0));
     }
 
-    fn announcement_times(until: u64, step: u64) -> Vec<u64> {
+    fn simulate_announcement_times(until: u64, step: u64) -> Vec<u64> {
         let mut schedule = FarmSchedule::default();
         schedule.start(Duration::from_millis(1_000));
         (0..until / step)
             .map(|n| 1_000 + n * step)
-            .filter(|now| schedule.take_due(Duration::from_millis(*now)))
+            .filter(|now| schedule.take_due_announcement(Duration::from_millis(*now)))
             .map(|now| now - 1_000)
             .collect()
     }
@@ -479,26 +487,26 @@ mod tests {
     #[test]
     fn announces_in_burst_then_every_minute() {
         assert_eq!(
-            announcement_times(130_000, 10),
+            simulate_announcement_times(130_000, 10),
             [0, 50, 200, 1_000, 2_000, 62_000, 122_000]
         );
     }
 
     #[test]
     fn missed_announcements_are_sent_once() {
-        assert_eq!(announcement_times(4_500, 1_500), [0, 1_500, 3_000]);
+        assert_eq!(simulate_announcement_times(4_500, 1_500), [0, 1_500, 3_000]);
     }
 
     #[test]
     fn stopped_schedule_is_never_due() {
         let mut schedule = FarmSchedule::default();
-        assert!(!schedule.take_due(Duration::from_secs(99)));
+        assert!(!schedule.take_due_announcement(Duration::from_secs(99)));
         schedule.start(Duration::ZERO);
         schedule.stop();
-        assert!(!schedule.take_due(Duration::from_secs(99)));
+        assert!(!schedule.take_due_announcement(Duration::from_secs(99)));
     }
 
-    fn message(kind: u16, from: u32, name: &str) -> Vec<u8> {
+    fn build_netlink_message(kind: u16, from: u32, name: &str) -> Vec<u8> {
         let mut value = name.as_bytes().to_vec();
         value.push(0);
         let attribute = [
@@ -525,15 +533,15 @@ mod tests {
     fn reports_senders_of_changes_to_farm_table_only() {
         let modifiers = |bytes: &[u8]| {
             parse_messages(bytes)
-                .filter_map(|message| table_modifier(message, "ours"))
+                .filter_map(|message| parse_table_change_sender(message, "ours"))
                 .collect::<Vec<_>>()
         };
         let (delete, element) = (NFTABLES_SUBSYSTEM << 8 | 2, NFTABLES_SUBSYSTEM << 8 | 14);
         let all = [
-            message(delete, 7, "ours"),
-            message(delete, 8, "other"),
-            message(element, 9, "ours"),
-            message(delete, 10, "ours"),
+            build_netlink_message(delete, 7, "ours"),
+            build_netlink_message(delete, 8, "other"),
+            build_netlink_message(element, 9, "ours"),
+            build_netlink_message(delete, 10, "ours"),
         ];
         assert_eq!(modifiers(&all.concat()), [7, 10]);
     }
@@ -541,7 +549,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = parse_messages(&bytes).filter_map(|message| table_modifier(message, "ours")).count();
+            let _ = parse_messages(&bytes).filter_map(|message| parse_table_change_sender(message, "ours")).count();
         }
     }
 }

@@ -22,8 +22,8 @@ pub const MAX_NAME_LEN: usize = 60;
 /// The maximum size of a heartbeat, in bytes. The largest heartbeat in a farm of 32 servers is
 /// below 3 KiB.
 pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
-/// The number of previous distributions that are retained for the connections established under
-/// them.
+/// The number of previous traffic distributions that a farm retains, so that connections
+/// established under them can still be routed.
 pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
 /// The number of previous runs that are retained per server, so that a delayed heartbeat from one
 /// of them is not mistaken for a new run.
@@ -68,7 +68,7 @@ pub const NFT_LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which one iteration of the farm's loop waits for rules to load. It is usually
 /// sufficient, and far below [`LOST_AFTER`].
 pub const LOAD_WAIT: Duration = Duration::from_millis(50);
-/// The delay before a failed load is retried.
+/// The delay before a failed load of the nftables rules is retried.
 pub const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between checks of the rules and addresses when the kernel reports no change.
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);

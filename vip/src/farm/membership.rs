@@ -29,7 +29,7 @@ use std::time::Duration;
 /// An action for the I/O layer to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Load the rules of this plan, then call [`Membership::set_loaded`].
+    /// Load the rules of this plan, then call [`Membership::record_loaded_plan`].
     Load(Plan),
     /// Send this heartbeat to all other servers.
     Send(FarmHeartbeat),
@@ -52,7 +52,7 @@ struct Peer {
     reject_reason: Option<String>,
 }
 
-/// A server that is presumed alive because it appears in another server's map.
+/// A server that is presumed alive because it appears in another server's membership map.
 #[derive(Clone, Copy, Debug)]
 struct PresumedMember {
     stamp: MapVersion,
@@ -134,7 +134,7 @@ impl Membership {
             .map(|member| (member, Peer::default()))
             .collect();
         Membership {
-            shares: settings.shares(),
+            shares: settings.build_share_table(),
             settings,
             me,
             run,
@@ -160,7 +160,7 @@ impl Membership {
     }
 
     /// Processes a heartbeat. An error affects nothing except the sender's state in
-    /// [`Membership::view`].
+    /// [`Membership::member_state`].
     pub fn on_heartbeat(
         &mut self,
         heartbeat: FarmHeartbeat,
@@ -173,12 +173,12 @@ impl Membership {
                 "the sender has the same name as this server",
             ));
         };
-        if heartbeat.digest != self.settings.digest() {
+        if heartbeat.digest != self.settings.compute_digest() {
             let reason = "its farm configuration differs from the local one";
             peer.reject_reason = Some(reason.to_owned());
             return Err(HeartbeatError::Rejected(heartbeat.from, reason));
         }
-        if !peer.is_newer(&heartbeat, now) {
+        if !peer.is_newer_heartbeat(&heartbeat, now) {
             return Ok(());
         }
         let was_connected = self.is_connected(heartbeat.from, now);
@@ -188,13 +188,13 @@ impl Membership {
         let is_new_run = peer.record_heartbeat(&heartbeat, now);
         let connected = self.is_connected(heartbeat.from, now);
         for drain in &heartbeat.drains {
-            self.merge_drain(*drain);
+            self.merge_drain_command(*drain);
         }
         if let Some(map) = heartbeat.map.filter(|_| connected) {
             if !was_connected {
                 self.presume_alive(&map, now);
             }
-            self.adopt_map(map, now);
+            self.adopt_membership_map(map, now);
         }
         if is_new_run || connected != was_connected {
             self.next_heartbeat = now;
@@ -208,10 +208,10 @@ impl Membership {
         self.compensate_for_local_pause(now);
         self.finish_joining_if_ready(now);
         if self.is_coordinator(now) {
-            self.update_map(now);
+            self.update_membership_map(now);
         }
         let mut actions = Vec::new();
-        if let Some(plan) = self.current_plan(now).cloned()
+        if let Some(plan) = self.compute_current_plan(now).cloned()
             && self.loaded.as_ref() != Some(&plan)
         {
             actions.push(Action::Load(plan));
@@ -224,7 +224,7 @@ impl Membership {
     }
 
     /// Records that the rules of `plan` are in effect.
-    pub fn set_loaded(&mut self, plan: Plan, now: Duration) {
+    pub fn record_loaded_plan(&mut self, plan: Plan, now: Duration) {
         if self
             .loaded
             .as_ref()
@@ -237,7 +237,7 @@ impl Membership {
 
     /// Sets whether the local application is ready and open to clients. If it is not, this server
     /// receives no new connections.
-    pub fn set_up(&mut self, up: bool, now: Duration) {
+    pub fn set_application_up(&mut self, up: bool, now: Duration) {
         if self.up != up {
             self.up = up;
             self.next_heartbeat = now;
@@ -246,9 +246,9 @@ impl Membership {
 
     /// Drains or undrains `member` on behalf of the operator. Heartbeats propagate the command to
     /// all servers.
-    pub fn drain(&mut self, member: Member, drained: bool, now: Duration) {
+    pub fn set_drained(&mut self, member: Member, drained: bool, now: Duration) {
         let heartbeat_number = self.drains.get(&member).map_or(0, |drain| drain.number);
-        self.merge_drain(DrainCommand {
+        self.merge_drain_command(DrainCommand {
             member,
             number: heartbeat_number.saturating_add(1),
             drained,
@@ -257,7 +257,7 @@ impl Membership {
     }
 
     /// Marks this server as stopping, and returns the heartbeat that announces it.
-    pub fn leave(&mut self, now: Duration) -> FarmHeartbeat {
+    pub fn begin_leaving(&mut self, now: Duration) -> FarmHeartbeat {
         self.leaving = true;
         self.build_heartbeat(now)
     }
@@ -279,7 +279,7 @@ impl Membership {
 
     /// Returns the state of `member` as seen from this server, with the reason if its heartbeats
     /// are rejected.
-    pub fn view(&self, member: Member, now: Duration) -> (View, Option<&str>) {
+    pub fn member_state(&self, member: Member, now: Duration) -> (View, Option<&str>) {
         if member == self.me {
             let is_listed = self.map.as_ref().is_some_and(|map| self.is_in_map(map));
             return (
@@ -315,7 +315,7 @@ impl Membership {
         (view, None)
     }
 
-    fn merge_drain(&mut self, drain: DrainCommand) {
+    fn merge_drain_command(&mut self, drain: DrainCommand) {
         let known = self
             .drains
             .entry(drain.member)
@@ -355,7 +355,8 @@ impl Membership {
         let until = now + self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let serving = map.serving.contains(entry.member);
-            // An older map may list an earlier run.
+            // An older membership map may list an earlier run of the server, so it must not replace
+            // a newer presumption.
             if self
                 .presumed
                 .get(&entry.member)
@@ -391,8 +392,9 @@ impl Membership {
         self.presume_alive(&new, now);
     }
 
-    /// Returns the presumption for `member`, unless it has expired or a heartbeat contradicts it.
-    fn presumption_for(&self, member: Member, now: Duration) -> Option<&PresumedMember> {
+    /// Returns the record that `member` is presumed alive, unless it has expired or a heartbeat
+    /// contradicts it.
+    fn find_liveness_presumption(&self, member: Member, now: Duration) -> Option<&PresumedMember> {
         let peer = self
             .peers
             .get(&member)
@@ -459,7 +461,7 @@ impl Membership {
 
     /// Returns the lowest-numbered server that has finished joining, among this one and its
     /// connected peers.
-    fn lowest_joined(&self, now: Duration) -> Option<Member> {
+    fn lowest_joined_member(&self, now: Duration) -> Option<Member> {
         let local = (!self.joining && !self.leaving).then_some(self.me);
         let settled = self
             .connected_peers(now)
@@ -468,9 +470,9 @@ impl Membership {
         settled.chain(local).min()
     }
 
-    /// Returns true if this server creates the maps. It does not if a connected peer reports a
-    /// lower-numbered server. Otherwise, two servers that reach a third but not each other would
-    /// create competing maps forever.
+    /// Returns true if this server creates the membership maps. It does not if a connected peer
+    /// reports a lower-numbered server. Otherwise, two servers that reach a third but not each
+    /// other would create competing maps forever.
     fn is_coordinator(&self, now: Duration) -> bool {
         let peer_lowest = self
             .connected_peers(now)
@@ -478,23 +480,23 @@ impl Membership {
             .filter_map(|member| self.peers[&member].lowest);
         !self.joining
             && !self.leaving
-            && peer_lowest.chain(self.lowest_joined(now)).min() == Some(self.me)
+            && peer_lowest.chain(self.lowest_joined_member(now)).min() == Some(self.me)
     }
 
-    fn update_map(&mut self, now: Duration) {
+    fn update_membership_map(&mut self, now: Duration) {
         let connected = self.connected_peers(now).with(self.me);
         let presumed = self
             .presumed
             .keys()
             .copied()
-            .filter(|member| self.presumption_for(*member, now).is_some());
+            .filter(|member| self.find_liveness_presumption(*member, now).is_some());
         let live: Members = connected.iter().chain(presumed).collect();
-        let presumption_for = |member: Member| {
-            self.presumption_for(member, now)
+        let find_liveness_presumption = |member: Member| {
+            self.find_liveness_presumption(member, now)
                 .filter(|_| !connected.contains(member))
         };
         let serves = |member: &Member| {
-            presumption_for(*member)
+            find_liveness_presumption(*member)
                 .map_or_else(|| self.is_serving(*member), |presumed| presumed.serving)
         };
         let serving: Members = live.iter().filter(serves).collect();
@@ -504,7 +506,7 @@ impl Membership {
             .filter(|member| live.contains(*member))
             .or(serving.lowest())
             .or(live.lowest());
-        let run_of = |member: Member| match presumption_for(member) {
+        let run_of = |member: Member| match find_liveness_presumption(member) {
             Some(presumed) => presumed.run,
             None if member == self.me => self.run,
             None => self.peers[&member].run,
@@ -527,7 +529,7 @@ impl Membership {
             epoch,
             by: Reverse(self.me),
         };
-        self.adopt_map(
+        self.adopt_membership_map(
             MembershipMap {
                 stamp,
                 arp,
@@ -548,8 +550,9 @@ impl Membership {
         up && !self.is_drained(member) && self.settings.can_serve(member)
     }
 
-    /// Merges the history in `map`, and adopts the map if it is newer.
-    fn adopt_map(&mut self, map: MembershipMap, now: Duration) {
+    /// Merges the past traffic distributions and join epochs in `map`, and adopts the map if it is
+    /// newer than the current one.
+    fn adopt_membership_map(&mut self, map: MembershipMap, now: Duration) {
         record_distributions(
             &mut self.past_distributions,
             &map,
@@ -597,9 +600,9 @@ impl Membership {
         now.saturating_sub(since) < self.settings.lost_after
     }
 
-    fn current_plan(&mut self, now: Duration) -> Option<&Plan> {
+    fn compute_current_plan(&mut self, now: Duration) -> Option<&Plan> {
         let map = self.map.as_ref()?;
-        let known = self.plan_inputs(map, now);
+        let known = self.collect_plan_inputs(map, now);
         let has_same_inputs =
             |cached_plan: &&(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)| {
                 cached_plan.0 == *map
@@ -619,7 +622,7 @@ impl Membership {
         self.cached_plan.as_ref().map(|(.., plan)| plan)
     }
 
-    fn plan_inputs(&self, map: &MembershipMap, now: Duration) -> PeerKnowledge {
+    fn collect_plan_inputs(&self, map: &MembershipMap, now: Duration) -> PeerKnowledge {
         let mut known = PeerKnowledge {
             is_in_map: self.is_in_map(map),
             macs: BTreeMap::new(),
@@ -648,7 +651,7 @@ impl Membership {
         self.heartbeat_number += 1;
         FarmHeartbeat {
             version: VERSION,
-            digest: self.settings.digest(),
+            digest: self.settings.compute_digest(),
             from: self.me,
             run: self.run,
             number: self.heartbeat_number,
@@ -661,7 +664,7 @@ impl Membership {
                 .copied()
                 .filter(|member| self.is_reachable(*member, now))
                 .collect(),
-            lowest: self.lowest_joined(now),
+            lowest: self.lowest_joined_member(now),
             loaded: self
                 .loaded
                 .as_ref()
@@ -676,7 +679,7 @@ impl Membership {
 impl Peer {
     /// Returns true if the heartbeat is newer than the last one. While one run is active, a
     /// heartbeat from a different run is treated as a delayed one from an earlier run.
-    fn is_newer(&self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
+    fn is_newer_heartbeat(&self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
         if heartbeat.run == self.run {
             return heartbeat.number > self.heartbeat_number;
         }

@@ -53,8 +53,8 @@ pub struct PeerKnowledge {
     pub is_in_map: bool,
     /// The MAC addresses of the live servers.
     pub macs: BTreeMap<Member, Vec<Mac>>,
-    /// The servers that have loaded the rules for this map and have therefore released the buckets
-    /// that they no longer own.
+    /// The servers that have loaded the rules for the current membership map and have therefore
+    /// released the buckets that they no longer own.
     pub released: Members,
 }
 
@@ -71,7 +71,7 @@ impl Plan {
         let reachable: Members = peers.macs.keys().copied().chain([local_member]).collect();
         let mut others = peers.macs;
         others.remove(&local_member);
-        let ranges = compute_ranges(shares, map, previous);
+        let ranges = compute_bucket_ranges(shares, map, previous);
         // Wait even for servers that are unreachable from here, because other servers may send
         // frames to them.
         let awaits_release = |range: &BucketRange| {
@@ -108,7 +108,7 @@ impl Plan {
     }
 
     /// Returns the owner of `bucket`, or `None` if it has none.
-    pub fn owner(&self, bucket: u32) -> Option<Member> {
+    pub fn bucket_owner(&self, bucket: u32) -> Option<Member> {
         self.ranges
             .iter()
             .find(|range| (range.from..=range.to).contains(&bucket))
@@ -116,7 +116,7 @@ impl Plan {
     }
 }
 
-fn compute_ranges(
+fn compute_bucket_ranges(
     shares: &Shares,
     map: &MembershipMap,
     previous: &[PastDistribution],
@@ -124,8 +124,8 @@ fn compute_ranges(
     let owners = shares.owners(map.serving);
     let mut previous_owners = vec![Members::NONE; BUCKETS as usize];
     for old in previous {
-        // Of the servers that were serving then, only those that have not restarted since still
-        // have connections.
+        // Of the servers in that earlier distribution, only those that have not restarted since
+        // still have connections.
         let is_same_incarnation = |member: Member| {
             map.entry_of(member)
                 .is_some_and(|seat| seat.joined <= old.epoch)
@@ -215,15 +215,19 @@ mod tests {
     use super::*;
     use std::cmp::Reverse;
 
-    fn shares() -> Shares {
+    fn make_equal_shares() -> Shares {
         Shares::new(Mode::Spread, vec![1, 1, 1])
     }
 
-    fn set(members: &[Member]) -> Members {
+    fn make_member_set(members: &[Member]) -> Members {
         members.iter().copied().collect()
     }
 
-    fn map(epoch: u64, serving: &[Member], seats: &[(Member, u64)]) -> MembershipMap {
+    fn make_membership_map(
+        epoch: u64,
+        serving: &[Member],
+        seats: &[(Member, u64)],
+    ) -> MembershipMap {
         let seats = seats
             .iter()
             .map(|(member, joined)| MapEntry {
@@ -238,13 +242,13 @@ mod tests {
                 by: Reverse(0),
             },
             arp: Some(0),
-            serving: set(serving),
+            serving: make_member_set(serving),
             seats,
             former: Vec::new(),
         }
     }
 
-    fn plan(
+    fn make_filter_plan(
         map: &MembershipMap,
         previous: &[PastDistribution],
         local_member: Member,
@@ -256,30 +260,33 @@ mod tests {
             .map(|member| (member, vec![[2, 0, 0, 0, 0, member]]))
             .collect();
         Plan::new(
-            &shares(),
+            &make_equal_shares(),
             map,
             previous,
             local_member,
             PeerKnowledge {
                 is_in_map: true,
                 macs,
-                released: set(released),
+                released: make_member_set(released),
             },
         )
     }
 
-    fn total(ranges: &[(u32, u32)]) -> u32 {
+    fn count_buckets(ranges: &[(u32, u32)]) -> u32 {
         ranges.iter().map(|(from, to)| to - from + 1).sum()
     }
 
     #[test]
     fn servers_accept_their_shares_without_history() {
-        let map = map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
+        let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let plans: Vec<Plan> = (0..3)
-            .map(|local_member| plan(&map, &[], local_member, &[]))
+            .map(|local_member| make_filter_plan(&map, &[], local_member, &[]))
             .collect();
         assert_eq!(
-            plans.iter().map(|plan| total(&plan.accepting)).sum::<u32>(),
+            plans
+                .iter()
+                .map(|plan| count_buckets(&plan.accepting))
+                .sum::<u32>(),
             BUCKETS
         );
         assert!(plans[0].answers_arp && !plans[1].answers_arp);
@@ -297,38 +304,39 @@ mod tests {
     #[test]
     fn dead_servers_share_has_no_previous_owner() {
         let history = [PastDistribution {
-            serving: set(&[0, 1, 2]),
+            serving: make_member_set(&[0, 1, 2]),
             epoch: 1,
         }];
-        let after = map(2, &[0, 1], &[(0, 1), (1, 1)]);
-        let plan = plan(&after, &history, 0, &[]);
+        let after = make_membership_map(2, &[0, 1], &[(0, 1), (1, 1)]);
+        let plan = make_filter_plan(&after, &history, 0, &[]);
         assert!(plan.ranges.iter().all(|range| range.previous.is_empty()));
-        assert!(total(&plan.accepting) > BUCKETS / 2 - BUCKETS / 20);
+        assert!(count_buckets(&plan.accepting) > BUCKETS / 2 - BUCKETS / 20);
     }
 
     #[test]
     fn returning_server_waits_for_others_to_release_buckets() {
         let history = [
             PastDistribution {
-                serving: set(&[0, 1]),
+                serving: make_member_set(&[0, 1]),
                 epoch: 2,
             },
             PastDistribution {
-                serving: set(&[0, 1, 2]),
+                serving: make_member_set(&[0, 1, 2]),
                 epoch: 1,
             },
         ];
-        let rejoined = map(3, &[0, 1, 2], &[(0, 1), (1, 1), (2, 3)]);
-        let waiting = plan(&rejoined, &history, 2, &[0]);
-        let ready = plan(&rejoined, &history, 2, &[0, 1]);
-        assert!(total(&waiting.accepting) < total(&ready.accepting));
-        assert!(total(&ready.accepting).abs_diff(BUCKETS / 3) < BUCKETS / 100);
+        let rejoined = make_membership_map(3, &[0, 1, 2], &[(0, 1), (1, 1), (2, 3)]);
+        let waiting = make_filter_plan(&rejoined, &history, 2, &[0]);
+        let ready = make_filter_plan(&rejoined, &history, 2, &[0, 1]);
+        assert!(count_buckets(&waiting.accepting) < count_buckets(&ready.accepting));
+        assert!(count_buckets(&ready.accepting).abs_diff(BUCKETS / 3) < BUCKETS / 100);
         let owned = ready.ranges.iter().filter(|range| range.owner == Some(2));
         assert!(
             owned.clone().count() > 0 && owned.clone().all(|range| range.previous.count() == 1),
             "the existing connections in its share must be on another server"
         );
-        // Its earlier incarnation is dead, so it is not a previous owner of other servers' buckets.
+        // The returning server lost its connections when it restarted, so it is not a previous
+        // owner of other servers' buckets.
         assert!(
             ready
                 .ranges
@@ -341,12 +349,12 @@ mod tests {
     #[test]
     fn drained_server_keeps_existing_connections() {
         let history = [PastDistribution {
-            serving: set(&[0, 1, 2]),
+            serving: make_member_set(&[0, 1, 2]),
             epoch: 1,
         }];
-        let drained = map(2, &[0, 1], &[(0, 1), (1, 1), (2, 1)]);
-        let plan = plan(&drained, &history, 2, &[0, 1, 2]);
-        assert_eq!(total(&plan.accepting), 0);
+        let drained = make_membership_map(2, &[0, 1], &[(0, 1), (1, 1), (2, 1)]);
+        let plan = make_filter_plan(&drained, &history, 2, &[0, 1, 2]);
+        assert_eq!(count_buckets(&plan.accepting), 0);
         let previously_owned = plan
             .ranges
             .iter()
@@ -358,13 +366,13 @@ mod tests {
 
     #[test]
     fn unreachable_server_owns_no_buckets() {
-        let map = map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
+        let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let peers = PeerKnowledge {
             is_in_map: true,
             macs: BTreeMap::from([(1, vec![[2, 0, 0, 0, 0, 1]])]),
             released: Members::NONE,
         };
-        let plan = Plan::new(&shares(), &map, &[], 0, peers);
+        let plan = Plan::new(&make_equal_shares(), &map, &[], 0, peers);
         assert!(plan.ranges.iter().all(|range| range.owner != Some(2)));
     }
 
@@ -372,12 +380,12 @@ mod tests {
     fn history_is_bounded_and_keeps_latest_entries() {
         let mut previous = Vec::new();
         for epoch in 1..100 {
-            let serving = set(&[(epoch % 20) as Member]);
+            let serving = make_member_set(&[(epoch % 20) as Member]);
             record_distributions(
                 &mut previous,
                 &MembershipMap {
                     serving,
-                    ..map(epoch, &[], &[])
+                    ..make_membership_map(epoch, &[], &[])
                 },
                 16,
             );

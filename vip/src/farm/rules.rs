@@ -75,7 +75,7 @@ pub fn table_name(module: &str) -> String {
 }
 
 /// Returns a script that removes all tables named `table`. It also succeeds if there are none.
-pub fn removal_script(table: &str) -> String {
+pub fn build_removal_script(table: &str) -> String {
     FAMILIES
         .iter()
         .map(|family| format!("table {family} {table} {{\n}}\ndelete table {family} {table}\n"))
@@ -87,7 +87,7 @@ pub fn removal_script(table: &str) -> String {
 /// The kernel responds to ARP only while the daemon keeps renewing the lease, so a host whose
 /// daemon has died cannot respond alongside its successor. The lease expires before a silent server
 /// is declared lost.
-pub fn arp_lease_script(settings: &Settings) -> String {
+pub fn build_arp_lease_script(settings: &Settings) -> String {
     let (table, timeout_ms) = (
         table_name(&settings.module),
         (settings.lost_after * 2 / 3).as_millis(),
@@ -101,7 +101,7 @@ pub fn arp_lease_script(settings: &Settings) -> String {
 
 /// Returns a script that fails if the rules have been removed. It changes nothing on a server that
 /// does not respond to ARP.
-pub fn presence_check_script(settings: &Settings) -> String {
+pub fn build_rules_check_script(settings: &Settings) -> String {
     format!(
         "flush set netdev {} {ARP_LEASE_SET}\n",
         table_name(&settings.module)
@@ -110,7 +110,7 @@ pub fn presence_check_script(settings: &Settings) -> String {
 
 /// Returns the rules for a server that has not joined the farm yet. They drop all distributed
 /// traffic and all ARP requests for the virtual addresses.
-pub fn closed_ruleset(settings: &Settings, locals: &[LocalAddress]) -> Ruleset {
+pub fn build_drop_all_ruleset(settings: &Settings, locals: &[LocalAddress]) -> Ruleset {
     RulesetBuilder::new(settings, locals, None).finish(Members::NONE, &BTreeSet::new())
 }
 
@@ -134,17 +134,17 @@ enum Family {
 }
 
 impl Family {
-    fn of(ip: IpAddr) -> Family {
+    fn from_ip(ip: IpAddr) -> Family {
         if ip.is_ipv4() { Family::V4 } else { Family::V6 }
     }
 
     /// Returns the suffix used in set names.
-    fn set_suffix(self) -> char {
+    fn nft_set_suffix(self) -> char {
         if self == Family::V4 { '4' } else { '6' }
     }
 
     /// Returns the keyword used in rules.
-    fn keyword(self) -> &'static str {
+    fn nft_keyword(self) -> &'static str {
         if self == Family::V4 { "ip" } else { "ip6" }
     }
 }
@@ -179,7 +179,7 @@ impl<'a> RulesetBuilder<'a> {
                 self.body,
                 "  set {ARP_LEASE_SET} {{ type ether_type; flags timeout; }}"
             );
-            self.add_sets();
+            self.add_flow_tracking_sets();
             self.add_tracking_chains();
         }
         for address_index in 0..self.locals.len() {
@@ -197,12 +197,15 @@ impl<'a> RulesetBuilder<'a> {
             let _ = writeln!(text, "delete chain netdev {table} {chain}");
         }
         let _ = writeln!(text, "table netdev {table} {{\n{}}}", self.body);
-        for set in restarted.iter().flat_map(|member| self.flow_sets(member)) {
+        for set in restarted
+            .iter()
+            .flat_map(|member| self.flow_set_names(member))
+        {
             let _ = writeln!(text, "flush set netdev {table} {set}");
         }
-        text.push_str(&self.source_rewrite_rules(&table));
+        text.push_str(&self.build_source_rewrite_rules(&table));
         if self.plan.is_some_and(|plan| plan.answers_arp) {
-            text.push_str(&arp_lease_script(self.settings));
+            text.push_str(&build_arp_lease_script(self.settings));
         }
         Ruleset {
             text,
@@ -224,14 +227,14 @@ impl<'a> RulesetBuilder<'a> {
     /// Returns the rules that replace the virtual address as the source of this node's ARP requests
     /// and neighbour solicitations. A neighbour that saw it as the source would send all traffic to
     /// this server.
-    fn source_rewrite_rules(&self, table: &str) -> String {
+    fn build_source_rewrite_rules(&self, table: &str) -> String {
         let mut text = String::new();
         for family in [Family::V4, Family::V6] {
             let mut lines = String::new();
             for local in self
                 .locals
                 .iter()
-                .filter(|local| Family::of(local.ip) == family)
+                .filter(|local| Family::from_ip(local.ip) == family)
             {
                 let (interface, ip, node_ip) = (&local.interface, local.ip, local.node_ip);
                 let _ = match family {
@@ -266,15 +269,15 @@ impl<'a> RulesetBuilder<'a> {
     }
 
     /// Returns the families that have a virtual address.
-    fn families(&self) -> BTreeSet<Family> {
+    fn used_address_families(&self) -> BTreeSet<Family> {
         self.locals
             .iter()
-            .map(|local| Family::of(local.ip))
+            .map(|local| Family::from_ip(local.ip))
             .collect()
     }
 
     /// Returns the protocols that have a rule.
-    fn protocols(&self) -> BTreeSet<Protocol> {
+    fn used_protocols(&self) -> BTreeSet<Protocol> {
         self.settings
             .rules
             .iter()
@@ -283,7 +286,7 @@ impl<'a> RulesetBuilder<'a> {
     }
 
     /// Returns the servers to which packets may be forwarded: all live servers.
-    fn targets(&self) -> Vec<Member> {
+    fn list_forwarding_targets(&self) -> Vec<Member> {
         let Some(plan) = self.plan else {
             return Vec::new();
         };
@@ -303,12 +306,12 @@ fn format_mac(mac: Mac) -> String {
 }
 
 impl RulesetBuilder<'_> {
-    /// Appends the sets for all configured servers, not only the live ones, because sets are never
-    /// removed while the table exists.
-    fn add_sets(&mut self) {
+    /// Appends the connection-tracking sets for all configured servers, not only the live ones,
+    /// because nftables sets are never removed while the table exists.
+    fn add_flow_tracking_sets(&mut self) {
         let servers: Vec<Member> = self.settings.all_members().iter().collect();
-        for family in self.families() {
-            for protocol in self.protocols() {
+        for family in self.used_address_families() {
+            for protocol in self.used_protocols() {
                 let (address, timeout) = match protocol {
                     Protocol::Tcp => (family, limits::TCP_FLOW_TIMEOUT),
                     Protocol::Udp => (family, limits::UDP_FLOW_TIMEOUT),
@@ -323,13 +326,13 @@ impl RulesetBuilder<'_> {
                 );
                 for member in &servers {
                     self.add_set(
-                        &flow_set(family, protocol, *member),
+                        &flow_set_name(family, protocol, *member),
                         &format!("{set}; timeout {timeout}; size {}", limits::MAX_FLOWS),
                     );
                 }
                 if protocol == Protocol::Tcp {
                     self.add_set(
-                        &closing_set(family),
+                        &closing_set_name(family),
                         &format!(
                             "{set}; timeout {}; size {}",
                             limits::TCP_CLOSING_TIMEOUT,
@@ -338,10 +341,13 @@ impl RulesetBuilder<'_> {
                     );
                 }
             }
-            let packet = format!("typeof {}; flags dynamic,timeout", fragment_key(family));
+            let packet = format!(
+                "typeof {}; flags dynamic,timeout",
+                fragment_key_expression(family)
+            );
             for member in &servers {
                 self.add_set(
-                    &fragment_set(family, *member),
+                    &fragment_set_name(family, *member),
                     &format!(
                         "{packet}; timeout {}; size {}",
                         limits::FRAGMENT_TIMEOUT,
@@ -353,14 +359,14 @@ impl RulesetBuilder<'_> {
     }
 
     /// Returns the names of the sets that track the connections of `member`.
-    fn flow_sets(&self, member: Member) -> Vec<String> {
-        let protocols = self.protocols();
+    fn flow_set_names(&self, member: Member) -> Vec<String> {
+        let protocols = self.used_protocols();
         let sets_of_family = |family| {
             protocols
                 .iter()
-                .map(move |protocol| flow_set(family, *protocol, member))
+                .map(move |protocol| flow_set_name(family, *protocol, member))
         };
-        self.families()
+        self.used_address_families()
             .into_iter()
             .flat_map(sets_of_family)
             .collect()
@@ -372,9 +378,9 @@ impl RulesetBuilder<'_> {
 
     /// Appends the chains that record which server has a connection and then return.
     fn add_tracking_chains(&mut self) {
-        for family in self.families() {
-            for protocol in self.protocols() {
-                for member in self.targets() {
+        for family in self.used_address_families() {
+            for protocol in self.used_protocols() {
+                for member in self.list_forwarding_targets() {
                     self.add_tracking_chain(family, protocol, member);
                 }
             }
@@ -383,15 +389,15 @@ impl RulesetBuilder<'_> {
 
     fn add_tracking_chain(&mut self, family: Family, protocol: Protocol, member: Member) {
         let (set, key) = (
-            flow_set(family, protocol, member),
-            flow_key(family, protocol),
+            flow_set_name(family, protocol, member),
+            flow_key_expression(family, protocol),
         );
         let mut lines = Vec::new();
         if protocol == Protocol::Tcp {
             // SYN, FIN and RST packets get a short timeout, so that short connections do not fill
             // the set. The last packets of a closing connection do not restore the long timeout.
-            let closing = closing_set(family);
-            let edge = format!("{}_edge", tracking_chain(family, protocol, member));
+            let closing = closing_set_name(family);
+            let edge = format!("{}_edge", tracking_chain_name(family, protocol, member));
             self.add_chain(
                 &edge,
                 &[
@@ -406,37 +412,37 @@ impl RulesetBuilder<'_> {
             lines.push(format!("{key} @{closing} return"));
         }
         lines.push(format!("update @{set} {{ {key} }}"));
-        self.add_chain(&tracking_chain(family, protocol, member), &lines);
+        self.add_chain(&tracking_chain_name(family, protocol, member), &lines);
     }
 }
 
 /// Returns the name of the set that tracks the connections of `member`.
-fn flow_set(family: Family, protocol: Protocol, member: Member) -> String {
-    format!("{}{}_{member}", protocol.name(), family.set_suffix())
+fn flow_set_name(family: Family, protocol: Protocol, member: Member) -> String {
+    format!("{}{}_{member}", protocol.name(), family.nft_set_suffix())
 }
 
-/// Returns the name of the chain that adds connections to that set.
-fn tracking_chain(family: Family, protocol: Protocol, member: Member) -> String {
-    format!("note_{}", flow_set(family, protocol, member))
+/// Returns the name of the chain that adds connections to the tracking set of `member`.
+fn tracking_chain_name(family: Family, protocol: Protocol, member: Member) -> String {
+    format!("note_{}", flow_set_name(family, protocol, member))
 }
 
-fn closing_set(family: Family) -> String {
-    format!("closing{}", family.set_suffix())
+fn closing_set_name(family: Family) -> String {
+    format!("closing{}", family.nft_set_suffix())
 }
 
 /// Returns the name of the set of fragmented packets whose later fragments go to `member`.
-fn fragment_set(family: Family, member: Member) -> String {
-    format!("frag{}_{member}", family.set_suffix())
+fn fragment_set_name(family: Family, member: Member) -> String {
+    format!("frag{}_{member}", family.nft_set_suffix())
 }
 
 /// Returns the expression that identifies a connection.
-fn flow_key(family: Family, protocol: Protocol) -> String {
-    let (family, protocol) = (family.keyword(), protocol.name());
+fn flow_key_expression(family: Family, protocol: Protocol) -> String {
+    let (family, protocol) = (family.nft_keyword(), protocol.name());
     format!("{family} saddr . {family} daddr . {protocol} sport . {protocol} dport")
 }
 
 /// Returns the expression that identifies a fragmented packet.
-fn fragment_key(family: Family) -> &'static str {
+fn fragment_key_expression(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip saddr . ip daddr . ip id . ip protocol",
         Family::V6 => "ip6 saddr . ip6 daddr . frag id",
@@ -454,7 +460,7 @@ const IS_SYN: &str = "tcp flags & (fin | syn | rst | ack) == syn";
 impl RulesetBuilder<'_> {
     fn add_address_chains(&mut self, address_index: usize) {
         let local = self.locals[address_index].clone();
-        let family = Family::of(local.ip);
+        let family = Family::from_ip(local.ip);
         let mut lines = Vec::new();
         if let Some(plan) = self.plan {
             self.add_forwarding_chains(address_index, &local, plan);
@@ -463,7 +469,7 @@ impl RulesetBuilder<'_> {
             }
             lines.push(format!(
                 "{} goto a{address_index}_later",
-                later_fragment(family)
+                match_later_fragment(family)
             ));
             lines.extend(self.add_icmp_error_chain(address_index, &local, plan));
         }
@@ -499,7 +505,7 @@ impl RulesetBuilder<'_> {
         lines.push("meta pkttype != host accept".to_owned());
         lines.push(format!(
             "{} daddr {} goto a{address_index}",
-            Family::of(local.ip).keyword(),
+            Family::from_ip(local.ip).nft_keyword(),
             local.ip
         ));
         self.add_chain(&format!("a{address_index}_in"), &lines);
@@ -508,16 +514,16 @@ impl RulesetBuilder<'_> {
     /// Appends a forwarding chain for each other server, and a chain for later fragments, which
     /// have no ports.
     fn add_forwarding_chains(&mut self, address_index: usize, local: &LocalAddress, plan: &Plan) {
-        let family = Family::of(local.ip);
+        let family = Family::from_ip(local.ip);
         for (member, macs) in &plan.others {
             let Some(to) = macs.get(address_index) else {
                 continue;
             };
             let first = format!(
                 "{} update @{} {{ {} }}",
-                first_fragment(family),
-                fragment_set(family, *member),
-                fragment_key(family)
+                match_first_fragment(family),
+                fragment_set_name(family, *member),
+                fragment_key_expression(family)
             );
             let send = format!(
                 "ether daddr set {} ether saddr set {} fwd to \"{}\"",
@@ -527,15 +533,15 @@ impl RulesetBuilder<'_> {
             );
             self.add_chain(&format!("a{address_index}_to{member}"), &[first, send]);
         }
-        let mut lines: Vec<String> = match_forwarded(address_index, plan)
+        let mut lines: Vec<String> = match_forwarded_frames(address_index, plan)
             .map(|from| format!("{from} accept"))
             .into_iter()
             .collect();
         for member in plan.others.keys() {
             lines.push(format!(
                 "{} @{} goto a{address_index}_to{member}",
-                fragment_key(family),
-                fragment_set(family, *member)
+                fragment_key_expression(family),
+                fragment_set_name(family, *member)
             ));
         }
         lines.push("accept".to_owned());
@@ -551,13 +557,13 @@ impl RulesetBuilder<'_> {
         local: &LocalAddress,
         plan: &Plan,
     ) -> Option<String> {
-        let from = match_forwarded(address_index, plan)?;
+        let from = match_forwarded_frames(address_index, plan)?;
         let mut lines = vec![
             format!("{from} accept"),
             "limit rate over 1000/second burst 1000 packets accept".to_owned(),
         ];
         for member in plan.others.keys() {
-            lines.push(duplicate_rule(address_index, *member, local, plan));
+            lines.push(build_frame_copy_rule(address_index, *member, local, plan));
         }
         lines.push(format!("ether daddr set {} accept", format_mac(local.mac)));
         let name = format!("a{address_index}_errors");
@@ -579,14 +585,17 @@ impl RulesetBuilder<'_> {
         plan: &Plan,
     ) {
         let local = self.locals[address_index].clone();
-        let family = Family::of(local.ip);
+        let family = Family::from_ip(local.ip);
         let name = format!("a{address_index}r{rule_index}");
-        let hash = hash_expression(family, rule, self.settings.seed());
+        let hash = build_hash_expression(family, rule, self.settings.hash_seed());
         self.add_local_chains(&name, family, rule, plan, &hash);
         let me = plan.local_member;
         for member in plan.others.keys() {
             let lines = [
-                format!("jump {}", tracking_chain(family, rule.protocol, *member)),
+                format!(
+                    "jump {}",
+                    tracking_chain_name(family, rule.protocol, *member)
+                ),
                 format!("goto a{address_index}_to{member}"),
             ];
             self.add_chain(&format!("{name}_to{member}"), &lines);
@@ -614,7 +623,7 @@ impl RulesetBuilder<'_> {
             branches.push((range.from, range.to, verdict));
         }
         for ((owner, previous), chain) in &contested_chains {
-            let lines = contested_bucket_rules(
+            let lines = build_contested_bucket_rules(
                 address_index,
                 rule.protocol,
                 family,
@@ -626,11 +635,11 @@ impl RulesetBuilder<'_> {
             );
             self.add_chain(chain, &lines);
         }
-        let mut lines: Vec<String> = match_forwarded(address_index, plan)
+        let mut lines: Vec<String> = match_forwarded_frames(address_index, plan)
             .map(|from| format!("{from} goto {name}_here"))
             .into_iter()
             .collect();
-        lines.extend(bucket_vmap(&hash, &branches));
+        lines.extend(build_bucket_verdict_map(&hash, &branches));
         lines.push("drop".to_owned());
         self.add_chain(&name, &lines);
     }
@@ -649,7 +658,7 @@ impl RulesetBuilder<'_> {
         self.add_chain(
             &accept_chain,
             &[
-                format!("jump {}", tracking_chain(family, protocol, me)),
+                format!("jump {}", tracking_chain_name(family, protocol, me)),
                 "accept".to_owned(),
             ],
         );
@@ -658,13 +667,14 @@ impl RulesetBuilder<'_> {
             .iter()
             .map(|(from, to)| (*from, *to, format!("goto {accept_chain}")))
             .collect();
-        let mut new_connection_rules: Vec<String> =
-            bucket_vmap(hash, &accepting).into_iter().collect();
+        let mut new_connection_rules: Vec<String> = build_bucket_verdict_map(hash, &accepting)
+            .into_iter()
+            .collect();
         new_connection_rules.push("drop".to_owned());
         let established_rule = format!(
             "{} @{} goto {accept_chain}",
-            flow_key(family, protocol),
-            flow_set(family, protocol, me)
+            flow_key_expression(family, protocol),
+            flow_set_name(family, protocol, me)
         );
         let mut lines = Vec::new();
         match protocol {
@@ -676,11 +686,11 @@ impl RulesetBuilder<'_> {
                 // have its connection; a reset is correct there. This must be an allow list: with a
                 // deny list, a lookup that finds nothing during a rule change would cause a wrong
                 // RST.
-                let uncontested: Vec<_> = uncontested_ranges(plan)
+                let uncontested: Vec<_> = find_ranges_without_previous_owners(plan)
                     .into_iter()
                     .map(|(from, to)| (from, to, format!("goto {accept_chain}")))
                     .collect();
-                lines.extend(bucket_vmap(hash, &uncontested));
+                lines.extend(build_bucket_verdict_map(hash, &uncontested));
                 lines.push("drop".to_owned());
             }
             Protocol::Udp => {
@@ -693,7 +703,7 @@ impl RulesetBuilder<'_> {
 }
 
 /// Returns the inclusive bucket ranges in which no other server can have old connections.
-fn uncontested_ranges(plan: &Plan) -> Vec<(u32, u32)> {
+fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     let (mut uncontested, mut next) = (Vec::new(), 0);
     for range in plan
         .ranges
@@ -714,7 +724,7 @@ fn uncontested_ranges(plan: &Plan) -> Vec<(u32, u32)> {
     clippy::too_many_arguments,
     reason = "the arguments together identify one chain"
 )]
-fn contested_bucket_rules(
+fn build_contested_bucket_rules(
     address_index: usize,
     protocol: Protocol,
     family: Family,
@@ -736,8 +746,8 @@ fn contested_bucket_rules(
         {
             lines.push(format!(
                 "{IS_SYN} delete @{} {{ {} }}",
-                flow_set(family, protocol, member),
-                flow_key(family, protocol)
+                flow_set_name(family, protocol, member),
+                flow_key_expression(family, protocol)
             ));
         }
         lines.push(format!("{IS_SYN} {new_verdict}"));
@@ -745,8 +755,8 @@ fn contested_bucket_rules(
     for member in candidates.iter() {
         lines.push(format!(
             "{} @{} {}",
-            flow_key(family, protocol),
-            flow_set(family, protocol, member),
+            flow_key_expression(family, protocol),
+            flow_set_name(family, protocol, member),
             verdict_for(member)
         ));
     }
@@ -758,7 +768,7 @@ fn contested_bucket_rules(
     if let Some((last, rest)) = others.split_last() {
         lines.extend(
             rest.iter()
-                .map(|member| duplicate_rule(address_index, *member, local, plan)),
+                .map(|member| build_frame_copy_rule(address_index, *member, local, plan)),
         );
         lines.push(format!("goto a{address_index}_to{last}"));
     } else {
@@ -768,7 +778,7 @@ fn contested_bucket_rules(
 }
 
 /// Returns a rule that sends a copy of the frame to `member`.
-fn duplicate_rule(
+fn build_frame_copy_rule(
     address_index: usize,
     member: Member,
     local: &LocalAddress,
@@ -790,7 +800,7 @@ fn duplicate_rule(
 
 /// Returns a match for frames forwarded by another live server, or `None` if there is no other
 /// server.
-fn match_forwarded(address_index: usize, plan: &Plan) -> Option<String> {
+fn match_forwarded_frames(address_index: usize, plan: &Plan) -> Option<String> {
     let macs: Vec<String> = plan
         .others
         .values()
@@ -802,7 +812,7 @@ fn match_forwarded(address_index: usize, plan: &Plan) -> Option<String> {
 
 /// Returns a rule that selects a verdict by bucket, or `None` if `branches` is empty. Adjacent
 /// ranges with the same verdict are merged.
-fn bucket_vmap(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
+fn build_bucket_verdict_map(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
     let mut joined: Vec<(u32, u32, &str)> = Vec::new();
     for (from, to, verdict) in branches {
         match joined.last_mut() {
@@ -824,14 +834,14 @@ fn bucket_vmap(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
     (!elements.is_empty()).then(|| format!("{hash} vmap {{ {} }}", elements.join(", ")))
 }
 
-fn hash_expression(family: Family, rule: &Rule, seed: u32) -> String {
+fn build_hash_expression(family: Family, rule: &Rule, seed: u32) -> String {
     let port = match rule.affinity {
         Affinity::ClientIp => String::new(),
         Affinity::ClientPort => format!(" . {} sport", rule.protocol.name()),
     };
     format!(
         "jhash {} saddr{port} mod {BUCKETS} seed 0x{seed:08x}",
-        family.keyword()
+        family.nft_keyword()
     )
 }
 
@@ -854,14 +864,14 @@ fn match_address_resolution(ip: IpAddr) -> [String; 2] {
     }
 }
 
-fn first_fragment(family: Family) -> &'static str {
+fn match_first_fragment(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x3fff == 0x2000",
         Family::V6 => "frag more-fragments 1 frag frag-off 0",
     }
 }
 
-fn later_fragment(family: Family) -> &'static str {
+fn match_later_fragment(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x1fff != 0",
         Family::V6 => "frag frag-off != 0",

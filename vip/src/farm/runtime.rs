@@ -63,17 +63,17 @@ pub struct ServerStatus {
     pub name: String,
     /// The state of the server as seen from this node.
     pub view: View,
-    /// Whether it receives new connections.
+    /// Whether the server receives new connections.
     pub serving: bool,
-    /// Whether an operator has drained it.
+    /// Whether an operator has drained the server.
     pub drained: bool,
-    /// Its configured weight.
+    /// The server's configured load-balancing weight.
     pub weight: u32,
-    /// Its share of all new connections, from 0 to 1.
+    /// The server's share of all new connections, from 0 to 1.
     pub share: f64,
-    /// Whether it responds to ARP requests for the virtual addresses.
+    /// Whether the server responds to ARP requests for the virtual addresses.
     pub answers_arp: bool,
-    /// The reason why its heartbeats are rejected, if they are.
+    /// The reason why the server's heartbeats are rejected, if they are.
     pub reason: Option<String>,
 }
 
@@ -110,7 +110,7 @@ impl Farm {
         let locals = settings
             .addresses
             .iter()
-            .map(|address| host::resolve_local(address, &virtual_ips))
+            .map(|address| host::resolve_local_address(address, &virtual_ips))
             .collect::<Result<Vec<_>, _>>()?;
         let macs: Vec<Mac> = locals.iter().map(|local| local.mac).collect();
         let mut farm = Farm {
@@ -118,7 +118,7 @@ impl Farm {
             membership: Membership::new(
                 settings.clone(),
                 local_member,
-                random_incarnation(),
+                generate_incarnation_id(),
                 macs,
                 now,
             ),
@@ -132,8 +132,8 @@ impl Farm {
             notices: Vec::new(),
             stopped: false,
         };
-        if let Err(err) = farm.install() {
-            if let Err(err) = farm.uninstall() {
+        if let Err(err) = farm.install_rules_and_addresses() {
+            if let Err(err) = farm.remove_addresses_and_rules() {
                 warn!(
                     module = farm.settings.module,
                     "cleanup after a failed start also failed: {err}"
@@ -147,15 +147,15 @@ impl Farm {
 
     /// Installs the initial filter and the addresses. A farm without addresses needs neither,
     /// because an external load balancer polls the health URL.
-    fn install(&mut self) -> Result<(), FarmError> {
+    fn install_rules_and_addresses(&mut self) -> Result<(), FarmError> {
         if self.locals.is_empty() {
             return Ok(());
         }
-        self.uninstall()?;
+        self.remove_addresses_and_rules()?;
         let mut filter = Filter::new(&self.settings.nft, &self.settings.module);
-        filter.load(rules::closed_ruleset(&self.settings, &self.locals))?;
+        filter.load_ruleset(rules::build_drop_all_ruleset(&self.settings, &self.locals))?;
         for local in &self.locals {
-            host::add(local)?;
+            host::add_address(local)?;
         }
         self.loader = Some(
             Loader::start(filter, self.settings.clone(), self.locals.clone())
@@ -166,15 +166,15 @@ impl Farm {
 
     /// Removes the addresses and then the rules. Without the address, the kernel drops packets sent
     /// to it instead of resetting their connections.
-    fn uninstall(&mut self) -> Result<(), FarmError> {
+    fn remove_addresses_and_rules(&mut self) -> Result<(), FarmError> {
         if self.locals.is_empty() {
             return Ok(());
         }
         let filter = self.loader.take().and_then(Loader::stop);
         let mut filter =
             filter.unwrap_or_else(|| Filter::new(&self.settings.nft, &self.settings.module));
-        let removals: Vec<_> = self.locals.iter().map(host::remove).collect();
-        filter.remove()?;
+        let removals: Vec<_> = self.locals.iter().map(host::remove_address).collect();
+        filter.remove_tables()?;
         Ok(removals.into_iter().collect::<Result<(), _>>()?)
     }
 
@@ -183,7 +183,7 @@ impl Farm {
     /// # Errors
     /// `from` is not a server of the farm, or the heartbeat is malformed, names another sender, or
     /// is rejected by the membership protocol.
-    pub fn on_heartbeat(
+    pub fn handle_heartbeat(
         &mut self,
         from: &str,
         bytes: &[u8],
@@ -207,22 +207,22 @@ impl Farm {
         for _ in 0..2 {
             for action in self.membership.tick(now) {
                 match action {
-                    Action::Load(plan) => self.load(plan, now),
+                    Action::Load(plan) => self.load_plan(plan, now),
                     Action::Send(heartbeat) => heartbeats.push(heartbeat.encode()),
                 }
             }
             self.poll_loader(now);
         }
         self.renew_arp_lease(now);
-        if self.schedule.take_due(now) {
-            self.announce();
+        if self.schedule.take_due_announcement(now) {
+            self.announce_addresses();
         }
         heartbeats
     }
 
-    fn load(&mut self, plan: Plan, now: Duration) {
+    fn load_plan(&mut self, plan: Plan, now: Duration) {
         match &mut self.loader {
-            Some(loader) if now >= self.retry_at => loader.load(plan),
+            Some(loader) if now >= self.retry_at => loader.start_loading_plan(plan),
             Some(_) => {}
             None => self.activate_plan(plan, now),
         }
@@ -247,7 +247,8 @@ impl Farm {
                     if !self.notices.iter().any(|notice| notice == REPAIRED_NOTICE) {
                         self.notices.push(REPAIRED_NOTICE.to_owned());
                     }
-                    // The clients' ARP entries may have changed in the meantime.
+                    // Announce the addresses again, because the clients' ARP entries may have
+                    // changed while the rules or addresses were missing.
                     if self
                         .membership
                         .loaded_plan()
@@ -272,7 +273,7 @@ impl Farm {
         self.last_error = None;
         self.renew_at = now + self.settings.lost_after / 4;
         self.update_announcements(&plan, now);
-        self.membership.set_loaded(plan, now);
+        self.membership.record_loaded_plan(plan, now);
     }
 
     fn renew_arp_lease(&mut self, now: Duration) {
@@ -286,7 +287,7 @@ impl Farm {
             .filter(|_| answers_arp && now >= self.renew_at)
         {
             self.renew_at = now + self.settings.lost_after / 4;
-            loader.renew();
+            loader.renew_arp_lease();
         }
     }
 
@@ -315,9 +316,9 @@ impl Farm {
         }
     }
 
-    fn announce(&mut self) {
+    fn announce_addresses(&mut self) {
         for local in &self.locals {
-            if let Err(err) = host::announce(local) {
+            if let Err(err) = host::announce_address(local) {
                 warn!(module = self.settings.module, "{err}");
                 self.last_error = Some(err.to_string());
             }
@@ -327,7 +328,7 @@ impl Farm {
     /// Records whether the local application is ready. While it is not, this node receives no new
     /// connections; existing ones are left to the application.
     pub fn set_application_ready(&mut self, ready: bool, now: Duration) {
-        self.membership.set_up(ready, now);
+        self.membership.set_application_up(ready, now);
     }
 
     /// Stops or resumes sending new connections to the server `node`. The setting propagates to all
@@ -336,24 +337,35 @@ impl Farm {
     ///
     /// # Errors
     /// `node` is not a server of the farm.
-    pub fn drain(&mut self, node: &str, drained: bool, now: Duration) -> Result<(), FarmError> {
+    pub fn set_server_drained(
+        &mut self,
+        node: &str,
+        drained: bool,
+        now: Duration,
+    ) -> Result<(), FarmError> {
         let member = member_by_name(&self.settings, node)?;
-        self.membership.drain(member, drained, now);
+        self.membership.set_drained(member, drained, now);
         Ok(())
     }
 
     /// Returns, for each rule, the server that receives new connections from `client`. `port` is
     /// the client's port; without it, rules with affinity `client-port` have no result.
-    pub fn assignments_for(&self, client: IpAddr, port: Option<u16>) -> Vec<ClientAssignment> {
-        let seed = self.settings.seed();
+    pub fn find_client_assignments(
+        &self,
+        client: IpAddr,
+        port: Option<u16>,
+    ) -> Vec<ClientAssignment> {
+        let seed = self.settings.hash_seed();
         let server = |affinity: Affinity| {
             let bucket = match (affinity, port) {
-                (Affinity::ClientIp, _) => share::bucket(client, None, seed),
-                (Affinity::ClientPort, Some(port)) => share::bucket(client, Some(port), seed),
+                (Affinity::ClientIp, _) => share::compute_client_bucket(client, None, seed),
+                (Affinity::ClientPort, Some(port)) => {
+                    share::compute_client_bucket(client, Some(port), seed)
+                }
                 (Affinity::ClientPort, None) => return None,
             };
-            let owner = self.membership.loaded_plan()?.owner(bucket)?;
-            Some(self.settings.name(owner).to_owned())
+            let owner = self.membership.loaded_plan()?.bucket_owner(bucket)?;
+            Some(self.settings.member_name(owner).to_owned())
         };
         let rules = self.settings.rules.iter();
         rules
@@ -421,7 +433,7 @@ impl Farm {
 
     fn server_status(&self, member: Member, now: Duration) -> ServerStatus {
         let map = self.membership.map();
-        let (view, reason) = self.membership.view(member, now);
+        let (view, reason) = self.membership.member_state(member, now);
         let buckets = self.membership.loaded_plan().map_or(0, |plan| {
             plan.ranges
                 .iter()
@@ -430,7 +442,7 @@ impl Farm {
                 .sum()
         });
         ServerStatus {
-            name: self.settings.name(member).to_owned(),
+            name: self.settings.member_name(member).to_owned(),
             view,
             serving: map.is_some_and(|map| map.serving.contains(member)),
             drained: self.membership.is_drained(member),
@@ -448,8 +460,8 @@ impl Farm {
     /// Returns a heartbeat that announces that this node is leaving. Send it to all other servers,
     /// one or more times, before [`Farm::stop`]. They take over its share immediately, so stop the
     /// application first.
-    pub fn leave(&mut self, now: Duration) -> Vec<u8> {
-        self.membership.leave(now).encode()
+    pub fn build_leave_heartbeat(&mut self, now: Duration) -> Vec<u8> {
+        self.membership.begin_leaving(now).encode()
     }
 
     /// Stops the farm on this node. On success, its addresses and rules have been removed.
@@ -458,29 +470,29 @@ impl Farm {
     /// An address or the rules could not be removed. The next start removes them.
     pub fn stop(mut self) -> Result<(), FarmError> {
         self.stopped = true;
-        self.uninstall()
+        self.remove_addresses_and_rules()
     }
 }
 
 impl Drop for Farm {
     fn drop(&mut self) {
         if !self.stopped
-            && let Err(err) = self.uninstall()
+            && let Err(err) = self.remove_addresses_and_rules()
         {
             warn!(module = self.settings.module, "{err}");
         }
     }
 }
 
-/// The notice after a repair. A typical cause is a restart of the firewall service, which flushes
-/// all rules.
+/// The operator message after the farm's rules or addresses were restored. A typical cause is a
+/// restart of the firewall service, which flushes all rules.
 const REPAIRED_NOTICE: &str = "another program removed or changed the farm's rules or addresses \
      on this server (`nft flush ruleset`, a firewall restart, `ip addr flush`); they were \
      restored, but active connections may have been reset";
 
 fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> {
     settings
-        .member(name)
+        .find_member_by_name(name)
         .ok_or_else(|| FarmError::UnknownServer {
             module: settings.module.clone(),
             name: name.to_owned(),
@@ -495,7 +507,7 @@ fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> 
 
 /// Returns a random ID that distinguishes this incarnation from earlier ones. The standard
 /// library's hash keys are random for each process.
-fn random_incarnation() -> u64 {
+fn generate_incarnation_id() -> u64 {
     let mut hasher = std::hash::RandomState::new().build_hasher();
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     hasher.write_u128(since.map_or(0, |since| since.as_nanos()));

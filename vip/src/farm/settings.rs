@@ -3,7 +3,7 @@
 use super::limits;
 use super::share;
 use super::share::{Member, Members};
-use super::share::{Mode, Shares, scramble};
+use super::share::{Mode, Shares, scramble_bits};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -31,10 +31,10 @@ pub struct Settings {
 /// One server of a farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// The name of its node.
+    /// The name of the server's node.
     pub name: String,
-    /// Its relative share of the traffic in [`Mode::Spread`]. With 0, it receives no new
-    /// connections.
+    /// The server's relative share of the traffic in [`Mode::Spread`]. With 0, the server receives
+    /// no new connections.
     pub weight: u32,
     /// In [`Mode::Chain`], the serving server with the highest priority receives all traffic.
     pub priority: u32,
@@ -107,8 +107,8 @@ impl Settings {
             module: module.to_owned(),
             servers: servers
                 .iter()
-                .map(|name| Server {
-                    name: (*name).to_owned(),
+                .map(|member_name| Server {
+                    name: (*member_name).to_owned(),
                     weight: 1,
                     priority: 0,
                 })
@@ -132,7 +132,7 @@ impl Settings {
         self.check_rules()?;
         let [min, max] = limits::LOST_AFTER_RANGE;
         if self.lost_after < min || self.lost_after > max {
-            return Err(self.error(
+            return Err(self.make_settings_error(
                 format!("lost_after of {:?}", self.lost_after),
                 "300ms to 60s",
             ));
@@ -143,17 +143,17 @@ impl Settings {
     fn check_servers(&self) -> Result<(), SettingsError> {
         let count = self.servers.len();
         if !(2..=limits::MAX_MEMBERS).contains(&count) {
-            return Err(self.error(format!("{count} servers"), "2 to 32"));
+            return Err(self.make_settings_error(format!("{count} servers"), "2 to 32"));
         }
-        for name in self
+        for member_name in self
             .servers
             .iter()
             .map(|server| &server.name)
             .chain([&self.module])
         {
-            if name.is_empty() || name.len() > limits::MAX_NAME_LEN {
-                return Err(self.error(
-                    format!("the name {name:?} of {} bytes", name.len()),
+            if member_name.is_empty() || member_name.len() > limits::MAX_NAME_LEN {
+                return Err(self.make_settings_error(
+                    format!("the name {member_name:?} of {} bytes", member_name.len()),
                     "1 to 60 bytes for names in a farm",
                 ));
             }
@@ -163,9 +163,9 @@ impl Settings {
             .windows(2)
             .find(|pair| pair[0].name == pair[1].name)
         {
-            return Err(self.error(
+            return Err(self.make_settings_error(
                 format!("the server {} twice", pair[0].name),
-                "each address only once",
+                "each server only once",
             ));
         }
         match self
@@ -173,7 +173,7 @@ impl Settings {
             .iter()
             .find(|server| server.weight > limits::MAX_WEIGHT)
         {
-            Some(server) => Err(self.error(
+            Some(server) => Err(self.make_settings_error(
                 format!("the weight {} for {}", server.weight, server.name),
                 "0 to 100",
             )),
@@ -183,7 +183,7 @@ impl Settings {
 
     fn check_addresses(&self) -> Result<(), SettingsError> {
         if self.addresses.len() > limits::MAX_ADDRESSES {
-            return Err(self.error(
+            return Err(self.make_settings_error(
                 format!("{} addresses", self.addresses.len()),
                 "at most 16 per farm",
             ));
@@ -192,31 +192,31 @@ impl Settings {
         for address in &self.addresses {
             let bits = if address.ip.is_ipv4() { 32 } else { 128 };
             if address.prefix == 0 || address.prefix > bits {
-                return Err(self.error(
+                return Err(self.make_settings_error(
                     format!("the prefix length {} for {}", address.prefix, address.ip),
                     "the prefix length of its network",
                 ));
             }
             if address.ip.is_multicast() || address.ip.is_unspecified() || address.ip.is_loopback()
             {
-                return Err(self.error(
+                return Err(self.make_settings_error(
                     format!("the address {}", address.ip),
                     "an unused unicast address in the subnet",
                 ));
             }
             if !seen.insert(address.ip) {
-                return Err(self.error(
+                return Err(self.make_settings_error(
                     format!("the address {} twice", address.ip),
                     "each address only once",
                 ));
             }
-            if let Some(name) = address
+            if let Some(member_name) = address
                 .interface
                 .as_ref()
-                .filter(|name| !is_valid_interface_name(name))
+                .filter(|member_name| !is_valid_interface_name(member_name))
             {
-                return Err(self.error(
-                    format!("the interface {name:?}"),
+                return Err(self.make_settings_error(
+                    format!("the interface {member_name:?}"),
                     "a name as shown by `ip link`",
                 ));
             }
@@ -226,13 +226,13 @@ impl Settings {
 
     fn check_rules(&self) -> Result<(), SettingsError> {
         if self.rules.len() > limits::MAX_RULES {
-            return Err(self.error(
+            return Err(self.make_settings_error(
                 format!("{} [[load_balancing]]", self.rules.len()),
                 "at most 64 per farm",
             ));
         }
         if !self.addresses.is_empty() && self.rules.is_empty() {
-            return Err(self.error(
+            return Err(self.make_settings_error(
                 "an address and no [[load_balancing]]".into(),
                 "the ports to distribute, each with its protocol",
             ));
@@ -240,20 +240,20 @@ impl Settings {
         let mut seen = BTreeSet::new();
         for rule in &self.rules {
             if rule.port == 0 {
-                return Err(self.error(
+                return Err(self.make_settings_error(
                     format!("the port 0 in the rule {}", rule.name),
                     "1 to 65535",
                 ));
             }
             if !seen.insert((rule.protocol, rule.port)) {
                 let found = format!("two rules for {} port {}", rule.protocol.name(), rule.port);
-                return Err(self.error(found, "one"));
+                return Err(self.make_settings_error(found, "one"));
             }
         }
         Ok(())
     }
 
-    fn error(&self, found: String, expected: &'static str) -> SettingsError {
+    fn make_settings_error(&self, found: String, expected: &'static str) -> SettingsError {
         SettingsError {
             module: self.module.clone(),
             found,
@@ -262,15 +262,15 @@ impl Settings {
     }
 
     /// Returns the number of the server `name`. The settings must have been validated.
-    pub fn member(&self, name: &str) -> Option<Member> {
+    pub fn find_member_by_name(&self, member_name: &str) -> Option<Member> {
         self.servers
             .iter()
-            .position(|server| server.name == name)
+            .position(|server| server.name == member_name)
             .map(|index| index as Member)
     }
 
     /// Returns the name of server `member`, or `?` if there is none.
-    pub fn name(&self, member: Member) -> &str {
+    pub fn member_name(&self, member: Member) -> &str {
         self.servers
             .get(usize::from(member))
             .map_or("?", |server| &server.name)
@@ -278,11 +278,11 @@ impl Settings {
 
     /// Returns the set of all configured servers.
     pub fn all_members(&self) -> Members {
-        Members::first(self.servers.len())
+        Members::first_n(self.servers.len())
     }
 
     /// Returns the table that assigns buckets to servers.
-    pub fn shares(&self) -> Shares {
+    pub fn build_share_table(&self) -> Shares {
         let value = |server: &Server| {
             if self.mode == Mode::Spread {
                 server.weight
@@ -302,27 +302,27 @@ impl Settings {
 
     /// Returns the hash seed. It is derived from the module name, so that two farms spread the same
     /// clients differently. It is never 0, for which nftables would choose a random seed.
-    pub fn seed(&self) -> u32 {
-        share::jhash(&endian_neutral_key(self.module.as_bytes()), 0) | 1
+    pub fn hash_seed(&self) -> u32 {
+        share::jhash(&make_endian_neutral_key(self.module.as_bytes()), 0) | 1
     }
 
     /// Returns the bucket of a client under `rule`.
-    pub fn bucket(&self, rule: &Rule, client: IpAddr, port: u16) -> u32 {
-        share::bucket(
+    pub fn compute_client_bucket(&self, rule: &Rule, client: IpAddr, port: u16) -> u32 {
+        share::compute_client_bucket(
             client,
             (rule.affinity == Affinity::ClientPort).then_some(port),
-            self.seed(),
+            self.hash_seed(),
         )
     }
 
     /// Returns a digest of the settings on which all servers must agree. Heartbeats with a
     /// different digest are rejected.
-    pub fn digest(&self) -> u64 {
+    pub fn compute_digest(&self) -> u64 {
         let mut sum = 0;
         let mut add = |text: String| {
-            sum = text
-                .bytes()
-                .fold(scramble(sum), |sum, byte| scramble(sum ^ u64::from(byte)))
+            sum = text.bytes().fold(scramble_bits(sum), |sum, byte| {
+                scramble_bits(sum ^ u64::from(byte))
+            })
         };
         add(format!(
             "{} {:?} {}",
@@ -351,10 +351,10 @@ impl Settings {
 
 /// Reduces `bytes` to one native-endian word. `jhash` reads words in native byte order, and the
 /// seed must be equal on all architectures.
-fn endian_neutral_key(bytes: &[u8]) -> Vec<u8> {
+fn make_endian_neutral_key(bytes: &[u8]) -> Vec<u8> {
     let sum = bytes
         .iter()
-        .fold(0, |sum, byte| scramble(sum ^ u64::from(*byte)));
+        .fold(0, |sum, byte| scramble_bits(sum ^ u64::from(*byte)));
     (sum as u32).to_ne_bytes().to_vec()
 }
 
@@ -371,7 +371,7 @@ fn is_valid_interface_name(name: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn farm() -> Settings {
+    fn make_farm_settings() -> Settings {
         let mut farm = Settings::new("web", &["b", "a"]);
         farm.addresses.push(VirtualAddress {
             ip: "10.0.0.100".parse().unwrap(),
@@ -387,61 +387,69 @@ mod tests {
         farm
     }
 
-    fn validation_error(change: impl FnOnce(&mut Settings)) -> String {
-        let mut farm = farm();
+    fn validation_error_after(change: impl FnOnce(&mut Settings)) -> String {
+        let mut farm = make_farm_settings();
         change(&mut farm);
         farm.validate().unwrap_err().to_string()
     }
 
     #[test]
     fn servers_are_numbered_by_name() {
-        let farm = farm().validate().unwrap();
+        let farm = make_farm_settings().validate().unwrap();
         assert_eq!(
-            (farm.member("a"), farm.member("b"), farm.member("c")),
+            (
+                farm.find_member_by_name("a"),
+                farm.find_member_by_name("b"),
+                farm.find_member_by_name("c")
+            ),
             (Some(0), Some(1), None)
         );
-        assert_eq!(farm.name(1), "b");
+        assert_eq!(farm.member_name(1), "b");
     }
 
     #[test]
     fn invalid_settings_are_rejected_with_reason() {
         assert_eq!(
-            validation_error(|farm| farm.servers.truncate(1)),
+            validation_error_after(|farm| farm.servers.truncate(1)),
             "farm web: found 1 servers, expected 2 to 32"
         );
         assert!(
-            validation_error(|farm| farm.servers[0].name = "a".into())
+            validation_error_after(|farm| farm.servers[0].name = "a".into())
                 .contains("the server a twice")
         );
-        assert!(validation_error(|farm| farm.servers[0].weight = 101).contains("weight 101"));
+        assert!(validation_error_after(|farm| farm.servers[0].weight = 101).contains("weight 101"));
         assert!(
-            validation_error(|farm| farm.addresses[0].prefix = 33).contains("prefix length 33")
+            validation_error_after(|farm| farm.addresses[0].prefix = 33)
+                .contains("prefix length 33")
         );
         assert!(
-            validation_error(|farm| farm.addresses[0].interface = Some("eth0\" drop".into()))
+            validation_error_after(|farm| farm.addresses[0].interface = Some("eth0\" drop".into()))
                 .contains("interface")
         );
         assert!(
-            validation_error(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
+            validation_error_after(|farm| farm.addresses[0].ip = "224.0.0.1".parse().unwrap())
                 .contains("224.0.0.1")
         );
-        assert!(validation_error(|farm| farm.rules.clear()).contains("no [[load_balancing]]"));
         assert!(
-            validation_error(|farm| farm.rules.push(farm.rules[0].clone()))
+            validation_error_after(|farm| farm.rules.clear()).contains("no [[load_balancing]]")
+        );
+        assert!(
+            validation_error_after(|farm| farm.rules.push(farm.rules[0].clone()))
                 .contains("two rules for tcp port 80")
         );
-        assert!(validation_error(|farm| farm.rules[0].port = 0).contains("port 0"));
+        assert!(validation_error_after(|farm| farm.rules[0].port = 0).contains("port 0"));
         assert!(
-            validation_error(|farm| farm.lost_after = Duration::from_millis(20)).contains("300ms")
+            validation_error_after(|farm| farm.lost_after = Duration::from_millis(20))
+                .contains("300ms")
         );
     }
 
     #[test]
     fn digest_covers_only_shared_settings() {
         let digest = |change: &dyn Fn(&mut Settings)| {
-            let mut farm = farm();
+            let mut farm = make_farm_settings();
             change(&mut farm);
-            farm.validate().unwrap().digest()
+            farm.validate().unwrap().compute_digest()
         };
         let baseline = digest(&|_| {});
         assert_eq!(baseline, digest(&|farm| farm.servers.reverse()));
@@ -454,6 +462,9 @@ mod tests {
             baseline,
             digest(&|farm| farm.rules[0].affinity = Affinity::ClientPort)
         );
-        assert_ne!(farm().seed(), Settings::new("shop", &["a", "b"]).seed());
+        assert_ne!(
+            make_farm_settings().hash_seed(),
+            Settings::new("shop", &["a", "b"]).hash_seed()
+        );
     }
 }

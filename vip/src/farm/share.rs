@@ -47,13 +47,13 @@ impl Shares {
     pub fn owners(&self, serving: Members) -> Vec<Option<Member>> {
         let mut owners = vec![None; BUCKETS as usize];
         match self.mode {
-            Mode::Chain => owners.fill(self.highest_priority(serving)),
+            Mode::Chain => owners.fill(self.highest_priority_server(serving)),
             Mode::Spread => {
                 let members: Vec<Member> = (0..self.values.len() as Member)
                     .filter(|m| self.values[usize::from(*m)] > 0)
                     .collect();
                 if members.iter().any(|member| serving.contains(*member)) {
-                    self.partition(&mut owners, 0, &members, serving);
+                    self.partition_buckets(&mut owners, 0, &members, serving);
                 }
             }
         }
@@ -61,7 +61,7 @@ impl Shares {
     }
 
     /// Returns the serving server with the highest priority. The lowest number wins a tie.
-    fn highest_priority(&self, serving: Members) -> Option<Member> {
+    fn highest_priority_server(&self, serving: Members) -> Option<Member> {
         let configured = serving
             .iter()
             .filter(|member| usize::from(*member) < self.values.len());
@@ -75,7 +75,7 @@ impl Shares {
 
     /// Divides `buckets`, which begins at bucket `from`, among `members`. At least one of them must
     /// be serving.
-    fn partition(
+    fn partition_buckets(
         &self,
         buckets: &mut [Option<Member>],
         from: u32,
@@ -85,7 +85,8 @@ impl Shares {
         let weight = |member: Member| u64::from(self.values[usize::from(member)]);
         let total: u64 = members.iter().map(|member| weight(*member)).sum();
         let length = buckets.len() as u64;
-        let pseudo_random = scramble(u64::from(from) << 40 | length << 8 | members.len() as u64);
+        let pseudo_random =
+            scramble_bits(u64::from(from) << 40 | length << 8 | members.len() as u64);
         // The first server and the rounding are pseudo-random; otherwise the same server would
         // always get the remainder.
         let first = (pseudo_random % members.len() as u64) as usize;
@@ -109,7 +110,7 @@ impl Shares {
                         .copied()
                         .filter(|other| *other != member)
                         .collect();
-                    self.partition(part, from + at as u32, &others, serving);
+                    self.partition_buckets(part, from + at as u32, &others, serving);
                 }
             }
             at = to;
@@ -119,7 +120,7 @@ impl Shares {
 
 /// A fixed bit mixer (the finalizer of splitmix64). It must not change, because every node must
 /// compute the same table.
-pub(super) fn scramble(value: u64) -> u64 {
+pub(super) fn scramble_bits(value: u64) -> u64 {
     let mut x = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     x = (x ^ (x >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -139,7 +140,7 @@ impl Members {
     pub const NONE: Members = Members(0);
 
     /// Returns the set of the first `count` servers.
-    pub fn first(count: usize) -> Members {
+    pub fn first_n(count: usize) -> Members {
         (0..count.min(MAX_MEMBERS)).map(|n| n as Member).collect()
     }
 
@@ -220,7 +221,7 @@ pub fn jhash(key: &[u8], seed: u32) -> u32 {
         a = a.wrapping_add(read_word(&rest[..4]));
         b = b.wrapping_add(read_word(&rest[4..8]));
         c = c.wrapping_add(read_word(&rest[8..12]));
-        (a, b, c) = mix(a, b, c);
+        (a, b, c) = jhash_mix(a, b, c);
         rest = &rest[12..];
     }
     if rest.is_empty() {
@@ -230,7 +231,7 @@ pub fn jhash(key: &[u8], seed: u32) -> u32 {
     let mut tail = [0; 12];
     tail[..rest.len()].copy_from_slice(rest);
     let part = |at: usize| u32::from_le_bytes([tail[at], tail[at + 1], tail[at + 2], tail[at + 3]]);
-    final_mix(
+    jhash_final_mix(
         a.wrapping_add(part(0)),
         b.wrapping_add(part(4)),
         c.wrapping_add(part(8)),
@@ -241,7 +242,7 @@ fn read_word(bytes: &[u8]) -> u32 {
     u32::from_ne_bytes([bytes[0], bytes[1], bytes[2], bytes[3]])
 }
 
-fn mix(mut a: u32, mut b: u32, mut c: u32) -> (u32, u32, u32) {
+fn jhash_mix(mut a: u32, mut b: u32, mut c: u32) -> (u32, u32, u32) {
     a = a.wrapping_sub(c) ^ c.rotate_left(4);
     c = c.wrapping_add(b);
     b = b.wrapping_sub(a) ^ a.rotate_left(6);
@@ -257,7 +258,7 @@ fn mix(mut a: u32, mut b: u32, mut c: u32) -> (u32, u32, u32) {
     (a, b, c)
 }
 
-fn final_mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
+fn jhash_final_mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
     c = (c ^ b).wrapping_sub(b.rotate_left(14));
     a = (a ^ c).wrapping_sub(c.rotate_left(11));
     b = (b ^ a).wrapping_sub(a.rotate_left(25));
@@ -269,7 +270,7 @@ fn final_mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
 
 /// Returns the bucket of a client, which is less than [`BUCKETS`]. `port` is the client's port if
 /// the affinity is `client-port`, and `None` otherwise.
-pub fn bucket(client: IpAddr, port: Option<u16>, seed: u32) -> u32 {
+pub fn compute_client_bucket(client: IpAddr, port: Option<u16>, seed: u32) -> u32 {
     let mut key = Vec::with_capacity(20);
     match client {
         IpAddr::V4(ip) => key.extend(ip.octets()),
@@ -291,7 +292,7 @@ mod tests {
         Shares::new(Mode::Spread, weights.to_vec())
     }
 
-    fn count(owners: &[Option<Member>], member: Member) -> usize {
+    fn count_owned_buckets(owners: &[Option<Member>], member: Member) -> usize {
         owners
             .iter()
             .filter(|owner| **owner == Some(member))
@@ -307,7 +308,7 @@ mod tests {
         serving
             .iter()
             .filter(|m| ideal_share(*m) > 0.0)
-            .map(|m| (count(&owners, m) as f64 / ideal_share(m) - 1.0).abs())
+            .map(|m| (count_owned_buckets(&owners, m) as f64 / ideal_share(m) - 1.0).abs())
             .fold(0.0, f64::max)
     }
 
@@ -315,7 +316,7 @@ mod tests {
     fn equal_weights_give_even_shares() {
         for servers in 2..=32 {
             let weights = vec![1; servers];
-            let all = Members::first(servers);
+            let all = Members::first_n(servers);
             assert!(max_deviation(&weights, all) < 0.005, "{servers} servers");
             let one_less = all.without((servers / 2) as Member);
             assert!(
@@ -329,9 +330,9 @@ mod tests {
     /// farm must agree on it.
     #[test]
     fn bucket_table_is_stable() {
-        let owners = spread(&[1, 2, 3, 0, 5]).owners(Members::first(5).without(2));
+        let owners = spread(&[1, 2, 3, 0, 5]).owners(Members::first_n(5).without(2));
         let sum = owners.iter().fold(0_u64, |sum, owner| {
-            scramble(sum ^ u64::from(owner.expect("every bucket has an owner")))
+            scramble_bits(sum ^ u64::from(owner.expect("every bucket has an owner")))
         });
         assert_eq!(sum, TABLE_CHECKSUM, "got {sum:#x}");
     }
@@ -352,7 +353,7 @@ mod tests {
     fn zero_weight_servers_own_no_buckets() {
         assert!(
             spread(&[0, 0])
-                .owners(Members::first(2))
+                .owners(Members::first_n(2))
                 .iter()
                 .all(Option::is_none)
         );
@@ -388,7 +389,7 @@ mod tests {
 
         #[test]
         fn shares_follow_weights(weights in prop::collection::vec(10_u32..=100, 2..=8)) {
-            let all = Members::first(weights.len());
+            let all = Members::first_n(weights.len());
             prop_assert!(max_deviation(&weights, all) < 0.02);
             prop_assert!(max_deviation(&weights, all.without(1)) < 0.02);
         }
@@ -407,9 +408,14 @@ mod tests {
     #[test]
     fn port_affects_bucket_only_when_given() {
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
-        assert_eq!(bucket(ip, None, 7), bucket(ip, None, 7));
+        assert_eq!(
+            compute_client_bucket(ip, None, 7),
+            compute_client_bucket(ip, None, 7)
+        );
         let different = (1..100)
-            .filter(|port| bucket(ip, Some(*port), 7) != bucket(ip, None, 7))
+            .filter(|port| {
+                compute_client_bucket(ip, Some(*port), 7) != compute_client_bucket(ip, None, 7)
+            })
             .count();
         assert!(different > 90);
     }

@@ -120,7 +120,7 @@ impl FromStr for DesiredAddress {
             on_loss: LossPolicy::default(),
             reset_connections: false,
         };
-        desired.check()?;
+        desired.validate()?;
         Ok(desired)
     }
 }
@@ -133,8 +133,8 @@ impl fmt::Display for DesiredAddress {
 
 impl DesiredAddress {
     /// Rejects an address that cannot serve as a virtual address on any interface.
-    pub fn check(&self) -> Result<(), VipError> {
-        match self.validation_error() {
+    pub fn validate(&self) -> Result<(), VipError> {
+        match self.find_validation_error() {
             Some(reason) => Err(VipError::InvalidAddress {
                 address: self.to_string(),
                 reason,
@@ -143,7 +143,7 @@ impl DesiredAddress {
         }
     }
 
-    fn validation_error(&self) -> Option<String> {
+    fn find_validation_error(&self) -> Option<String> {
         let bits = if self.ip.is_ipv4() { 32 } else { 128 };
         if !(1..=bits).contains(&self.prefix) {
             return Some(format!("the prefix length must be 1 to {bits}"));
@@ -183,9 +183,9 @@ fn is_link_local(ip: Ipv6Addr) -> bool {
 }
 
 /// Validates each address and rejects duplicates.
-pub(super) fn check_all(module: &str, desired: &[DesiredAddress]) -> Result<(), VipError> {
+pub(super) fn validate_addresses(module: &str, desired: &[DesiredAddress]) -> Result<(), VipError> {
     for (index, address) in desired.iter().enumerate() {
-        address.check()?;
+        address.validate()?;
         if desired[..index].iter().any(|other| other.ip == address.ip) {
             return Err(VipError::InvalidAddress {
                 address: address.to_string(),
@@ -218,7 +218,7 @@ struct RecordFile {
 }
 
 impl RecordedAddress {
-    pub(super) fn address(&self) -> Address {
+    pub(super) fn to_address(&self) -> Address {
         Address {
             ip: self.ip,
             prefix: self.prefix,
@@ -228,7 +228,7 @@ impl RecordedAddress {
 }
 
 /// Returns the addresses recorded since this node booted.
-pub fn read_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
+pub fn read_address_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
     let failed = |err: &dyn std::fmt::Display| VipError::Record {
         path: path.to_owned(),
         reason: err.to_string(),
@@ -261,22 +261,27 @@ pub fn read_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
         )));
     }
     let file: RecordFile = serde_json::from_slice(&text).map_err(|err| failed(&err))?;
-    Ok(if file.boot_id == boot_id().map_err(|err| failed(&err))? {
-        file.addresses
-    } else {
-        Vec::new()
-    })
+    Ok(
+        if file.boot_id == read_boot_id().map_err(|err| failed(&err))? {
+            file.addresses
+        } else {
+            Vec::new()
+        },
+    )
 }
 
 /// Replaces the record file atomically, or removes it if there are no addresses.
-pub(super) fn write_record(path: &Path, addresses: Vec<RecordedAddress>) -> Result<(), VipError> {
-    replace(path, addresses).map_err(|err| VipError::Record {
+pub(super) fn write_address_record(
+    path: &Path,
+    addresses: Vec<RecordedAddress>,
+) -> Result<(), VipError> {
+    replace_record_file(path, addresses).map_err(|err| VipError::Record {
         path: path.to_owned(),
         reason: err.to_string(),
     })
 }
 
-fn replace(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
+fn replace_record_file(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
     if addresses.is_empty() {
         return match fs::remove_file(path) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
@@ -285,7 +290,7 @@ fn replace(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
     }
     let text = serde_json::to_vec_pretty(&RecordFile {
         version: VERSION,
-        boot_id: boot_id()?,
+        boot_id: read_boot_id()?,
         addresses,
     })?;
     let mut name = path.as_os_str().to_owned();
@@ -295,7 +300,7 @@ fn replace(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
     fs::rename(&new, path)
 }
 
-fn boot_id() -> io::Result<String> {
+fn read_boot_id() -> io::Result<String> {
     Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
         .trim()
         .to_owned())
@@ -353,7 +358,7 @@ mod tests {
     fn duplicate_address_is_rejected() {
         let one: DesiredAddress = "10.0.0.100/24".parse().unwrap();
         assert!(
-            check_all("pg", &[one.clone(), one])
+            validate_addresses("pg", &[one.clone(), one])
                 .unwrap_err()
                 .to_string()
                 .contains("twice")
@@ -373,24 +378,24 @@ mod tests {
     fn record_round_trips_and_is_removed_when_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
-        assert_eq!(read_record(&path).unwrap(), []);
-        write_record(&path, vec![sample_record()]).unwrap();
-        assert_eq!(read_record(&path).unwrap(), [sample_record()]);
-        write_record(&path, Vec::new()).unwrap();
+        assert_eq!(read_address_record(&path).unwrap(), []);
+        write_address_record(&path, vec![sample_record()]).unwrap();
+        assert_eq!(read_address_record(&path).unwrap(), [sample_record()]);
+        write_address_record(&path, Vec::new()).unwrap();
         assert!(!path.exists());
-        write_record(&path, Vec::new()).unwrap();
+        write_address_record(&path, Vec::new()).unwrap();
     }
 
     #[test]
     fn record_from_another_boot_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
-        write_record(&path, vec![sample_record()]).unwrap();
+        write_address_record(&path, vec![sample_record()]).unwrap();
         let text = fs::read_to_string(&path)
             .unwrap()
-            .replace(&boot_id().unwrap(), "another");
+            .replace(&read_boot_id().unwrap(), "another");
         fs::write(&path, text).unwrap();
-        assert_eq!(read_record(&path).unwrap(), []);
+        assert_eq!(read_address_record(&path).unwrap(), []);
     }
 
     #[test]
@@ -400,7 +405,7 @@ mod tests {
         for text in ["", "\0\0\0"] {
             fs::write(&path, text).unwrap();
             assert_eq!(
-                read_record(&path).unwrap(),
+                read_address_record(&path).unwrap(),
                 [],
                 "a file left by a power failure counts as empty"
             );
@@ -411,12 +416,15 @@ mod tests {
             ("{\"version\":1}", "boot_id"),
         ] {
             fs::write(&path, text).unwrap();
-            let message = read_record(&path).unwrap_err().to_string();
+            let message = read_address_record(&path).unwrap_err().to_string();
             assert!(
                 message.contains(expected) && message.contains("addresses.json"),
                 "{message}"
             );
         }
-        assert!(write_record(Path::new("/nowhere/addresses.json"), vec![sample_record()]).is_err());
+        assert!(
+            write_address_record(Path::new("/nowhere/addresses.json"), vec![sample_record()])
+                .is_err()
+        );
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! All calls block and are meant for ordinary threads. A worker thread does the work, and a
 //! separate thread delivers events, so that an event handler may call the manager. An address is
-//! recorded in a file before it is added, which lets [`Manager::clean_stale`] remove the addresses
-//! that a dead daemon left behind.
+//! recorded in a file before it is added, which lets [`Manager::clean_stale_addresses`] remove the
+//! addresses that a dead daemon left behind.
 
 mod desired;
 mod reset;
 mod worker;
 
 #[doc(hidden)] // Public only for the fuzz targets.
-pub use desired::read_record;
+pub use desired::read_address_record;
 pub use desired::{AddressStatus, DesiredAddress, LossPolicy, LossReason};
 
 use crate::AddressError;
@@ -141,7 +141,7 @@ pub enum VipError {
 /// The manager of this node's virtual addresses; see the module documentation.
 ///
 /// Dropping it leaves the addresses in place, but no longer announces or monitors them. Call
-/// [`Manager::release`] first, or [`Manager::clean_stale`] in the next daemon.
+/// [`Manager::release_addresses`] first, or [`Manager::clean_stale_addresses`] in the next daemon.
 pub struct Manager {
     commands: commands::UnboundedSender<Command>,
     worker: Option<JoinHandle<()>>,
@@ -164,8 +164,8 @@ impl Manager {
         let (commands, command_receiver) = commands::unbounded_channel();
         let (started, start) = mpsc::channel();
         let record = record.to_owned();
-        // The thread exits when the last sender is dropped. The worker and its announcers hold the
-        // senders.
+        // The event thread exits when the last event sender is dropped. The worker and its address
+        // announcers hold the senders.
         std::thread::Builder::new()
             .name("vip-report".into())
             .spawn(move || event_receiver.into_iter().for_each(report))
@@ -192,7 +192,7 @@ impl Manager {
             .name("vip".into())
             .spawn(work)
             .map_err(thread_error)?;
-        start.recv().map_err(|_| worker_exited())??;
+        start.recv().map_err(|_| worker_exited_error())??;
         Ok(Manager {
             commands,
             worker: Some(worker),
@@ -203,12 +203,12 @@ impl Manager {
     /// have them (for at most [`PROBE_TIMEOUT`], and only to report a conflict), then adds and
     /// announces each. The addresses are usable when this returns. Addresses that the module
     /// already holds are announced again.
-    pub fn acquire(
+    pub fn acquire_addresses(
         &self,
         module: &str,
         desired: &[DesiredAddress],
     ) -> Result<Vec<AddressStatus>, VipError> {
-        desired::check_all(module, desired)?;
+        desired::validate_addresses(module, desired)?;
         self.call_worker(|reply| Command::Acquire {
             module: module.to_owned(),
             desired: desired.to_vec(),
@@ -218,7 +218,7 @@ impl Manager {
 
     /// Releases all addresses of `module`. If one cannot be removed, it remains held and the others
     /// are still released; the call can be repeated.
-    pub fn release(&self, module: &str) -> Result<(), VipError> {
+    pub fn release_addresses(&self, module: &str) -> Result<(), VipError> {
         self.call_worker(|reply| Command::Release {
             module: module.to_owned(),
             reply,
@@ -233,16 +233,16 @@ impl Manager {
     /// Removes the addresses that a dead daemon left on the interfaces, according to its record,
     /// and returns them. Call this before a daemon's first [`Manager::new`], because the kernel
     /// keeps responding for those addresses.
-    pub fn clean_stale(record: &Path) -> Result<Vec<Address>, VipError> {
-        Manager::clean_stale_except(record, &BTreeSet::new())
+    pub fn clean_stale_addresses(record: &Path) -> Result<Vec<Address>, VipError> {
+        Manager::clean_stale_addresses_except(record, &BTreeSet::new())
     }
 
-    /// Like [`Manager::clean_stale`], but leaves the addresses of `modules`, which are still
-    /// running and will acquire them again.
+    /// Like [`Manager::clean_stale_addresses`], but leaves the addresses of `modules`, which are
+    /// still running and will acquire them again.
     ///
     /// # Errors
     /// The record cannot be read, or the kernel fails to remove an address.
-    pub fn clean_stale_except(
+    pub fn clean_stale_addresses_except(
         record: &Path,
         modules: &BTreeSet<String>,
     ) -> Result<Vec<Address>, VipError> {
@@ -254,12 +254,12 @@ impl Manager {
                     .build();
                 runtime
                     .map_err(|err| VipError::Thread(err.to_string()))?
-                    .block_on(remove_stale(record, modules))
+                    .block_on(remove_stale_addresses(record, modules))
             };
             scope
                 .spawn(work)
                 .join()
-                .unwrap_or_else(|_| Err(worker_exited()))
+                .unwrap_or_else(|_| Err(worker_exited_error()))
         })
     }
 
@@ -270,8 +270,8 @@ impl Manager {
         let (reply, response) = mpsc::channel();
         self.commands
             .send(command(reply))
-            .map_err(|_| worker_exited())?;
-        response.recv().map_err(|_| worker_exited())
+            .map_err(|_| worker_exited_error())?;
+        response.recv().map_err(|_| worker_exited_error())
     }
 }
 
@@ -286,19 +286,22 @@ impl Drop for Manager {
     }
 }
 
-fn worker_exited() -> VipError {
+fn worker_exited_error() -> VipError {
     VipError::Thread("it has exited; restart the daemon".into())
 }
 
-async fn remove_stale(
+async fn remove_stale_addresses(
     path: &Path,
     running_modules: &BTreeSet<String>,
 ) -> Result<Vec<Address>, VipError> {
-    let recorded = desired::read_record(path)?;
+    let recorded = desired::read_address_record(path)?;
     let (mut removed, mut retained, mut failure) = (Vec::new(), Vec::new(), None);
     if !recorded.is_empty() {
         let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
-        let snapshot = netlink.snapshot().await.map_err(VipError::ListInterfaces)?;
+        let snapshot = netlink
+            .read_network_snapshot()
+            .await
+            .map_err(VipError::ListInterfaces)?;
         for entry in recorded {
             if running_modules.contains(&entry.module) {
                 retained.push(entry);
@@ -310,8 +313,12 @@ async fn remove_stale(
             else {
                 continue;
             };
-            match entry.address().remove_from(&netlink, interface.index).await {
-                Ok(()) => removed.push(entry.address()),
+            match entry
+                .to_address()
+                .remove_from_interface(&netlink, interface.index)
+                .await
+            {
+                Ok(()) => removed.push(entry.to_address()),
                 Err(err) => {
                     failure = Some(VipError::Address {
                         ip: entry.ip,
@@ -323,7 +330,7 @@ async fn remove_stale(
             }
         }
     }
-    if let Err(err) = desired::write_record(path, retained) {
+    if let Err(err) = desired::write_address_record(path, retained) {
         // Stale entries are harmless: the next cleanup does not find them on any interface.
         tracing::warn!("{err}");
     }

@@ -53,7 +53,7 @@ pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, 
         let socket = DiagSocket::open()
             .map_err(|err| format!("failed to open the sock_diag socket: {err}"))?;
         let found = socket
-            .list(*family, ip)
+            .list_connections(*family, ip)
             .map_err(|err| format!("failed to list connections: {err}"))?;
         for id in found {
             if Instant::now() > deadline {
@@ -61,7 +61,7 @@ pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, 
                     "timed out after resetting {reset_count} connections"
                 ));
             }
-            match socket.destroy(*family, &id) {
+            match socket.destroy_connection(*family, &id) {
                 Ok(()) => reset_count += 1,
                 Err(Errno::NOENT) => {}
                 Err(Errno::OPNOTSUPP) => {
@@ -107,7 +107,7 @@ impl DiagSocket {
         Ok(())
     }
 
-    fn list(&self, family: u8, ip: IpAddr) -> Result<Vec<SocketId>, Errno> {
+    fn list_connections(&self, family: u8, ip: IpAddr) -> Result<Vec<SocketId>, Errno> {
         self.send_request(
             SOCK_DIAG_BY_FAMILY,
             NLM_F_REQUEST | NLM_F_DUMP,
@@ -131,7 +131,7 @@ impl DiagSocket {
         }
     }
 
-    fn destroy(&self, family: u8, id: &SocketId) -> Result<(), Errno> {
+    fn destroy_connection(&self, family: u8, id: &SocketId) -> Result<(), Errno> {
         self.send_request(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, family, id)?;
         let mut buffer = [0; 1024];
         let (_, length) = recv(&self.fd, &mut buffer[..], RecvFlags::empty())?;

@@ -1,5 +1,5 @@
-//! The thread behind [`super::Manager`]. It performs the I/O for [`decide`], the pure function that
-//! evaluates a watched address.
+//! The thread behind [`super::Manager`]. It performs the I/O for [`decide_address_action`], the
+//! pure function that evaluates a watched address.
 
 use super::desired::{
     self, AddressStatus, DesiredAddress, LossPolicy, LossReason, RecordedAddress,
@@ -162,7 +162,7 @@ impl Worker {
     ) -> Result<Vec<AddressStatus>, VipError> {
         let snapshot = self
             .netlink
-            .snapshot()
+            .read_network_snapshot()
             .await
             .map_err(VipError::ListInterfaces)?;
         let placements = self.choose_interfaces(module, desired, &snapshot)?;
@@ -173,9 +173,9 @@ impl Worker {
             .filter(|ip| !before.contains(ip))
             .collect();
         for placement in &placements {
-            self.track(module, placement);
+            self.track_address(module, placement);
         }
-        let outcome = match self.prepare(&placements, &snapshot, &new_ips) {
+        let outcome = match self.prepare_acquisition(&placements, &snapshot, &new_ips) {
             Ok(()) => self.add_and_announce(&placements).await,
             Err(err) => Err(err),
         };
@@ -196,7 +196,7 @@ impl Worker {
             .collect();
         held.iter()
             .filter(|held| new_ips.contains(&held.ip))
-            .for_each(|held| self.emit(Event::Acquired(held.clone())));
+            .for_each(|held| self.emit_event(Event::Acquired(held.clone())));
         Ok(held)
     }
 
@@ -224,7 +224,7 @@ impl Worker {
                 .map(|entry| entry.address.interface.as_str())
                 .or(desired.interface.as_deref());
             let interface = snapshot
-                .find(ip, named, &virtual_ips)
+                .select_interface(ip, named, &virtual_ips)
                 .map_err(|err| VipError::NoInterface { ip, err })?
                 .clone();
             Ok(Placement { desired, interface })
@@ -232,7 +232,7 @@ impl Worker {
         desired.into_iter().map(placement).collect()
     }
 
-    fn track(&mut self, module: &str, placement: &Placement) {
+    fn track_address(&mut self, module: &str, placement: &Placement) {
         let Placement { desired, interface } = placement;
         let watched = WatchState {
             on_loss: desired.on_loss,
@@ -270,9 +270,10 @@ impl Worker {
             .insert(desired.ip, module.to_owned());
     }
 
-    /// Performs the steps that leave nothing behind on failure: opens the sockets and writes the
-    /// record. Also probes for other holders of the new addresses; conflicts are only reported.
-    fn prepare(
+    /// Performs the steps of an acquisition that leave nothing behind on failure: opens the sockets
+    /// and writes the record of held addresses. Also probes for other holders of the new addresses;
+    /// conflicts are only reported.
+    fn prepare_acquisition(
         &mut self,
         placements: &[Placement],
         snapshot: &Snapshot,
@@ -286,10 +287,10 @@ impl Worker {
             .filter(|placement| new_ips.contains(&placement.desired.ip))
         {
             if let Some(announcer) = self.announcers.get(&placement.interface.index) {
-                announcer.probe(placement.desired.ip);
+                announcer.probe_address(placement.desired.ip);
             }
         }
-        self.save_record();
+        self.save_address_record();
         let deadline = Instant::now() + PROBE_TIMEOUT;
         for (index, announcer) in &self.announcers {
             let probed = placements.iter().filter(|placement| {
@@ -314,7 +315,7 @@ impl Worker {
             };
             let added = entry
                 .address
-                .add_to(&self.netlink, placement.interface.index)
+                .add_to_interface(&self.netlink, placement.interface.index)
                 .await;
             added.map_err(|err| VipError::Address {
                 ip: placement.desired.ip,
@@ -340,12 +341,12 @@ impl Worker {
                 continue;
             };
             match self.remove_from_interface(position).await {
-                Ok(()) => drop(self.untrack(position)),
+                Ok(()) => drop(self.untrack_address(position)),
                 Err(err) => tracing::warn!("{err}"),
             }
         }
         self.drop_idle_announcers();
-        self.save_record();
+        self.save_address_record();
     }
 
     async fn release(&mut self, module: &str) -> Result<(), VipError> {
@@ -368,14 +369,14 @@ impl Worker {
                 .then(|| reset::reset_connections(ip, reset::RESET_TIMEOUT));
             match self.remove_from_interface(position).await {
                 Ok(()) => {
-                    let held = self.untrack(position).status();
-                    self.emit(Event::Released { held, reset });
+                    let held = self.untrack_address(position).status();
+                    self.emit_event(Event::Released { held, reset });
                 }
                 Err(err) => failure = Some(err),
             }
         }
         self.drop_idle_announcers();
-        self.save_record();
+        self.save_address_record();
         failure.map_or(Ok(()), Err)
     }
 
@@ -386,7 +387,7 @@ impl Worker {
         let (ip, name) = (entry.address.ip, entry.address.interface.clone());
         self.announcers
             .values()
-            .for_each(|announcer| announcer.withdraw(ip));
+            .for_each(|announcer| announcer.withdraw_address(ip));
         let failed = |err| VipError::Address {
             ip,
             interface: name.clone(),
@@ -394,7 +395,7 @@ impl Worker {
         };
         let snapshot = self
             .netlink
-            .snapshot()
+            .read_network_snapshot()
             .await
             .map_err(VipError::ListInterfaces)?;
         match snapshot
@@ -403,14 +404,14 @@ impl Worker {
         {
             Some(interface) => entry
                 .address
-                .remove_from(&self.netlink, interface.index)
+                .remove_from_interface(&self.netlink, interface.index)
                 .await
                 .map_err(failed),
             None => Ok(()),
         }
     }
 
-    fn untrack(&mut self, position: usize) -> HeldAddress {
+    fn untrack_address(&mut self, position: usize) -> HeldAddress {
         let entry = self.entries.remove(position);
         self.owners
             .lock()
@@ -423,10 +424,10 @@ impl Worker {
         self.announcers.retain(|_, announcer| !announcer.is_idle());
     }
 
-    /// Writes the record for a later manager. A failure is only logged, because a full disk must
-    /// not prevent a takeover.
-    fn save_record(&self) {
-        if let Err(err) = desired::write_record(
+    /// Writes the list of held addresses to disk, so that a restarted daemon can remove them. A
+    /// failure is only logged, because a full disk must not prevent a takeover.
+    fn save_address_record(&self) {
+        if let Err(err) = desired::write_address_record(
             &self.record,
             self.entries.iter().map(HeldAddress::to_record).collect(),
         ) {
@@ -443,9 +444,9 @@ impl Worker {
         let Some(mac) = interface.mac else {
             return Ok(());
         };
-        let link_local = snapshot.link_local(interface.index);
+        let link_local = snapshot.find_link_local_address(interface.index);
         if let Some(existing) = self.announcers.get(&interface.index) {
-            existing.update(mac, snapshot.macs(), link_local);
+            existing.update_interface_addresses(mac, snapshot.list_mac_addresses(), link_local);
             return Ok(());
         }
         let (events, owners, name) = (
@@ -453,15 +454,15 @@ impl Worker {
             self.owners.clone(),
             interface.name.clone(),
         );
-        let on_rival = move |rival: AddressConflict| {
+        let on_conflict = move |conflict: AddressConflict| {
             let module = owners
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
-                .get(&rival.ip)
+                .get(&conflict.ip)
                 .cloned();
             if let Some(module) = module {
-                let AddressConflict { ip, mac, announced } = rival;
-                send(
+                let AddressConflict { ip, mac, announced } = conflict;
+                send_event(
                     &events,
                     Event::ConflictDetected {
                         module,
@@ -473,7 +474,12 @@ impl Worker {
                 );
             }
         };
-        let opened = Announcer::open(interface, snapshot.macs(), link_local, Box::new(on_rival));
+        let opened = Announcer::open(
+            interface,
+            snapshot.list_mac_addresses(),
+            link_local,
+            Box::new(on_conflict),
+        );
         let announcer = opened.map_err(|err| VipError::Announce {
             interface: interface.name.clone(),
             err,
@@ -488,7 +494,7 @@ impl Worker {
         if self.entries.is_empty() {
             return None;
         }
-        let snapshot = match self.netlink.snapshot().await {
+        let snapshot = match self.netlink.read_network_snapshot().await {
             Ok(snapshot) => snapshot,
             Err(err) => {
                 tracing::warn!("failed to query this node's interfaces: {err}");
@@ -518,30 +524,30 @@ impl Worker {
     async fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
         let now = Instant::now();
         let entry = &mut self.entries[position];
-        let observed = loss_reason(snapshot, entry.address.ip, &entry.address.interface);
-        let decision = decide(&entry.watched, observed, now);
+        let observed = find_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
+        let decision = decide_address_action(&entry.watched, observed, now);
         if let Some(reason) = decision.lost {
             entry.watched.lost = Some(reason);
             let held = entry.status();
-            self.emit(Event::Lost(held));
+            self.emit_event(Event::Lost(held));
         }
         if !decision.restore {
             return decision.recheck_at;
         }
         self.entries[position].watched.last_attempt = Some(now);
-        match self.restore(position, snapshot).await {
+        match self.restore_address(position, snapshot).await {
             Ok(()) => {
                 let entry = &mut self.entries[position];
                 (entry.watched.lost, entry.restore_failure_reported) = (None, false);
                 let held = entry.status();
-                self.emit(Event::Restored(held));
+                self.emit_event(Event::Restored(held));
                 None
             }
             Err(err) => {
                 let entry = &mut self.entries[position];
                 let held = entry.status();
                 if !std::mem::replace(&mut entry.restore_failure_reported, true) {
-                    self.emit(Event::RestoreFailed {
+                    self.emit_event(Event::RestoreFailed {
                         held,
                         reason: err.to_string(),
                     });
@@ -551,7 +557,11 @@ impl Worker {
         }
     }
 
-    async fn restore(&mut self, position: usize, snapshot: &Snapshot) -> Result<(), VipError> {
+    async fn restore_address(
+        &mut self,
+        position: usize,
+        snapshot: &Snapshot,
+    ) -> Result<(), VipError> {
         let address = self.entries[position].address.clone();
         let failed = |err| VipError::Address {
             ip: address.ip,
@@ -563,7 +573,7 @@ impl Worker {
         };
         self.ensure_announcer(interface, snapshot)?;
         address
-            .add_to(&self.netlink, interface.index)
+            .add_to_interface(&self.netlink, interface.index)
             .await
             .map_err(failed)?;
         if let Some(announcer) = self.announcers.get(&interface.index) {
@@ -572,13 +582,13 @@ impl Worker {
         Ok(())
     }
 
-    fn emit(&self, event: Event) {
-        send(&self.events, event);
+    fn emit_event(&self, event: Event) {
+        send_event(&self.events, event);
     }
 }
 
 /// Sends an event without blocking, because a hung listener must not delay a takeover.
-fn send(events: &SyncSender<Event>, event: Event) {
+fn send_event(events: &SyncSender<Event>, event: Event) {
     if let Err(err) = events.try_send(event) {
         tracing::warn!("dropped a virtual address event: {err}");
     }
@@ -662,7 +672,7 @@ pub(super) struct Decision {
 }
 
 /// Returns the reason why `ip` is not usable on interface `name`, or `None` if it is.
-pub(super) fn loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option<LossReason> {
+pub(super) fn find_loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option<LossReason> {
     match snapshot.interface_by_name(name) {
         None => Some(LossReason::InterfaceGone),
         // Checked before the address itself, because the kernel removes the IPv6 addresses of an
@@ -674,8 +684,13 @@ pub(super) fn loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option
     }
 }
 
-/// Decides how to handle a watched address. `observed` is the current result of [`loss_reason`].
-pub(super) fn decide(watched: &WatchState, observed: Option<LossReason>, now: Instant) -> Decision {
+/// Decides how to handle a watched address. `observed` is the current result of
+/// [`find_loss_reason`].
+pub(super) fn decide_address_action(
+    watched: &WatchState,
+    observed: Option<LossReason>,
+    now: Instant,
+) -> Decision {
     let lost = observed.filter(|_| watched.lost.is_none());
     let should_restore = match observed {
         Some(LossReason::Deleted) => true,
@@ -711,7 +726,7 @@ mod tests {
     use super::*;
     use crate::interface::{AssignedAddress, Interface};
 
-    fn watched(on_loss: LossPolicy, lost: Option<LossReason>) -> WatchState {
+    fn build_watch_state(on_loss: LossPolicy, lost: Option<LossReason>) -> WatchState {
         WatchState {
             on_loss,
             lost,
@@ -789,7 +804,7 @@ mod tests {
             (LossPolicy::Fail, down, None, NOTHING),
         ] {
             assert_eq!(
-                decide(&watched(on_loss, lost), observed, now),
+                decide_address_action(&build_watch_state(on_loss, lost), observed, now),
                 decision,
                 "{on_loss:?} {lost:?} {observed:?}"
             );
@@ -799,9 +814,9 @@ mod tests {
     #[test]
     fn repeated_restores_are_rate_limited() {
         let now = Instant::now();
-        let mut one = watched(LossPolicy::Restore, None);
+        let mut one = build_watch_state(LossPolicy::Restore, None);
         one.last_attempt = Some(now);
-        let later = decide(
+        let later = decide_address_action(
             &one,
             Some(LossReason::Deleted),
             now + Duration::from_millis(10),
@@ -815,7 +830,9 @@ mod tests {
             }
         );
         one.lost = later.lost;
-        assert!(decide(&one, Some(LossReason::Deleted), now + RESTORE_INTERVAL).restore);
+        assert!(
+            decide_address_action(&one, Some(LossReason::Deleted), now + RESTORE_INTERVAL).restore
+        );
     }
 
     #[test]
@@ -841,22 +858,25 @@ mod tests {
             interfaces: vec![eth0],
             addresses: vec![assigned],
         };
-        assert_eq!(loss_reason(&node, ip, "eth0"), None);
+        assert_eq!(find_loss_reason(&node, ip, "eth0"), None);
         assert_eq!(
-            loss_reason(&node, ip, "eth1"),
+            find_loss_reason(&node, ip, "eth1"),
             Some(LossReason::InterfaceGone)
         );
         node.addresses[0].index = 3;
         assert_eq!(
-            loss_reason(&node, ip, "eth0"),
+            find_loss_reason(&node, ip, "eth0"),
             Some(LossReason::Deleted),
             "an address on another interface counts as deleted"
         );
         node.interfaces[0].carrier = false;
-        assert_eq!(loss_reason(&node, ip, "eth0"), Some(LossReason::NoCarrier));
+        assert_eq!(
+            find_loss_reason(&node, ip, "eth0"),
+            Some(LossReason::NoCarrier)
+        );
         node.interfaces[0].up = false;
         assert_eq!(
-            loss_reason(&node, ip, "eth0"),
+            find_loss_reason(&node, ip, "eth0"),
             Some(LossReason::InterfaceDown)
         );
     }

@@ -11,12 +11,15 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 
 /// Sends one request over a new connection from `from`. Returns the client's address and the
 /// server's name.
-pub fn request(from: IpAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
-    request_from(SocketAddr::new(from, 0), to)
+pub fn send_request(from: IpAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
+    send_request_from_port(SocketAddr::new(from, 0), to)
 }
 
-/// Like [`request`], but from a given port, which can be reused immediately afterwards.
-pub fn request_from(from: SocketAddr, to: SocketAddr) -> std::io::Result<(SocketAddr, String)> {
+/// Like [`send_request`], but from a given port, which can be reused immediately afterwards.
+pub fn send_request_from_port(
+    from: SocketAddr,
+    to: SocketAddr,
+) -> std::io::Result<(SocketAddr, String)> {
     let socket = socket2::Socket::new(
         socket2::Domain::for_address(to),
         socket2::Type::STREAM,
@@ -104,25 +107,25 @@ impl LongConnections {
         };
         crate::nodes::wait_until("every connection has received a response", || {
             connections
-                .snapshot()
+                .current_stats()
                 .iter()
                 .all(|stats| stats.responses > 0)
         });
         connections
     }
 
-    pub fn snapshot(&self) -> Vec<ConnectionStats> {
+    pub fn current_stats(&self) -> Vec<ConnectionStats> {
         self.stats.lock().unwrap().clone()
     }
 
     /// Waits until every connection that has not failed has received three more responses.
     pub fn wait_for_responses(&self) {
-        let before = self.snapshot();
+        let before = self.current_stats();
         let has_progressed = |(now, before): (&ConnectionStats, &ConnectionStats)| {
             now.error.is_some() || now.responses >= before.responses + 3
         };
         crate::nodes::wait_until("connections keep receiving responses", || {
-            self.snapshot().iter().zip(&before).all(has_progressed)
+            self.current_stats().iter().zip(&before).all(has_progressed)
         });
     }
 
@@ -139,12 +142,12 @@ async fn run_connection(
     stats: Arc<Mutex<Vec<ConnectionStats>>>,
     stop: Arc<AtomicBool>,
 ) {
-    if let Err(err) = request_loop(to, index, &stats, &stop).await {
+    if let Err(err) = run_request_loop(to, index, &stats, &stop).await {
         stats.lock().unwrap()[index].error = Some(err.to_string());
     }
 }
 
-async fn request_loop(
+async fn run_request_loop(
     to: SocketAddr,
     index: usize,
     stats: &Mutex<Vec<ConnectionStats>>,

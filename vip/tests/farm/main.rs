@@ -7,19 +7,21 @@
 mod clients;
 mod nodes;
 
-use clients::{ConnectionStats, LongConnections, request, request_from, send_datagram};
+use clients::{
+    ConnectionStats, LongConnections, send_datagram, send_request, send_request_from_port,
+};
 use nodes::{BY_IP, BY_PORT, DATAGRAMS, Servers, V4, V6, server_name, wait_until};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 /// Runs one farm at a time, because each has enough threads to occupy a small machine.
-fn exclusive_test() -> File {
+fn acquire_test_lock() -> File {
     testbed::require_root();
     testbed::serialize_tests()
 }
 
-fn vip(ip: &str, port: u16) -> SocketAddr {
+fn socket_address(ip: &str, port: u16) -> SocketAddr {
     SocketAddr::new(ip.parse().unwrap(), port)
 }
 
@@ -33,7 +35,7 @@ fn add_client_addresses(servers: &Servers, host: usize, count: u16) -> Vec<IpAdd
         lines += &format!("address add {v4}/16 dev eth0\naddress add {v6}/64 dev eth0 nodad\n");
         all.extend([v4.parse::<IpAddr>().unwrap(), v6.parse().unwrap()]);
     }
-    servers.lan.hosts[host - 1].ip(&lines).unwrap();
+    servers.lan.hosts[host - 1].run_ip_commands(&lines).unwrap();
     all
 }
 
@@ -41,22 +43,22 @@ fn add_client_addresses(servers: &Servers, host: usize, count: u16) -> Vec<IpAdd
 /// farm predicts.
 #[test]
 fn connections_reach_the_predicted_server() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let servers = Servers::start(3, 2);
     let mut counts: BTreeMap<String, u32> = BTreeMap::new();
     for host in [4, 5] {
         let from = add_client_addresses(&servers, host, 125);
         let responses = servers.lan.hosts[host - 1]
-            .inside(|| {
+            .run_in_namespace(|| {
                 let mut responses = Vec::new();
                 for (port, ip) in [BY_IP, BY_PORT]
                     .into_iter()
                     .flat_map(|port| from.iter().map(move |ip| (port, *ip)))
                 {
                     for _ in 0..2 {
-                        let to = vip(if ip.is_ipv4() { V4 } else { V6 }, port);
-                        let (client, server) =
-                            request(ip, to).unwrap_or_else(|error| panic!("{ip} to {to}: {error}"));
+                        let to = socket_address(if ip.is_ipv4() { V4 } else { V6 }, port);
+                        let (client, server) = send_request(ip, to)
+                            .unwrap_or_else(|error| panic!("{ip} to {to}: {error}"));
                         responses.push((client, port, server));
                     }
                 }
@@ -85,9 +87,9 @@ fn connections_reach_the_predicted_server() {
 fn assert_datagrams_arrive(servers: &Servers, host: usize, from: &[IpAddr]) {
     for ip in from {
         let (client, responses) = servers.lan.hosts[host - 1]
-            .inside(|| {
+            .run_in_namespace(|| {
                 let socket = UdpSocket::bind(SocketAddr::new(*ip, 0)).unwrap();
-                let to = vip(if ip.is_ipv4() { V4 } else { V6 }, DATAGRAMS);
+                let to = socket_address(if ip.is_ipv4() { V4 } else { V6 }, DATAGRAMS);
                 let send = |length| {
                     send_datagram(&socket, to, length)
                         .unwrap_or_else(|error| panic!("{ip}, {length} bytes: {error}"))
@@ -104,11 +106,11 @@ fn assert_datagrams_arrive(servers: &Servers, host: usize, from: &[IpAddr]) {
 }
 
 fn virtual_endpoints() -> [SocketAddr; 2] {
-    [vip(V4, BY_PORT), vip(V6, BY_PORT)]
+    [socket_address(V4, BY_PORT), socket_address(V6, BY_PORT)]
 }
 
 /// Asserts that no connection moved, and that only connections to the `dead` servers failed.
-fn assert_survived(stats: &[ConnectionStats], dead: &[usize]) {
+fn assert_connections_survived(stats: &[ConnectionStats], dead: &[usize]) {
     let dead: Vec<String> = dead.iter().map(|number| server_name(*number)).collect();
     for stats in stats {
         assert!(
@@ -128,7 +130,7 @@ fn assert_new_connections_served(servers: &Servers, predictor: usize, client: us
         let to = virtual_endpoints()[number % 2];
         let from = if to.is_ipv4() { "0.0.0.0" } else { "::" };
         let (client, server) = servers.lan.hosts[client - 1]
-            .inside(|| request(from.parse().unwrap(), to))
+            .run_in_namespace(|| send_request(from.parse().unwrap(), to))
             .unwrap()
             .expect("a server responds");
         assert_eq!(server, servers.assigned_server(predictor, client, BY_PORT));
@@ -144,11 +146,11 @@ fn connect_from_fixed_ports(
 ) -> Vec<String> {
     let ports = 20_000..20_040;
     let responses: Vec<_> = servers.lan.hosts[client - 1]
-        .inside(|| {
+        .run_in_namespace(|| {
             let from = |port| SocketAddr::new(format!("10.9.0.{client}").parse().unwrap(), port);
             ports
                 .map(|port| {
-                    request_from(from(port), vip(V4, BY_PORT))
+                    send_request_from_port(from(port), socket_address(V4, BY_PORT))
                         .unwrap_or_else(|error| panic!("from {port}: {error}"))
                 })
                 .collect()
@@ -173,7 +175,7 @@ fn connect_from_fixed_ports(
 /// opened at any stage survive unless their own server died.
 #[test]
 fn connections_survive_unless_their_server_dies() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let mut servers = Servers::start(4, 2);
     let client = servers.lan.hosts[4].clone();
     assert_eq!(servers.arp_responder(3), server_name(1));
@@ -189,21 +191,21 @@ fn connections_survive_unless_their_server_dies() {
     servers.wait_converged(&[1, 2, 3, 4]);
     assert_new_connections_served(&servers, 3, 6);
     second.wait_for_responses();
-    assert_survived(&first.snapshot(), &[3]);
-    assert_survived(&second.snapshot(), &[]);
+    assert_connections_survived(&first.current_stats(), &[3]);
+    assert_connections_survived(&second.current_stats(), &[]);
 
     let first_assignment = connect_from_fixed_ports(&servers, 6, None);
     servers
-        .with_farm(1, |farm, now| farm.drain("n4", true, now))
+        .with_farm(1, |farm, now| farm.set_server_drained("n4", true, now))
         .unwrap();
     servers.wait_converged(&[1, 2, 3]);
     connect_from_fixed_ports(&servers, 6, Some(&first_assignment));
     second.wait_for_responses();
-    assert_survived(&second.snapshot(), &[]);
+    assert_connections_survived(&second.current_stats(), &[]);
     assert_new_connections_served(&servers, 4, 6);
     assert!(
         second
-            .snapshot()
+            .current_stats()
             .iter()
             .any(|stats| stats.servers == [server_name(4)]),
         "the drained server must still have connections"
@@ -217,17 +219,17 @@ fn connections_survive_unless_their_server_dies() {
     second.wait_for_responses();
     assert_new_connections_served(&servers, 2, 6);
 
-    assert_survived(&first.stop(), &[3, 1]);
-    assert_survived(&second.stop(), &[1]);
+    assert_connections_survived(&first.stop(), &[3, 1]);
+    assert_connections_survived(&second.stop(), &[1]);
 }
 
 /// Each side of a partitioned farm serves the clients that can reach it. When the partition heals,
 /// the sides merge without breaking connections.
 #[test]
 fn partitioned_farm_heals_without_breaking_connections() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let servers = Servers::start(3, 2);
-    let [client_a, has_addresses] = [4, 5].map(|client| servers.lan.hosts[client - 1].clone());
+    let [client_a, client_b] = [4, 5].map(|client| servers.lan.hosts[client - 1].clone());
     servers.set_partitioned(&[1, 4], true);
     servers.wait_converged(&[1]);
     servers.wait_converged(&[2, 3]);
@@ -237,7 +239,7 @@ fn partitioned_farm_heals_without_breaking_connections() {
     );
     let during = [
         LongConnections::start(&client_a, &virtual_endpoints(), 20),
-        LongConnections::start(&has_addresses, &virtual_endpoints(), 20),
+        LongConnections::start(&client_b, &virtual_endpoints(), 20),
     ];
     // Wait until both sides have finished their initial announcements and repeat them only once a
     // minute. An announcement that reaches the other side's clients before the servers have
@@ -249,7 +251,7 @@ fn partitioned_farm_heals_without_breaking_connections() {
     assert_eq!(servers.arp_responder(1), servers.arp_responder(3));
     for connections in during {
         connections.wait_for_responses();
-        assert_survived(&connections.stop(), &[]);
+        assert_connections_survived(&connections.stop(), &[]);
     }
     assert_new_connections_served(&servers, 3, 5);
     assert_new_connections_served(&servers, 2, 4);
@@ -260,39 +262,45 @@ fn partitioned_farm_heals_without_breaking_connections() {
 /// daemon is dead.
 #[test]
 fn stopped_or_killed_daemon_leaves_no_rules() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let mut servers = Servers::start(2, 1);
     let host = servers.lan.hosts[0].clone();
-    host.run(
+    host.run_command_line(
         "nft -f -",
         "table inet firewall {\n  chain in {\n    type filter hook input priority 0; policy \
          accept;\n    tcp dport 9 drop\n  }\n\
          }\n",
     )
     .unwrap();
-    let foreign = host.run("nft list table inet firewall", "").unwrap();
+    let foreign = host
+        .run_command_line("nft list table inet firewall", "")
+        .unwrap();
 
     assert_eq!(servers.arp_responder(2), server_name(1));
     servers.kill_daemon(1);
     servers.wait_converged(&[2]);
     assert!(
-        host.run("nft list tables", "")
+        host.run_command_line("nft list tables", "")
             .unwrap()
             .contains("understudy_farm_web_2dshop")
     );
-    assert!(host.run("ip -o address", "").unwrap().contains(V4));
+    assert!(
+        host.run_command_line("ip -o address", "")
+            .unwrap()
+            .contains(V4)
+    );
     assert_new_connections_served(&servers, 2, 3);
     let removed = host
-        .inside(|| vip::farm::filter::remove_stale("nft", &["web-shop"]))
+        .run_in_namespace(|| vip::farm::filter::remove_stale_tables("nft", &["web-shop"]))
         .unwrap()
         .unwrap();
     assert_eq!(removed, [""; 0]);
 
-    servers.boot(1);
+    servers.boot_server(1);
     servers.wait_converged(&[1, 2]);
     assert_new_connections_served(&servers, 1, 3);
     let removed = host
-        .inside(|| vip::farm::filter::remove_stale("nft", &["another"]))
+        .run_in_namespace(|| vip::farm::filter::remove_stale_tables("nft", &["another"]))
         .unwrap()
         .unwrap();
     assert_eq!(removed, ["understudy_farm_web_2dshop"]);
@@ -300,7 +308,7 @@ fn stopped_or_killed_daemon_leaves_no_rules() {
     servers.stop_daemon(1);
     wait_until("the other server is serving alone", || {
         servers
-            .status(2)
+            .farm_status(2)
             .servers
             .iter()
             .filter(|server| server.serving)
@@ -308,14 +316,15 @@ fn stopped_or_killed_daemon_leaves_no_rules() {
             == 1
     });
     assert_eq!(
-        host.run("nft list tables", "").unwrap(),
+        host.run_command_line("nft list tables", "").unwrap(),
         "table inet firewall\n"
     );
     assert_eq!(
-        host.run("nft list table inet firewall", "").unwrap(),
+        host.run_command_line("nft list table inet firewall", "")
+            .unwrap(),
         foreign
     );
-    let addresses = host.run("ip -o address", "").unwrap();
+    let addresses = host.run_command_line("ip -o address", "").unwrap();
     assert!(
         !addresses.contains(V4) && !addresses.contains(V6),
         "{addresses}"
@@ -326,14 +335,14 @@ fn stopped_or_killed_daemon_leaves_no_rules() {
 /// the filter permanently.
 #[test]
 fn externally_removed_rules_and_addresses_are_restored() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let servers = Servers::start(3, 1);
     let connections = LongConnections::start(&servers.lan.hosts[3], &virtual_endpoints(), 20);
     connections.wait_for_responses();
     // Compare as sets, because the kernel lists chains in creation order.
     let chains = |number: usize| {
         let output = servers.lan.hosts[number - 1]
-            .run("nft list chains", "")
+            .run_command_line("nft list chains", "")
             .unwrap();
         output
             .lines()
@@ -342,7 +351,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
     };
     let has_addresses = |number: usize| {
         let output = servers.lan.hosts[number - 1]
-            .run("ip -o address", "")
+            .run_command_line("ip -o address", "")
             .unwrap();
         output.contains(V4) && output.contains(V6)
     };
@@ -353,13 +362,13 @@ fn externally_removed_rules_and_addresses_are_restored() {
                 .iter()
                 .any(|notice| notice.contains("they were restored"))
         });
-        assert_eq!(servers.status(number).trouble, None);
+        assert_eq!(servers.farm_status(number).trouble, None);
     };
     // Test both the ARP responder and another server.
     for number in [1, 2] {
         let before = chains(number);
         servers.lan.hosts[number - 1]
-            .run("nft flush ruleset", "")
+            .run_command_line("nft flush ruleset", "")
             .unwrap();
         let flushed = std::time::Instant::now();
         wait_until("the rules are restored", || chains(number) == before);
@@ -367,7 +376,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
         wait_for_notice(number);
         for ip in [format!("{V4}/32"), format!("{V6}/128")] {
             servers.lan.hosts[number - 1]
-                .ip(&format!("address del {ip} dev eth0\n"))
+                .run_ip_commands(&format!("address del {ip} dev eth0\n"))
                 .unwrap();
             wait_until("the address is restored", || has_addresses(number));
             wait_for_notice(number);
@@ -391,14 +400,14 @@ fn externally_removed_rules_and_addresses_are_restored() {
 
 #[test]
 fn missing_nft_or_interface_fails_without_changes() {
-    let _lock = exclusive_test();
+    let _lock = acquire_test_lock();
     let lan = testbed::net::Lan::new(1).unwrap();
     let host = &lan.hosts[0];
-    let before = host.run("ip -o address", "").unwrap();
+    let before = host.run_command_line("ip -o address", "").unwrap();
     let start = |change: &(dyn Fn(&mut vip::farm::Settings) + Sync)| {
-        let mut settings = nodes::settings(2);
+        let mut settings = nodes::build_farm_settings(2);
         change(&mut settings);
-        host.inside(|| {
+        host.run_in_namespace(|| {
             vip::farm::Farm::new(settings, "n1", std::time::Duration::ZERO)
                 .err()
                 .map(|error| error.to_string())
@@ -418,6 +427,6 @@ fn missing_nft_or_interface_fails_without_changes() {
     );
     let error = start(&|settings| settings.addresses[0].interface = Some("eth9".into()));
     assert!(error.contains("interface eth9 does not exist"), "{error}");
-    assert_eq!(host.run("ip -o address", "").unwrap(), before);
-    assert_eq!(host.run("nft list tables", "").unwrap(), "");
+    assert_eq!(host.run_command_line("ip -o address", "").unwrap(), before);
+    assert_eq!(host.run_command_line("nft list tables", "").unwrap(), "");
 }

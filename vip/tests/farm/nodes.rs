@@ -55,7 +55,7 @@ pub fn server_name(number: usize) -> String {
     format!("n{number}")
 }
 
-pub fn settings(servers: usize) -> Settings {
+pub fn build_farm_settings(servers: usize) -> Settings {
     let names: Vec<String> = (1..=servers).map(server_name).collect();
     let mut farm = Settings::new(
         "web-shop",
@@ -93,7 +93,7 @@ impl Servers {
     pub fn start(servers: usize, clients: usize) -> Servers {
         let mut all = Servers {
             lan: Lan::new(servers + clients).unwrap(),
-            settings: settings(servers),
+            settings: build_farm_settings(servers),
             nodes: (0..servers).map(|_| None).collect(),
             apps: (0..servers).map(|_| None).collect(),
             peers: Arc::new(Mutex::new(vec![None; servers])),
@@ -101,17 +101,17 @@ impl Servers {
             start: Instant::now(),
         };
         // The first server to start becomes the ARP responder and keeps that role.
-        all.boot(1);
+        all.boot_server(1);
         all.wait_converged(&[1]);
         for number in 2..=servers {
-            all.boot(number);
+            all.boot_server(number);
         }
         all.wait_converged(&(1..=servers).collect::<Vec<_>>());
         all
     }
 
     /// Starts the farm and the application on server `number`.
-    pub fn boot(&mut self, number: usize) {
+    pub fn boot_server(&mut self, number: usize) {
         let index = number - 1;
         let (events, inbox) = channel();
         self.peers.lock().unwrap()[index] = Some(events.clone());
@@ -175,7 +175,7 @@ impl Servers {
     /// are still present, which is a harder case than a real reboot.
     pub fn power_on(&mut self, number: usize) {
         self.lan.set_plugged(number, true).unwrap();
-        self.boot(number);
+        self.boot_server(number);
     }
 
     pub fn kill_daemon(&mut self, number: usize) {
@@ -228,7 +228,7 @@ impl Servers {
         receiver.recv().expect("the daemon responds")
     }
 
-    pub fn status(&self, number: usize) -> FarmStatus {
+    pub fn farm_status(&self, number: usize) -> FarmStatus {
         self.with_farm(number, |farm, now| farm.status(now))
     }
 
@@ -236,7 +236,7 @@ impl Servers {
     /// `number`.
     pub fn assigned_server(&self, number: usize, client: SocketAddr, port: u16) -> String {
         let assignments = self.with_farm(number, move |farm, _| {
-            farm.assignments_for(client.ip(), Some(client.port()))
+            farm.find_client_assignments(client.ip(), Some(client.port()))
         });
         assignments
             .into_iter()
@@ -247,7 +247,7 @@ impl Servers {
 
     /// Returns the ARP responder, according to server `number`.
     pub fn arp_responder(&self, number: usize) -> String {
-        let status = self.status(number);
+        let status = self.farm_status(number);
         status
             .servers
             .into_iter()
@@ -261,7 +261,10 @@ impl Servers {
     pub fn wait_converged(&self, numbers: &[usize]) {
         let names: Vec<String> = numbers.iter().map(|number| server_name(*number)).collect();
         wait_until("the farm has converged", || {
-            let all: Vec<FarmStatus> = numbers.iter().map(|number| self.status(*number)).collect();
+            let all: Vec<FarmStatus> = numbers
+                .iter()
+                .map(|number| self.farm_status(*number))
+                .collect();
             all.iter().all(|status| {
                 let serving: Vec<_> = status
                     .servers
@@ -320,11 +323,16 @@ fn run_daemon(
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
             Ok(Event::Heartbeat(from, bytes)) => farm
-                .on_heartbeat(&from, &bytes, start.elapsed())
+                .handle_heartbeat(&from, &bytes, start.elapsed())
                 .expect("valid heartbeat"),
             Ok(Event::Run(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Stop) | Err(RecvTimeoutError::Disconnected) => {
-                broadcast_heartbeat(&farm.leave(start.elapsed()), number, peers, blocked_links);
+                broadcast_heartbeat(
+                    &farm.build_leave_heartbeat(start.elapsed()),
+                    number,
+                    peers,
+                    blocked_links,
+                );
                 return farm.stop().expect("the farm stops");
             }
             Ok(Event::Kill) => return std::mem::forget(farm),

@@ -62,7 +62,7 @@ pub struct Net {
 
 impl Net {
     pub fn new(nodes: u8) -> Net {
-        run(&[
+        run_command(&[
             "ip",
             "link",
             "add",
@@ -72,13 +72,13 @@ impl Net {
             "mcast_snooping",
             "0",
         ]);
-        run(&["ip", "link", "set", "br0", "up"]);
+        run_command(&["ip", "link", "set", "br0", "up"]);
         let client = Host::new("client", 1);
         // Disable neighbour revalidation, so that only announcements update the client's entries.
-        client.sysctl("ipv4/neigh/eth0/base_reachable_time_ms", "3600000");
-        client.sysctl("ipv6/neigh/eth0/base_reachable_time_ms", "3600000");
-        client.sysctl("ipv4/neigh/eth0/delay_first_probe_time", "3600");
-        client.sysctl("ipv6/neigh/eth0/delay_first_probe_time", "3600");
+        client.set_sysctl("ipv4/neigh/eth0/base_reachable_time_ms", "3600000");
+        client.set_sysctl("ipv6/neigh/eth0/base_reachable_time_ms", "3600000");
+        client.set_sysctl("ipv4/neigh/eth0/delay_first_probe_time", "3600");
+        client.set_sysctl("ipv6/neigh/eth0/delay_first_probe_time", "3600");
         Net {
             client,
             nodes: (1..=nodes)
@@ -99,54 +99,57 @@ impl Host {
             .unwrap()
             .add_veth(name, &host.net)
             .unwrap();
-        run(&["ip", "link", "set", name, "master", "br0", "up"]);
-        host.sysctl("ipv6/conf/all/accept_dad", "0");
-        host.sysctl("ipv6/conf/eth0/accept_dad", "0");
-        host.ip(&format!("address add 10.0.0.{number}/24 dev eth0"));
-        host.ip("link set eth0 up");
-        host.ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
+        run_command(&["ip", "link", "set", name, "master", "br0", "up"]);
+        host.set_sysctl("ipv6/conf/all/accept_dad", "0");
+        host.set_sysctl("ipv6/conf/eth0/accept_dad", "0");
+        host.run_ip(&format!("address add 10.0.0.{number}/24 dev eth0"));
+        host.run_ip("link set eth0 up");
+        host.run_ip(&format!("address add fd00::{number}/64 dev eth0 nodad"));
         // The bridge detects the carrier with a delay and drops frames until then.
         wait_until("the bridge port is forwarding", || {
-            run(&["ip", "-d", "link", "show", name]).contains("state forwarding")
+            run_command(&["ip", "-d", "link", "show", name]).contains("state forwarding")
         });
         host
     }
 
     /// Runs `work` in this host's namespace. Sockets, threads and processes that it creates belong
     /// to the host.
-    pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
-        self.net.inside(work).unwrap()
+    pub fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        self.net.run_in_namespace(work).unwrap()
     }
 
-    pub fn ip(&self, args: &str) -> String {
-        self.net.ip(args).unwrap()
+    pub fn run_ip(&self, args: &str) -> String {
+        self.net.run_ip_commands(args).unwrap()
     }
 
-    pub fn sysctl(&self, name: &str, value: &str) {
-        self.inside(|| std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap());
+    pub fn set_sysctl(&self, name: &str, value: &str) {
+        self.run_in_namespace(|| std::fs::write(format!("/proc/sys/net/{name}"), value).unwrap());
     }
 
-    pub fn snapshot(&self) -> vip::interface::Snapshot {
-        self.inside(|| {
+    pub fn read_interfaces(&self) -> vip::interface::Snapshot {
+        self.run_in_namespace(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap();
-            runtime.block_on(vip::snapshot()).unwrap()
+            runtime.block_on(vip::read_network_snapshot()).unwrap()
         })
     }
 
-    pub fn eth0(&self) -> Interface {
-        self.snapshot().interface_by_name("eth0").unwrap().clone()
+    pub fn eth0_interface(&self) -> Interface {
+        self.read_interfaces()
+            .interface_by_name("eth0")
+            .unwrap()
+            .clone()
     }
 
     pub fn mac(&self) -> MacAddr {
-        self.eth0().mac.unwrap()
+        self.eth0_interface().mac.unwrap()
     }
 
     pub fn has_address(&self, ip: &str) -> bool {
         let ip: IpAddr = ip.parse().unwrap();
-        self.snapshot()
+        self.read_interfaces()
             .addresses
             .iter()
             .any(|address| address.ip == ip)
@@ -159,8 +162,9 @@ impl Host {
     pub fn start_manager(&self) -> Node {
         let (sender, events) = channel();
         let record = self.record_path();
-        let manager =
-            self.inside(|| Manager::new(&record, move |event| drop(sender.send(event))).unwrap());
+        let manager = self.run_in_namespace(|| {
+            Manager::new(&record, move |event| drop(sender.send(event))).unwrap()
+        });
         Node {
             manager,
             events,
@@ -169,8 +173,8 @@ impl Host {
     }
 
     /// Returns the MAC address in this host's neighbour entry for `ip`, or an empty string.
-    pub fn neighbor(&self, ip: &str) -> String {
-        let text = self.ip(&format!("neighbour show {ip} dev eth0"));
+    pub fn lookup_neighbor_mac(&self, ip: &str) -> String {
+        let text = self.run_ip(&format!("neighbour show {ip} dev eth0"));
         text.split_whitespace()
             .skip_while(|word| *word != "lladdr")
             .nth(1)
@@ -182,7 +186,7 @@ impl Host {
     pub fn start_responder(&self) -> Responder {
         let stop = Arc::new(AtomicBool::new(false));
         for bind_address in ["0.0.0.0", "::"] {
-            let socket = self.inside(|| {
+            let socket = self.run_in_namespace(|| {
                 let any = SocketAddr::new(bind_address.parse().unwrap(), PORT);
                 let socket = socket2::Socket::new(
                     socket2::Domain::for_address(any),
@@ -216,8 +220,9 @@ impl Host {
     /// `since`.
     pub fn wait_reachable(&self, ip: &str, host: &str, since: Instant) -> Duration {
         let to = SocketAddr::new(ip.parse().unwrap(), PORT);
-        let socket = self
-            .inside(|| UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap());
+        let socket = self.run_in_namespace(|| {
+            UdpSocket::bind(if to.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).unwrap()
+        });
         socket
             .set_read_timeout(Some(Duration::from_millis(2)))
             .unwrap();
@@ -240,7 +245,7 @@ impl Host {
         panic!(
             "{} cannot reach {host} at {ip}: its neighbour entry is {:?}",
             self.name,
-            self.neighbor(ip)
+            self.lookup_neighbor_mac(ip)
         );
     }
 }
@@ -288,7 +293,7 @@ impl Node {
     }
 }
 
-pub fn desired_address(text: &str) -> DesiredAddress {
+pub fn parse_desired_address(text: &str) -> DesiredAddress {
     text.parse().unwrap()
 }
 
@@ -304,6 +309,6 @@ pub fn wait_until(description: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-pub fn run(command: &[&str]) -> String {
-    testbed::run(Command::new(command[0]).args(&command[1..]), "").unwrap()
+pub fn run_command(command: &[&str]) -> String {
+    testbed::run_checked(Command::new(command[0]).args(&command[1..]), "").unwrap()
 }

@@ -54,11 +54,11 @@ pub fn measure_rate(
     time: Duration,
     work: impl Fn() -> Result<()> + Sync,
 ) -> Result<f64> {
-    measure_rate_with(host, time, || Ok(()), |()| work())
+    measure_rate_with_state(host, time, || Ok(()), |()| work())
 }
 
 /// Like [`measure_rate`], with per-thread state that `init` creates.
-pub fn measure_rate_with<T>(
+pub fn measure_rate_with_state<T>(
     host: &Namespace,
     time: Duration,
     init: impl Fn() -> Result<T> + Sync,
@@ -99,7 +99,7 @@ impl Connection {
     }
 
     /// Sends one request and waits for the response.
-    pub fn request(&mut self) -> Result<()> {
+    pub fn exchange_request(&mut self) -> Result<()> {
         send_request(&mut self.0).map(drop)
     }
 }
@@ -135,7 +135,7 @@ impl LongConnections {
             );
             stats.push(own_stats.clone());
             threads.push(std::thread::spawn(move || {
-                if run_connection(&host, to, &own_stats, &stop).is_err()
+                if run_long_lived_connection(&host, to, &own_stats, &stop).is_err()
                     && let Ok(mut stats) = own_stats.lock()
                 {
                     stats.broken = true;
@@ -148,7 +148,11 @@ impl LongConnections {
             threads,
         };
         let deadline = Instant::now() + Duration::from_secs(30);
-        while long.snapshot().iter().any(|stats| stats.servers.is_empty()) {
+        while long
+            .snapshot_stats()
+            .iter()
+            .any(|stats| stats.servers.is_empty())
+        {
             anyhow::ensure!(
                 Instant::now() < deadline,
                 "not all long-lived connections received a response"
@@ -158,7 +162,7 @@ impl LongConnections {
         Ok(long)
     }
 
-    fn snapshot(&self) -> Vec<ConnectionStats> {
+    fn snapshot_stats(&self) -> Vec<ConnectionStats> {
         self.stats
             .iter()
             .filter_map(|stats| stats.lock().ok().map(|stats| stats.clone()))
@@ -167,7 +171,7 @@ impl LongConnections {
 
     /// Returns the observations of all connections, and resets their longest response times.
     pub fn take_stats(&self) -> Vec<ConnectionStats> {
-        let all = self.snapshot();
+        let all = self.snapshot_stats();
         for stats in &self.stats {
             if let Ok(mut stats) = stats.lock() {
                 stats.stall = Duration::ZERO;
@@ -185,7 +189,7 @@ impl LongConnections {
     }
 }
 
-fn run_connection(
+fn run_long_lived_connection(
     host: &Namespace,
     to: SocketAddr,
     stats: &Mutex<ConnectionStats>,

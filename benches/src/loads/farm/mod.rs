@@ -5,15 +5,15 @@ mod clients;
 mod servers;
 
 use super::Load;
-use crate::options::Column;
+use crate::options::BenchConfig;
 use crate::rig::{Needs, Rig};
-use crate::stats::{Aim, Bound, Metric, Readings, Reference};
+use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use clients::{
-    Connection, ConnectionStats, LongConnections, measure_rate, measure_rate_with,
+    Connection, ConnectionStats, LongConnections, measure_rate, measure_rate_with_state,
     request_from_port, request_once,
 };
-use servers::{PORT, Servers, VIP, name};
+use servers::{PORT, Servers, VIP, server_name};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
@@ -94,53 +94,69 @@ impl Load for FarmLoad {
         }
     }
 
-    fn aims(&self) -> &'static [Aim] {
+    fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                Aim::ours(SPREAD, Reference::Itself, Bound::AtMost(0.05)),
-                Aim::ours(PREDICTED, Reference::Itself, Bound::AtLeast(1.0)),
-                Aim::ours(
+                Target::for_default_configuration(SPREAD, Reference::Itself, Bound::AtMost(0.05)),
+                Target::for_default_configuration(
+                    PREDICTED,
+                    Reference::Itself,
+                    Bound::AtLeast(1.0),
+                ),
+                Target::for_default_configuration(
                     CONNECTIONS,
-                    Reference::To(Column::Plain),
+                    Reference::To(BenchConfig::Plain),
                     Bound::AtLeast(0.75),
                 ),
-                Aim::ours(REQUESTS, Reference::To(Column::Plain), Bound::AtLeast(0.75)),
-                Aim::ours(KILLED_RESET, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(KILLED_TAKEN, Reference::Itself, Bound::AtMost(1.2)),
-                Aim::ours(RETURNED, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(DRAINED, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(ARP_RESET, Reference::Itself, Bound::AtMost(0.0)),
-                Aim::ours(ARP_STALL, Reference::Itself, Bound::AtMost(1.2)),
+                Target::for_default_configuration(
+                    REQUESTS,
+                    Reference::To(BenchConfig::Plain),
+                    Bound::AtLeast(0.75),
+                ),
+                Target::for_default_configuration(
+                    KILLED_RESET,
+                    Reference::Itself,
+                    Bound::AtMost(0.0),
+                ),
+                Target::for_default_configuration(
+                    KILLED_TAKEN,
+                    Reference::Itself,
+                    Bound::AtMost(1.2),
+                ),
+                Target::for_default_configuration(RETURNED, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_configuration(DRAINED, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_configuration(ARP_RESET, Reference::Itself, Bound::AtMost(0.0)),
+                Target::for_default_configuration(ARP_STALL, Reference::Itself, Bound::AtMost(1.2)),
             ]
         }
     }
 
-    fn columns(&self) -> &'static [Column] {
-        &[Column::Plain, Column::Ours]
+    fn supported_configs(&self) -> &'static [BenchConfig] {
+        &[BenchConfig::Plain, BenchConfig::Ours]
     }
 
-    fn needs(&self) -> Needs {
+    fn required_resources(&self) -> Needs {
         Needs {
             no_engines: true,
             ..Needs::default()
         }
     }
 
-    fn prepare(&mut self, _: &mut Rig, _: Column) -> Result<()> {
+    fn prepare_data(&mut self, _: &mut Rig, _: BenchConfig) -> Result<()> {
         if self.servers.is_none() {
             self.servers = Some(Servers::start(SERVERS, 1)?);
         }
         Ok(())
     }
 
-    fn run(&mut self, rig: &mut Rig, column: Column) -> Result<Readings> {
+    fn run_workload(&mut self, rig: &mut Rig, column: BenchConfig) -> Result<Readings> {
         let servers = self.servers.as_mut().context("prepare was not called")?;
         let to = match column {
             // The baseline uses the own address of a server that is not the farm's ARP responder.
-            Column::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
-            _ => vip()?,
+            BenchConfig::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
+            _ => virtual_socket_address()?,
         };
-        let time = rig.size(Duration::from_secs(3), Duration::from_millis(300));
+        let time = rig.select_full_or_quick(Duration::from_secs(3), Duration::from_millis(300));
         let client = servers.lan.hosts[CLIENT].clone();
         let mut readings = Readings::new();
         readings.insert(
@@ -149,34 +165,46 @@ impl Load for FarmLoad {
         );
         readings.insert(
             REQUESTS,
-            measure_rate_with(&client, time, || Connection::new(to), Connection::request)?,
+            measure_rate_with_state(
+                &client,
+                time,
+                || Connection::new(to),
+                Connection::exchange_request,
+            )?,
         );
-        if column == Column::Ours {
-            readings.extend(measure_spread(servers, rig.size(3_000, 300))?);
-            readings.extend(measure_failures(servers)?);
+        if column == BenchConfig::Ours {
+            readings.extend(measure_connection_distribution(
+                servers,
+                rig.select_full_or_quick(3_000, 300),
+            )?);
+            readings.extend(measure_server_failures(servers)?);
         }
         Ok(readings)
     }
 
-    fn finish(&mut self) {
+    fn tear_down(&mut self) {
         self.servers = None;
     }
 }
 
-fn vip() -> Result<SocketAddr> {
+fn virtual_socket_address() -> Result<SocketAddr> {
     Ok(SocketAddr::new(VIP.parse()?, PORT))
 }
 
-fn measure_spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, f64)>> {
-    let (host, to) = (servers.lan.hosts[CLIENT].clone(), vip()?);
-    let queried: Vec<(SocketAddr, String)> =
-        host.inside(|| (0..count).map(|_| request_once(to)).collect::<Result<_>>())??;
+fn measure_connection_distribution(
+    servers: &Servers,
+    count: usize,
+) -> Result<Vec<(&'static str, f64)>> {
+    let (host, to) = (servers.lan.hosts[CLIENT].clone(), virtual_socket_address()?);
+    let responses: Vec<(SocketAddr, String)> =
+        host.run_in_namespace(|| (0..count).map(|_| request_once(to)).collect::<Result<_>>())??;
     let mut counts: BTreeMap<&str, usize> = (1..=SERVERS)
         .map(|number| (["n1", "n2", "n3"][number - 1], 0))
         .collect();
     let mut predicted = 0;
-    for (client, server) in &queried {
-        predicted += usize::from(servers.assigned_server(1, *client)?.as_ref() == Some(server));
+    for (client, server) in &responses {
+        predicted +=
+            usize::from(servers.query_assigned_server(1, *client)?.as_ref() == Some(server));
         *counts.entry(server).or_default() += 1;
     }
     let even = count as f64 / SERVERS as f64;
@@ -192,7 +220,7 @@ fn measure_spread(servers: &Servers, count: usize) -> Result<Vec<(&'static str, 
 
 /// Returns the number of connections that broke or moved, among those that were not served by
 /// `dead`.
-fn count_disrupted(stats: &[ConnectionStats], dead: &str) -> f64 {
+fn count_disrupted_connections(stats: &[ConnectionStats], dead: &str) -> f64 {
     stats
         .iter()
         .filter(|stats| stats.servers.first().is_some_and(|first| first != dead))
@@ -200,57 +228,57 @@ fn count_disrupted(stats: &[ConnectionStats], dead: &str) -> f64 {
         .count() as f64
 }
 
-fn measure_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
+fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     let client = servers.lan.hosts[CLIENT].clone();
-    let arp = arp_responder(servers, 1)?;
+    let arp = find_arp_responder(servers, 1)?;
     let other = (1..=SERVERS)
         .find(|number| *number != arp)
         .context("the farm needs three servers")?;
     let third = (1..=SERVERS)
         .rfind(|number| *number != arp && *number != other)
         .context("the farm needs three servers")?;
-    let ports = ports_of(servers, arp, &name(other))?;
-    let long = LongConnections::start(&client, vip()?, LONG_CONNECTIONS)?;
+    let ports = find_ports_assigned_to(servers, arp, &server_name(other))?;
+    let long = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
     long.take_stats();
     let start = Instant::now();
     servers.power_off(other)?;
-    let taken = time_until_response(&client, ports, start)?;
+    let taken = measure_time_until_response(&client, ports, start)?;
     servers.wait_serving(arp, SERVERS - 1)?;
-    let killed = count_disrupted(&long.take_stats(), &name(other));
-    let newer = LongConnections::start(&client, vip()?, LONG_CONNECTIONS)?;
+    let killed = count_disrupted_connections(&long.take_stats(), &server_name(other));
+    let newer = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
     rejoin_server(servers, other, arp)?;
-    settle();
-    let returned = count_disrupted(&long.take_stats(), &name(other)) - killed
-        + count_disrupted(&newer.take_stats(), "");
+    wait_for_connections_to_settle();
+    let returned = count_disrupted_connections(&long.take_stats(), &server_name(other)) - killed
+        + count_disrupted_connections(&newer.take_stats(), "");
 
     servers.with_farm(arp, {
-        let name = name(third);
-        move |farm, now| farm.drain(&name, true, now)
+        let name = server_name(third);
+        move |farm, now| farm.set_server_drained(&name, true, now)
     })??;
     servers.wait_serving(arp, SERVERS - 1)?;
-    settle();
-    let drained = count_disrupted(&newer.take_stats(), "")
-        + count_disrupted(&long.take_stats(), &name(other))
+    wait_for_connections_to_settle();
+    let drained = count_disrupted_connections(&newer.take_stats(), "")
+        + count_disrupted_connections(&long.take_stats(), &server_name(other))
         - killed;
 
     servers.power_off(arp)?;
     servers.wait_serving(other, SERVERS - 2)?;
-    settle();
+    wait_for_connections_to_settle();
     let stats = newer.take_stats();
-    let lost = name(arp);
+    let lost = server_name(arp);
     let stall = stats
         .iter()
         .filter(|stats| stats.servers.first() != Some(&lost))
         .map(|stats| stats.stall)
         .max()
         .unwrap_or_default();
-    let arp_killed = count_disrupted(&stats, &lost);
+    let arp_killed = count_disrupted_connections(&stats, &lost);
 
     servers.with_farm(other, {
-        let name = name(third);
-        move |farm, now| farm.drain(&name, false, now)
+        let name = server_name(third);
+        move |farm, now| farm.set_server_drained(&name, false, now)
     })??;
     rejoin_server(servers, arp, other)?;
     long.stop();
@@ -265,19 +293,19 @@ fn measure_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f64)>> {
     ])
 }
 
-fn rejoin_server(servers: &mut Servers, number: usize, queried: usize) -> Result<()> {
+fn rejoin_server(servers: &mut Servers, number: usize, queried_server: usize) -> Result<()> {
     servers.lan.set_plugged(number, true)?;
-    servers.boot(number)?;
-    servers.wait_serving(queried, SERVERS)
+    servers.boot_server(number)?;
+    servers.wait_serving(queried_server, SERVERS)
 }
 
 /// Waits long enough for every long-lived connection to get a response again or to break.
-fn settle() {
+fn wait_for_connections_to_settle() {
     std::thread::sleep(Duration::from_millis(1_500));
 }
 
-fn arp_responder(servers: &Servers, queried: usize) -> Result<usize> {
-    let status = servers.with_farm(queried, |farm, now| farm.status(now))?;
+fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize> {
+    let status = servers.with_farm(queried_server, |farm, now| farm.status(now))?;
     let index = status
         .servers
         .iter()
@@ -287,12 +315,16 @@ fn arp_responder(servers: &Servers, queried: usize) -> Result<usize> {
 }
 
 /// Returns the client ports that are assigned to `server`.
-fn ports_of(servers: &Servers, queried: usize, server: &str) -> Result<Vec<u16>> {
+fn find_ports_assigned_to(
+    servers: &Servers,
+    queried_server: usize,
+    server: &str,
+) -> Result<Vec<u16>> {
     let ip: IpAddr = format!("10.9.0.{}", CLIENT + 1).parse()?;
     let mut ports = Vec::new();
     for port in 10_000..11_000 {
         if servers
-            .assigned_server(queried, SocketAddr::new(ip, port))?
+            .query_assigned_server(queried_server, SocketAddr::new(ip, port))?
             .as_deref()
             == Some(server)
         {
@@ -309,7 +341,11 @@ fn ports_of(servers: &Servers, queried: usize, server: &str) -> Result<Vec<u16>>
 
 /// Tries the ports in turn, each with a short timeout. Returns the time from `start` to the first
 /// response.
-fn time_until_response(client: &Namespace, ports: Vec<u16>, start: Instant) -> Result<Duration> {
+fn measure_time_until_response(
+    client: &Namespace,
+    ports: Vec<u16>,
+    start: Instant,
+) -> Result<Duration> {
     let client = client.clone();
     let to = SocketAddrV4::new(VIP.parse()?, PORT);
     let prober = std::thread::spawn(move || {

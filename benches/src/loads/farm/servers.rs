@@ -42,12 +42,12 @@ pub struct Servers {
 }
 
 /// Returns the name of server `number`.
-pub fn name(number: usize) -> String {
+pub fn server_name(number: usize) -> String {
     format!("n{number}")
 }
 
-fn settings(servers: usize) -> Result<Settings> {
-    let names: Vec<String> = (1..=servers).map(name).collect();
+fn build_farm_settings(servers: usize) -> Result<Settings> {
+    let names: Vec<String> = (1..=servers).map(server_name).collect();
     let mut farm = Settings::new(
         "bench",
         &names.iter().map(String::as_str).collect::<Vec<_>>(),
@@ -77,18 +77,18 @@ impl Servers {
         };
         for number in 1..=servers {
             all.start_application(number)?;
-            all.boot(number)?;
+            all.boot_server(number)?;
         }
         all.wait_serving(1, servers)?;
         Ok(all)
     }
 
     fn start_application(&self, number: usize) -> Result<()> {
-        let listener =
-            self.lan.hosts[number - 1].inside(|| TcpListener::bind(("0.0.0.0", PORT)))??;
+        let listener = self.lan.hosts[number - 1]
+            .run_in_namespace(|| TcpListener::bind(("0.0.0.0", PORT)))??;
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
-                let line = format!("{}\n", name(number));
+                let line = format!("{}\n", server_name(number));
                 std::thread::spawn(move || serve_connection(stream, line.as_bytes()));
             }
         });
@@ -96,15 +96,15 @@ impl Servers {
     }
 
     /// Starts the farm on server `number`.
-    pub fn boot(&mut self, number: usize) -> Result<()> {
+    pub fn boot_server(&mut self, number: usize) -> Result<()> {
         let (events, inbox) = channel();
         self.peers
             .lock()
             .map_err(|_| anyhow::anyhow!("a daemon panicked"))?[number - 1] = Some(events.clone());
         let (peers, start) = (self.peers.clone(), self.start);
-        let settings = settings(self.nodes.len())?;
-        let daemon = self.lan.hosts[number - 1].inside(|| {
-            let farm = Farm::new(settings, &name(number), start.elapsed())?;
+        let settings = build_farm_settings(self.nodes.len())?;
+        let daemon = self.lan.hosts[number - 1].run_in_namespace(|| {
+            let farm = Farm::new(settings, &server_name(number), start.elapsed())?;
             anyhow::Ok(std::thread::spawn(move || {
                 run_daemon(farm, number, &inbox, &peers, start)
             }))
@@ -177,9 +177,13 @@ impl Servers {
     }
 
     /// Returns the server to which server `number` assigns the client's connection.
-    pub fn assigned_server(&self, number: usize, client: SocketAddr) -> Result<Option<String>> {
+    pub fn query_assigned_server(
+        &self,
+        number: usize,
+        client: SocketAddr,
+    ) -> Result<Option<String>> {
         let assignments = self.with_farm(number, move |farm, _| {
-            farm.assignments_for(client.ip(), Some(client.port()))
+            farm.find_client_assignments(client.ip(), Some(client.port()))
         })?;
         Ok(assignments
             .into_iter()
@@ -223,7 +227,7 @@ fn run_daemon(
     loop {
         match inbox.recv_timeout(Duration::from_millis(20)) {
             Ok(Event::Heartbeat(from, bytes)) => {
-                drop(farm.on_heartbeat(&name(from), &bytes, start.elapsed()))
+                drop(farm.handle_heartbeat(&server_name(from), &bytes, start.elapsed()))
             }
             Ok(Event::Run(command)) => command(&mut farm, start.elapsed()),
             Ok(Event::Kill) => return std::mem::forget(farm),

@@ -96,10 +96,15 @@ pub struct Goal {
 impl Goal {
     /// Evaluates the progress of the command. `events` are the log entries of all nodes since the
     /// command was sent, and `waited` is the time since then.
-    pub fn evaluate(&self, status: &ModuleStatus, events: &[Entry], waited: Duration) -> Progress {
+    pub fn evaluate_progress(
+        &self,
+        status: &ModuleStatus,
+        events: &[Entry],
+        waited: Duration,
+    ) -> Progress {
         let mut all = self.targets.iter().map(|name| {
             match status
-                .on_node(name)
+                .state_on_node(name)
                 .filter(|node_status| node_status.reachable)
             {
                 Some(node_status) => self.evaluate_node(node_status, status, events, waited),
@@ -168,7 +173,7 @@ impl Goal {
     /// Returns true if the node has changed state since the command was sent.
     fn has_changed_state(&self, node_status: &ModuleOnNode) -> bool {
         self.before
-            .on_node(&node_status.node)
+            .state_on_node(&node_status.node)
             .is_none_or(|before| before.since != node_status.since)
     }
 
@@ -202,7 +207,7 @@ impl Goal {
         }
         let was_primary = self
             .before
-            .on_node(&node_status.node)
+            .state_on_node(&node_status.node)
             .is_some_and(ModuleOnNode::is_primary);
         let hands_over = self.before.is_mirror()
             && self.targets.len() == 1
@@ -303,7 +308,7 @@ impl LogFollower {
             };
             let Ok(LogResponse {
                 position: after, ..
-            }) = node::call(global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
+            }) = node::call_daemon(global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
             else {
                 continue;
             };
@@ -326,7 +331,7 @@ impl LogFollower {
     }
 
     /// Waits up to `timeout` for new entries and prints them. Returns all entries received so far.
-    pub fn poll(&mut self, timeout: Duration) -> &[Entry] {
+    pub fn poll_entries(&mut self, timeout: Duration) -> &[Entry] {
         let first = self.receiver.recv_timeout(timeout).ok();
         let received: Vec<Entry> = first.into_iter().chain(self.receiver.try_iter()).collect();
         for entry in received {
@@ -360,9 +365,9 @@ fn print_entry(entry: &Entry, json: bool) {
     if json {
         let mut value = json!(entry);
         value["event"] = "step".into();
-        output::object(&value);
+        output::print_json(&value);
     } else {
-        output::line(&render::cluster::step(entry));
+        output::print_line(&render::cluster::format_progress_event(entry));
     }
 }
 
@@ -385,7 +390,7 @@ impl NodeLogPoller {
                 wait_ms: LONG_POLL_TIMEOUT.as_millis() as u64,
             };
             let Ok(LogResponse { events, .. }) =
-                node::call(&self.global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
+                node::call_daemon(&self.global, &Request::ReadLog(log), node::REQUEST_TIMEOUT)
             else {
                 std::thread::sleep(RETRY_DELAY);
                 continue;
@@ -405,7 +410,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn module(nodes: &[(&str, &str, &str, &str, &str)]) -> ModuleStatus {
+    fn build_module_status(nodes: &[(&str, &str, &str, &str, &str)]) -> ModuleStatus {
         let nodes: Vec<Value> = nodes
             .iter()
             .map(|(node, state, readiness, code, since)| {
@@ -417,7 +422,7 @@ mod tests {
             .expect("valid module status")
     }
 
-    fn goal(kind: CommandKind, targets: &[&str], before: &ModuleStatus) -> Goal {
+    fn build_goal(kind: CommandKind, targets: &[&str], before: &ModuleStatus) -> Goal {
         Goal {
             kind,
             targets: targets.iter().map(ToString::to_string).collect(),
@@ -425,7 +430,7 @@ mod tests {
         }
     }
 
-    fn event(node: &str, code: &str) -> Entry {
+    fn build_log_entry(node: &str, code: &str) -> Entry {
         serde_json::from_value(json!({ "schema": 1, "seq": 1, "time": "t", "node": node, "module": "db", "kind": "state",
                                        "reason": "given up: the other node is not ready", "reason_code": code }))
         .expect("valid log entry")
@@ -435,191 +440,228 @@ mod tests {
 
     #[test]
     fn start_completes_when_all_targets_have_started() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        let both = goal(CommandKind::Start, &["a", "b"], &before);
+        let both = build_goal(CommandKind::Start, &["a", "b"], &before);
         assert_eq!(
-            both.evaluate(&before, &[], NOW),
+            both.evaluate_progress(&before, &[], NOW),
             Progress::Pending,
             "the command has not taken effect yet"
         );
-        let in_transition = module(&[
+        let in_transition = build_module_status(&[
             ("a", "ALONE", "transient", "starting_application", "2"),
             ("b", "WAIT", "not_ready", "peer_unwilling", "2"),
         ]);
         assert_eq!(
-            both.evaluate(&in_transition, &[], NOW),
+            both.evaluate_progress(&in_transition, &[], NOW),
             Progress::Pending,
             "the other node is in transition"
         );
-        let started = module(&[
+        let started = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "3"),
             ("b", "SECOND", "transient", "joining", "3"),
         ]);
-        assert_eq!(both.evaluate(&started, &[], NOW), Progress::Completed);
+        assert_eq!(
+            both.evaluate_progress(&started, &[], NOW),
+            Progress::Completed
+        );
     }
 
     /// Regression test: on a new server that lacked the directory, `start` reported success and the
     /// cause of the failure was never shown.
     #[test]
     fn start_is_incomplete_until_secondary_replicates() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        let start = goal(CommandKind::Start, &["b"], &before);
-        let mut retrying = module(&[
+        let start = build_goal(CommandKind::Start, &["b"], &before);
+        let mut retrying = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "1"),
             ("b", "SECOND", "transient", "joining", "2"),
         ]);
         retrying.nodes[1].session = Some(false);
-        assert_eq!(start.evaluate(&retrying, &[], NOW), Progress::Pending);
+        assert_eq!(
+            start.evaluate_progress(&retrying, &[], NOW),
+            Progress::Pending
+        );
         retrying.nodes[1].trouble =
             serde_json::from_value(json!({ "of": "copy", "why": "no such directory" }))
                 .expect("valid last failure");
         assert_eq!(
-            start.evaluate(&retrying, &[], NOW),
+            start.evaluate_progress(&retrying, &[], NOW),
             Progress::Blocked("SECOND on b: r".into())
         );
         (retrying.nodes[1].session, retrying.nodes[1].trouble) = (Some(true), None);
-        assert_eq!(start.evaluate(&retrying, &[], NOW), Progress::Completed);
+        assert_eq!(
+            start.evaluate_progress(&retrying, &[], NOW),
+            Progress::Completed
+        );
     }
 
     #[test]
     fn start_reports_when_operator_is_needed() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        let first = module(&[
+        let first = build_module_status(&[
             ("a", "WAIT", "not_ready", "first_start", "2"),
             ("b", "WAIT", "not_ready", "first_start", "2"),
         ]);
         assert_eq!(
-            goal(CommandKind::Start, &["a", "b"], &before).evaluate(&first, &[], NOW),
+            build_goal(CommandKind::Start, &["a", "b"], &before).evaluate_progress(
+                &first,
+                &[],
+                NOW
+            ),
             Progress::Blocked("WAIT on a: r".into())
         );
-        let exhausted = module(&[
+        let exhausted = build_module_status(&[
             ("a", "STOP", "not_ready", "exhausted", "2"),
             ("b", "WAIT", "not_ready", "looking", "2"),
         ]);
         assert_eq!(
-            goal(CommandKind::Start, &["a"], &before).evaluate(&exhausted, &[], NOW),
+            build_goal(CommandKind::Start, &["a"], &before).evaluate_progress(&exhausted, &[], NOW),
             Progress::Failed("STOP on a: r".into())
         );
     }
 
     #[test]
     fn primary_stop_waits_for_takeover_until_timeout() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        let stop_primary = goal(CommandKind::Stop, &["a"], &before);
-        let half_done = module(&[
+        let stop_primary = build_goal(CommandKind::Stop, &["a"], &before);
+        let half_done = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "2"),
             ("b", "ALONE", "transient", "starting_application", "2"),
         ]);
         assert_eq!(
-            stop_primary.evaluate(&half_done, &[], NOW),
+            stop_primary.evaluate_progress(&half_done, &[], NOW),
             Progress::Pending
         );
         assert_eq!(
-            stop_primary.evaluate(&half_done, &[], HANDOVER_TIMEOUT),
+            stop_primary.evaluate_progress(&half_done, &[], HANDOVER_TIMEOUT),
             Progress::Completed
         );
-        let everywhere = goal(CommandKind::Stop, &["a", "b"], &before);
-        let stopped = module(&[
+        let everywhere = build_goal(CommandKind::Stop, &["a", "b"], &before);
+        let stopped = build_module_status(&[
             ("a", "STOP", "not_ready", "stopped", "2"),
             ("b", "STOP", "not_ready", "stopped", "2"),
         ]);
-        assert_eq!(everywhere.evaluate(&half_done, &[], NOW), Progress::Pending);
-        assert_eq!(everywhere.evaluate(&stopped, &[], NOW), Progress::Completed);
+        assert_eq!(
+            everywhere.evaluate_progress(&half_done, &[], NOW),
+            Progress::Pending
+        );
+        assert_eq!(
+            everywhere.evaluate_progress(&stopped, &[], NOW),
+            Progress::Completed
+        );
     }
 
     #[test]
     fn restart_completes_only_after_serving_again() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        let restart = goal(CommandKind::Restart, &["a"], &before);
-        assert_eq!(restart.evaluate(&before, &[], NOW), Progress::Pending);
-        let restarted = module(&[
+        let restart = build_goal(CommandKind::Restart, &["a"], &before);
+        assert_eq!(
+            restart.evaluate_progress(&before, &[], NOW),
+            Progress::Pending
+        );
+        let restarted = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "2"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        assert_eq!(restart.evaluate(&restarted, &[], NOW), Progress::Completed);
-        let moved = module(&[
+        assert_eq!(
+            restart.evaluate_progress(&restarted, &[], NOW),
+            Progress::Completed
+        );
+        let moved = build_module_status(&[
             ("a", "SECOND", "ready", "in_sync", "2"),
             ("b", "PRIM", "ready", "in_sync", "2"),
         ]);
         assert_eq!(
-            restart.evaluate(&moved, &[], NOW),
+            restart.evaluate_progress(&moved, &[], NOW),
             Progress::Failed("the restart failed on a, and b took over".into())
         );
     }
 
     #[test]
     fn switchover_completes_in_sync_or_is_aborted() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        let swap = goal(CommandKind::Swap, &["a"], &before);
-        assert_eq!(swap.evaluate(&before, &[], NOW), Progress::Pending);
-        let peer_is_serving = module(&[
+        let swap = build_goal(CommandKind::Swap, &["a"], &before);
+        assert_eq!(swap.evaluate_progress(&before, &[], NOW), Progress::Pending);
+        let peer_is_serving = build_module_status(&[
             ("a", "WAIT", "not_ready", "handed_over", "2"),
             ("b", "ALONE", "ready", "alone", "2"),
         ]);
-        assert_eq!(swap.evaluate(&peer_is_serving, &[], NOW), Progress::Pending);
         assert_eq!(
-            swap.evaluate(&peer_is_serving, &[], HANDOVER_TIMEOUT),
+            swap.evaluate_progress(&peer_is_serving, &[], NOW),
+            Progress::Pending
+        );
+        assert_eq!(
+            swap.evaluate_progress(&peer_is_serving, &[], HANDOVER_TIMEOUT),
             Progress::Completed,
             "the other node is serving, which is sufficient after the timeout"
         );
-        let done = module(&[
+        let done = build_module_status(&[
             ("a", "SECOND", "ready", "in_sync", "3"),
             ("b", "PRIM", "ready", "in_sync", "3"),
         ]);
-        assert_eq!(swap.evaluate(&done, &[], NOW), Progress::Completed);
-        let back = module(&[
+        assert_eq!(swap.evaluate_progress(&done, &[], NOW), Progress::Completed);
+        let back = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "3"),
             ("b", "SECOND", "ready", "in_sync", "1"),
         ]);
-        let aborted = [event("a", "swap"), event("a", "handover_given_up")];
+        let aborted = [
+            build_log_entry("a", "swap"),
+            build_log_entry("a", "handover_given_up"),
+        ];
         assert_eq!(
-            swap.evaluate(&back, &aborted, NOW),
+            swap.evaluate_progress(&back, &aborted, NOW),
             Progress::Failed("given up: the other node is not ready".into())
         );
     }
 
     #[test]
     fn promotion_refused_by_quorum_is_blocked() {
-        let before = module(&[
+        let before = build_module_status(&[
             ("a", "WAIT", "not_ready", "outdated", "1"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        let promote = goal(CommandKind::Promote, &["a"], &before);
-        let requesting = module(&[
+        let promote = build_goal(CommandKind::Promote, &["a"], &before);
+        let requesting = build_module_status(&[
             ("a", "WAIT", "transient", "asking", "2"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        assert_eq!(promote.evaluate(&requesting, &[], NOW), Progress::Pending);
-        let refused = module(&[
+        assert_eq!(
+            promote.evaluate_progress(&requesting, &[], NOW),
+            Progress::Pending
+        );
+        let refused = build_module_status(&[
             ("a", "WAIT", "not_ready", "refused", "3"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
         assert_eq!(
-            promote.evaluate(&refused, &[], NOW),
+            promote.evaluate_progress(&refused, &[], NOW),
             Progress::Blocked("WAIT on a: r".into())
         );
-        let serves = module(&[
+        let serves = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "4"),
             ("b", "STOP", "not_ready", "stopped", "1"),
         ]);
-        assert_eq!(promote.evaluate(&serves, &[], NOW), Progress::Completed);
+        assert_eq!(
+            promote.evaluate_progress(&serves, &[], NOW),
+            Progress::Completed
+        );
     }
 }

@@ -11,7 +11,7 @@ use cluster::api::{
     self, CommandResponse, EngineRequest, EngineResponse, FirstStartReport, NodeDataSummary,
     NodeFailure, Request,
 };
-use cluster::health::snapshot::promotion_note;
+use cluster::health::snapshot::build_promotion_warning;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use goal::{CommandKind, Goal, LogFollower, Progress};
@@ -22,12 +22,13 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command must remain blocked before it is reported as unable to proceed.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(4);
-/// Introduces the data loss of a promotion that has succeeded.
+/// The label printed before the description of the data loss, after a promotion that has succeeded.
 const LOSS_ACCEPTED: &str = "accepted as lost";
-/// Introduces the data loss of a promotion whose result is not known.
+/// The label printed before the description of the data loss, while the result of the promotion is
+/// not known.
 const LOSS_PENDING: &str = "lost if the promotion succeeds";
 
-pub fn start(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+pub fn start_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     Invocation::new(
         CommandKind::Start,
         &args.module,
@@ -37,7 +38,7 @@ pub fn start(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn stop(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+pub fn stop_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     Invocation::new(
         CommandKind::Stop,
         &args.module,
@@ -47,7 +48,7 @@ pub fn stop(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn restart(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
+pub fn restart_module(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     Invocation::new(
         CommandKind::Restart,
         &args.module,
@@ -57,11 +58,11 @@ pub fn restart(args: &ModuleNodeArgs, global: &Global) -> EngineResult {
     .execute(global)
 }
 
-pub fn swap(args: &ModuleArgs, global: &Global) -> EngineResult {
+pub fn switch_over_module(args: &ModuleArgs, global: &Global) -> EngineResult {
     Invocation::new(CommandKind::Swap, &args.module, None, &args.pace).execute(global)
 }
 
-pub fn promote(args: &PromoteArgs, global: &Global) -> EngineResult {
+pub fn promote_node(args: &PromoteArgs, global: &Global) -> EngineResult {
     if args.replace.is_some() && args.accept != Some(Accept::First) {
         let (reason, hint) = (
             "--replace applies only to the first start",
@@ -117,7 +118,7 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn send(&self, global: &Global) -> Result<CommandResponse, Failure> {
+    fn send_to_daemon(&self, global: &Global) -> Result<CommandResponse, Failure> {
         let command = api::ModuleCommand {
             module: self.module.to_owned(),
             node: self.node.map(str::to_owned),
@@ -126,7 +127,7 @@ impl<'a> Invocation<'a> {
             dry_run: self.wait_options.dry_run,
             on: None,
         };
-        node::call(
+        node::call_daemon(
             global,
             &self.kind.to_request(command),
             node::REQUEST_TIMEOUT,
@@ -134,19 +135,19 @@ impl<'a> Invocation<'a> {
     }
 
     fn execute(&self, global: &Global) -> EngineResult {
-        let before = node::module(global, self.module)?;
+        let before = node::fetch_module_status(global, self.module)?;
         let mut loss = None;
         match self.accept {
             // If replicas already exist, the daemon rejects `--accept first`.
-            Some(Accept::First) if before.is_new() => {
+            Some(Accept::First) if before.is_mirror_without_replica() => {
                 print_first_start_report(&before, self.node, self.replace, global)?
             }
-            Some(accept) => loss = Some(self.describe_loss(accept, &before, global)),
+            Some(accept) => loss = Some(self.describe_promotion_data_loss(accept, &before, global)),
             None => {}
         }
         if self.wait_options.dry_run {
-            let response = self.send(global)?;
-            self.report_loss(loss.as_deref(), LOSS_PENDING, global);
+            let response = self.send_to_daemon(global)?;
+            self.print_data_loss(loss.as_deref(), LOSS_PENDING, global);
             print_dry_run(self.module, self.kind.verb(), &response, global);
             return Ok(());
         }
@@ -162,7 +163,7 @@ impl<'a> Invocation<'a> {
         } else {
             Some(LogFollower::start(self.module, &names, global))
         };
-        let response = self.send(global)?;
+        let response = self.send_to_daemon(global)?;
         let goal = Goal {
             kind: self.kind,
             targets: accepting_nodes(&response),
@@ -176,23 +177,28 @@ impl<'a> Invocation<'a> {
                     .inspect_err(|failure| {
                         // The promotion continues after a timeout.
                         if failure.kind == FailureKind::TimedOut {
-                            self.report_loss(loss, LOSS_PENDING, global);
+                            self.print_data_loss(loss, LOSS_PENDING, global);
                         }
                     })?;
-                self.report_loss(loss, LOSS_ACCEPTED, global);
+                self.print_data_loss(loss, LOSS_ACCEPTED, global);
                 self.print_completed(&status, started, global);
             }
             None => {
-                self.report_loss(loss, LOSS_PENDING, global);
+                self.print_data_loss(loss, LOSS_PENDING, global);
                 self.print_requested(&response, global);
             }
         }
-        check_all_accepted(self.module, &response)
+        check_all_nodes_accepted(self.module, &response)
     }
 
     /// Describes the data that the promotion gives up. Must be called before the promotion, which
     /// discards the pre-resync snapshot.
-    fn describe_loss(&self, accept: Accept, before: &ModuleStatus, global: &Global) -> String {
+    fn describe_promotion_data_loss(
+        &self,
+        accept: Accept,
+        before: &ModuleStatus,
+        global: &Global,
+    ) -> String {
         let target = self.node.unwrap_or(&before.node);
         let request = Request::Engine(EngineRequest {
             module: self.module.to_owned(),
@@ -201,33 +207,36 @@ impl<'a> Invocation<'a> {
             request: engine::Request::ListConflictCopies {},
         });
         // If the target is unreachable, the promotion itself reports that.
-        let copies =
-            node::call::<EngineResponse<ConflictCopies>>(global, &request, node::REQUEST_TIMEOUT)
-                .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
+        let copies = node::call_daemon::<EngineResponse<ConflictCopies>>(
+            global,
+            &request,
+            node::REQUEST_TIMEOUT,
+        )
+        .map_or_else(|_| ConflictCopies::default(), |response| response.answer);
         let text = describe_data_loss(accept, before, target, copies.last_sync.as_deref());
-        match promotion_note(self.module, &copies) {
+        match build_promotion_warning(self.module, &copies) {
             Some(note) => format!("{text}; {note}"),
             None => text,
         }
     }
 
-    fn report_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
+    fn print_data_loss(&self, loss: Option<&str>, label: &str, global: &Global) {
         let (Some(accept), Some(loss)) = (self.accept, loss) else {
             return;
         };
         let text = format!("{label}: {loss}");
         if global.json {
-            output::object(
+            output::print_json(
                 &json!({ "event": "loss", "accept": cluster::failover::Accept::from(accept), "text": text }),
             );
         } else {
-            output::line(&output::one_line(&text));
+            output::print_line(&output::to_single_line(&text));
         }
     }
 
     fn print_requested(&self, response: &CommandResponse, global: &Global) {
         let nodes = accepting_nodes(response);
-        output::line(&if global.json {
+        output::print_line(&if global.json {
             json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.verb(), "nodes": nodes })
                 .to_string()
         } else {
@@ -252,17 +261,20 @@ impl<'a> Invocation<'a> {
         loop {
             // The daemon may be restarting. The command continues regardless, so a failed poll is
             // ignored.
-            if let Ok(module) = node::module(global, self.module) {
+            if let Ok(module) = node::fetch_module_status(global, self.module) {
                 status = module;
             }
-            let progress =
-                goal.evaluate(&status, log_follower.poll(POLL_INTERVAL), started.elapsed());
+            let progress = goal.evaluate_progress(
+                &status,
+                log_follower.poll_entries(POLL_INTERVAL),
+                started.elapsed(),
+            );
             if !matches!(progress, Progress::Blocked(_)) {
                 blocked_since = None;
             }
             match progress {
                 Progress::Completed => {
-                    log_follower.poll(Duration::from_millis(1));
+                    log_follower.poll_entries(Duration::from_millis(1));
                     return Ok(status);
                 }
                 Progress::Failed(reason) => {
@@ -363,14 +375,14 @@ impl<'a> Invocation<'a> {
                 })
                 .collect();
             let verb = self.kind.verb();
-            output::line(
+            output::print_line(
                 &json!({ "schema": output::SCHEMA, "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds })
                     .to_string(),
             );
         } else {
-            output::line(&format!(
+            output::print_line(&format!(
                 "{} ({seconds:.1} s)",
-                render::cluster::summary(status)
+                render::cluster::format_module_summary(status)
             ));
         }
     }
@@ -387,7 +399,7 @@ fn accepting_nodes(response: &CommandResponse) -> Vec<String> {
 
 /// Returns an error if one node did not accept the command. The command remains in effect on the
 /// nodes that did.
-pub fn check_all_accepted(module: &str, response: &CommandResponse) -> EngineResult {
+pub fn check_all_nodes_accepted(module: &str, response: &CommandResponse) -> EngineResult {
     let Some(NodeFailure { node, error, verb }) = &response.failed else {
         return Ok(());
     };
@@ -407,31 +419,31 @@ pub fn check_all_accepted(module: &str, response: &CommandResponse) -> EngineRes
 /// Prints the effects that a command would have (`--dry-run`).
 pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, global: &Global) {
     if global.json {
-        output::object(&json!({
+        output::print_json(&json!({
             "event": "dry_run", "module": module, "verb": verb, "nodes": response.nodes, "failed": response.failed,
             "chain": response.chain, "last_time": response.last_time,
         }));
         return;
     }
     for entry in &response.nodes {
-        output::line(&output::one_line(&format!(
+        output::print_line(&output::to_single_line(&format!(
             "{module} on {}: expected result: {}",
             entry.node, entry.effect
         )));
     }
     if let Some(failure) = &response.failed {
-        output::line(&output::one_line(&format!(
+        output::print_line(&output::to_single_line(&format!(
             "{module} on {}: would fail: {}",
             failure.node, failure.error
         )));
     }
-    let log_follower = response
+    let numbered_steps = response
         .chain
         .iter()
         .zip(1..)
         .map(|(step, number)| format!("{number}. {step}"));
-    for line in log_follower.chain(response.last_time.clone()) {
-        output::line(&output::one_line(&line));
+    for line in numbered_steps.chain(response.last_time.clone()) {
+        output::print_line(&output::to_single_line(&line));
     }
 }
 
@@ -451,27 +463,27 @@ fn print_first_start_report(
         module: module.name.clone(),
         node: target.map(str::to_owned),
     };
-    let report: FirstStartReport = node::call(global, &request, node::REQUEST_TIMEOUT)?;
+    let report: FirstStartReport = node::call_daemon(global, &request, node::REQUEST_TIMEOUT)?;
     let loss = describe_data_loss(Accept::First, module, &report.target, None);
     if global.json {
         let mut event = json!(report);
         event["event"] = json!("loss");
         event["accept"] = json!("first");
         event["text"] = json!(loss);
-        output::object(&event);
+        output::print_json(&event);
         return Ok(());
     }
     for entry in &report.sides {
         let files = entry
             .has
             .iter()
-            .flat_map(|data| render::newest_files(&data.newest_files));
+            .flat_map(|data| render::render_newest_files(&data.newest_files));
         std::iter::once(format_node_data(entry))
             .chain(files)
-            .for_each(|line| output::line(&output::one_line(&line)));
+            .for_each(|line| output::print_line(&output::to_single_line(&line)));
     }
     if report.doubt.is_none() || replace.is_some() {
-        output::line(&output::one_line(&loss));
+        output::print_line(&output::to_single_line(&loss));
     }
     Ok(())
 }
@@ -519,7 +531,7 @@ fn describe_data_loss(
     target: &str,
     last_sync: Option<&str>,
 ) -> String {
-    let target_status = module.on_node(target);
+    let target_status = module.state_on_node(target);
     let other = module
         .other_node(target)
         .map_or("the other node", |node_status| node_status.node.as_str());
@@ -544,9 +556,10 @@ fn describe_data_loss(
             if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
         {
             format!(
-                "the latest changes on {other}, even flushed ones: up to {} s and {} per directory \
-                 if it has failed, or everything since the disconnection if it is still running; \
-                 when {other} returns, it saves them as a conflict copy (`understudy kept`)",
+                "the latest changes on {other}, even flushed ones: up to {} s and {} per \
+                 directory if it has failed, or everything since the disconnection if it is \
+                 still running; when {other} returns, it saves them as a conflict copy \
+                 (`understudy kept`)",
                 fsrepl::limits::WRITE_BEHIND_AGE.as_secs(),
                 crate::render::format_bytes(fsrepl::limits::WRITE_BEHIND_BYTES)
             )
@@ -562,8 +575,8 @@ fn describe_data_loss(
              saves its data as a conflict copy and is resynchronised from {target}"
         ),
         Accept::Split => format!(
-            "everything that {other} wrote during the split brain; {other} saves it as a conflict \
-             copy (`understudy kept`) and is resynchronised from {target}"
+            "everything that {other} wrote during the split brain; {other} saves it as a \
+             conflict copy (`understudy kept`) and is resynchronised from {target}"
         ),
     }
 }

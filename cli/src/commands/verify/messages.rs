@@ -20,7 +20,7 @@ pub struct Subject {
 
 impl Subject {
     /// Returns the name of the node that has the role `side`.
-    pub fn node(&self, side: Side) -> Option<&str> {
+    pub fn node_name(&self, side: Side) -> Option<&str> {
         let [primary, secondary] = self.nodes.as_ref()?;
         Some(match side {
             Side::Primary => primary,
@@ -29,21 +29,21 @@ impl Subject {
     }
 
     /// Returns the value of `--source` that selects `side`.
-    pub fn source(&self, side: Side) -> String {
-        self.node(side)
+    pub fn source_argument(&self, side: Side) -> String {
+        self.node_name(side)
             .map_or_else(|| side.to_string(), str::to_owned)
     }
 
     /// Returns "node1 (the primary)" or, without a cluster, "the primary".
-    fn describe(&self, side: Side) -> String {
-        match self.node(side) {
+    fn describe_side(&self, side: Side) -> String {
+        match self.node_name(side) {
             Some(node) => format!("{node} (the {side})"),
             None => format!("the {side}"),
         }
     }
 
     /// Returns a `verify` command line with these options.
-    fn command(&self, options: &str) -> String {
+    fn format_verify_command(&self, options: &str) -> String {
         let name = &self.name;
         match &self.directory {
             Some(dir) => format!("understudy verify {name} --directory {dir} {options}"),
@@ -53,7 +53,7 @@ impl Subject {
 }
 
 /// Describes a repair before it starts.
-pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
+pub fn describe_repair_plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
     let (target, swap) = match source {
         Side::Primary => (Side::Secondary, ""),
         Side::Secondary => (
@@ -61,7 +61,7 @@ pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
             "If anything differs, the roles are swapped first, which restarts the application.\n",
         ),
     };
-    let (source, target) = (subject.describe(source), subject.describe(target));
+    let (source, target) = (subject.describe_side(source), subject.describe_side(target));
     let fate = if args.no_preserve {
         "overwritten without a conflict copy"
     } else {
@@ -81,15 +81,20 @@ pub fn plan(subject: &Subject, source: Side, args: &VerifyArgs) -> String {
 }
 
 /// Explains how to proceed after differences were found.
-pub fn guidance(subject: &Subject, status: &VerifyStatus) -> String {
-    let repair = |side| subject.command(&format!("--repair --source {}", subject.source(side)));
+pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
+    let repair = |side| {
+        subject.format_verify_command(&format!(
+            "--repair --source {}",
+            subject.source_argument(side)
+        ))
+    };
     let effect = if subject.is_module {
         "swaps the roles"
     } else {
         "prints the steps"
     };
     let inspect = if status.conflict_copies.is_empty() {
-        let command = subject.command("--preserve");
+        let command = subject.format_verify_command("--preserve");
         format!(
             "read the listed files in the replicated directory on each node,\n\
              or save them as conflict copies:\n    {command}"
@@ -112,19 +117,19 @@ pub fn guidance(subject: &Subject, status: &VerifyStatus) -> String {
 }
 
 /// Returns the steps that repair a stand-alone pair from its secondary.
-pub fn manual_swap(subject: &Subject) -> String {
+pub fn describe_manual_swap(subject: &Subject) -> String {
     format!(
         "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
          `understudy receive`; (3) start `understudy receive` on the former primary and \
          `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` \
          there",
-        subject.command("--preserve"),
-        subject.command("--repair"),
+        subject.format_verify_command("--preserve"),
+        subject.format_verify_command("--repair"),
     )
 }
 
 /// Lists the conflict copies that were created, one per line.
-pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
+pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
     let mut text = String::new();
     for saved in &status.conflict_copies {
         let node = saved.node.clone();
@@ -142,7 +147,7 @@ pub fn conflict_copies(subject: &Subject, status: &VerifyStatus) -> String {
 }
 
 /// Returns the error for a verify that was stopped or has failed.
-pub fn incomplete(operation: String, status: &VerifyStatus) -> Failure {
+pub fn build_incomplete_error(operation: String, status: &VerifyStatus) -> Failure {
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
@@ -164,22 +169,25 @@ pub fn incomplete(operation: String, status: &VerifyStatus) -> Failure {
 }
 
 /// Returns the result of the command.
-pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> EngineResult {
+pub fn evaluate_outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> EngineResult {
     let (name, count) = (&subject.name, status.difference_count);
     if status.phase != VerifyPhase::Done {
         let action = if status.repair { "repair" } else { "verify" };
-        return Err(incomplete(format!("failed to {action} {name}"), status));
+        return Err(build_incomplete_error(
+            format!("failed to {action} {name}"),
+            status,
+        ));
     }
     if count == 0 {
         return Ok(());
     }
     let source = subject
-        .node(source)
+        .node_name(source)
         .map_or_else(|| format!("the {source}"), str::to_owned);
     let inspect = if status.conflict_copies.is_empty() {
         format!(
             "the files on both nodes (`{}` saves both versions)",
-            subject.command("--preserve")
+            subject.format_verify_command("--preserve")
         )
     } else {
         format!("the conflict copies (`understudy kept {name}` lists them)")
@@ -190,10 +198,11 @@ pub fn outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> Engine
                 "{count} differences were found, and verify cannot determine which copy is correct"
             ),
             format!(
-                "inspect {inspect}, then run `{}`, where NODE is the one with the correct data ({} or {})",
-                subject.command("--repair --source NODE"),
-                subject.source(Side::Primary),
-                subject.source(Side::Secondary)
+                "inspect {inspect}, then run `{}`, where NODE is the one with the correct data \
+                 ({} or {})",
+                subject.format_verify_command("--repair --source NODE"),
+                subject.source_argument(Side::Primary),
+                subject.source_argument(Side::Secondary)
             ),
         ),
         Some(0) if status.conflict_copies.is_empty() => (

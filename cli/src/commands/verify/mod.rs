@@ -5,7 +5,7 @@
 
 mod messages;
 
-use super::declines::Declines;
+use super::declines::ResyncDeclineTracker;
 use crate::args::{Global, ResyncArgs, VerifyArgs};
 use crate::engine::Request;
 use crate::engine::api::{
@@ -37,18 +37,18 @@ const SWAP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns the exit code, which is non-zero after a successful repair, because the copies differed.
 pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
-    let replica = Replica::find(&args.name, args.directory.as_deref(), global)?;
+    let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
     if args.stop {
         let VerifyStopped { stopped, .. } =
             replica.send_request(Request::VerifyStop {}, REQUEST_TIMEOUT, global)?;
         if global.json {
-            output::object(&json!({ "name": name, "stopped": stopped }));
+            output::print_json(&json!({ "name": name, "stopped": stopped }));
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let subject = describe(name, args.directory.as_deref(), global)?;
-    let source = choose_source(args, &subject)?;
+    let subject = look_up_subject(name, args.directory.as_deref(), global)?;
+    let source = resolve_repair_source(args, &subject)?;
     let command = Verification {
         args,
         global,
@@ -63,26 +63,27 @@ pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
 
 /// Starts `resync --full` and, unless `--no-wait` is given, waits for it. Returns the conflict
 /// copies that it created. An interruption or a timeout does not stop the resync.
-pub fn full_resync(
+pub fn run_full_resync(
     replica: &Replica,
     args: &ResyncArgs,
     global: &Global,
 ) -> Result<Vec<ConflictCopy>, Failure> {
-    let subject = describe(replica.name(), args.directory.as_deref(), global)?;
+    let subject = look_up_subject(replica.name(), args.directory.as_deref(), global)?;
     let primary = Primary::new(replica, &subject, Side::Primary, global);
     let mut request = VerifyRequest::full_resync();
     if args.no_preserve {
         request.preserve = Preserve::Nothing;
     }
-    primary.request::<VerifyStatus>(Request::Verify(request))?;
+    primary.send_request::<VerifyStatus>(Request::Verify(request))?;
     if args.no_wait {
         return Ok(Vec::new());
     }
     let started = Instant::now();
     let operation = format!("the full resync of {} did not complete", subject.name);
-    let mut declines = Declines::default();
-    let mut status = primary.wait(|| {
-        declines.check(&subject.name, &primary.request(Request::Status {})?)?;
+    let mut declines = ResyncDeclineTracker::default();
+    let mut status = primary.wait_for_verify(|| {
+        declines
+            .check_resync_not_blocked(&subject.name, &primary.send_request(Request::Status {})?)?;
         if started.elapsed() <= args.timeout {
             return Ok(());
         }
@@ -92,19 +93,23 @@ pub fn full_resync(
         );
         Err(Failure::new(FailureKind::TimedOut, &operation, cause, hint))
     })?;
-    name_nodes(&mut status, &subject, Side::Primary);
+    fill_conflict_copy_nodes(&mut status, &subject, Side::Primary);
     if !global.json {
-        output::text(&messages::conflict_copies(&subject, &status));
+        output::print_text(&messages::format_conflict_copies(&subject, &status));
     }
     match status.phase {
         VerifyPhase::Done => Ok(status.conflict_copies),
-        _ => Err(messages::incomplete(operation, &status)),
+        _ => Err(messages::build_incomplete_error(operation, &status)),
     }
 }
 
 /// Looks up the current roles. A replica without a cluster has no node names.
-fn describe(name: &str, directory: Option<&str>, global: &Global) -> Result<Subject, Failure> {
-    let cluster = match node::status(global, Some(name)) {
+fn look_up_subject(
+    name: &str,
+    directory: Option<&str>,
+    global: &Global,
+) -> Result<Subject, Failure> {
+    let cluster = match node::fetch_cluster_status(global, Some(name)) {
         Ok(cluster) => Some(cluster),
         Err(err) if node::is_daemon_down(&err) => None,
         Err(err) => return Err(err),
@@ -123,7 +128,7 @@ fn describe(name: &str, directory: Option<&str>, global: &Global) -> Result<Subj
 }
 
 /// Resolves `--source` to the current role of that node.
-fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> {
+fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> {
     let Some(source) = args.source.as_deref() else {
         return Ok(Side::Primary);
     };
@@ -133,7 +138,8 @@ fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> 
         let hint = "start it, and wait until both nodes are in sync";
         return fail(FailureKind::Refused, "the module has no primary", hint);
     }
-    let [primary, secondary] = [Side::Primary, Side::Secondary].map(|side| subject.source(side));
+    let [primary, secondary] =
+        [Side::Primary, Side::Secondary].map(|side| subject.source_argument(side));
     if source == primary {
         Ok(Side::Primary)
     } else if source != secondary {
@@ -141,7 +147,11 @@ fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> 
         fail(FailureKind::Usage, "that is not one of its nodes", &hint)
     } else if !subject.is_module {
         let cause = "the source must be the primary, and there is no cluster to swap the roles";
-        fail(FailureKind::Refused, cause, &messages::manual_swap(subject))
+        fail(
+            FailureKind::Refused,
+            cause,
+            &messages::describe_manual_swap(subject),
+        )
     } else if args.no_wait {
         let cause = "this command has to wait for the swap before it can repair";
         fail(FailureKind::Usage, cause, "leave out --no-wait")
@@ -152,14 +162,14 @@ fn choose_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, Failure> 
 
 /// Fills in the node of each conflict copy. `ran_on` is the role that the node which ran the verify
 /// had when `subject` was looked up.
-fn name_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
+fn fill_conflict_copy_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
     for copy in &mut status.conflict_copies {
         let side = if copy.side == ran_on {
             Side::Primary
         } else {
             Side::Secondary
         };
-        copy.node = subject.node(side).map(str::to_owned);
+        copy.node = subject.node_name(side).map(str::to_owned);
     }
 }
 
@@ -171,7 +181,7 @@ struct Primary<'a> {
     replica: &'a Replica,
     subject: &'a Subject,
     node: Option<&'a str>,
-    /// The engine's control socket can be used directly.
+    /// True if the engine's control socket can be used directly.
     is_local: bool,
     global: &'a Global,
 }
@@ -182,13 +192,13 @@ impl<'a> Primary<'a> {
         Primary {
             replica,
             subject,
-            node: subject.node(side),
+            node: subject.node_name(side),
             is_local: side == Side::Primary && matches!(replica, Replica::Local(_)),
             global,
         }
     }
 
-    fn request<A: DeserializeOwned>(&self, request: Request) -> Result<A, Failure> {
+    fn send_request<A: DeserializeOwned>(&self, request: Request) -> Result<A, Failure> {
         if self.is_local {
             return self
                 .replica
@@ -200,15 +210,18 @@ impl<'a> Primary<'a> {
             directory: self.subject.directory.clone(),
             request,
         });
-        node::call(self.global, &request, REQUEST_TIMEOUT)
+        node::call_daemon(self.global, &request, REQUEST_TIMEOUT)
             .map(|response: EngineResponse<A>| response.answer)
     }
 
     /// Shows the progress of the running verify until it completes or `on_poll` fails.
-    fn wait(&self, mut on_poll: impl FnMut() -> EngineResult) -> Result<VerifyStatus, Failure> {
-        let bar = std::io::stderr().is_terminal().then(progress_bar);
+    fn wait_for_verify(
+        &self,
+        mut on_poll: impl FnMut() -> EngineResult,
+    ) -> Result<VerifyStatus, Failure> {
+        let bar = std::io::stderr().is_terminal().then(new_progress_bar);
         loop {
-            let status: VerifyStatus = self.request(Request::VerifyPoll {})?;
+            let status: VerifyStatus = self.send_request(Request::VerifyPoll {})?;
             if !status.running {
                 bar.inspect(ProgressBar::finish_and_clear);
                 return Ok(status);
@@ -216,7 +229,7 @@ impl<'a> Primary<'a> {
             if let Some(bar) = &bar {
                 bar.set_length(status.objects_total);
                 bar.set_position(status.objects_done);
-                bar.set_message(render::verify_progress(&status));
+                bar.set_message(render::format_verify_progress(&status));
             }
             on_poll()?;
             std::thread::sleep(POLL_INTERVAL);
@@ -224,7 +237,7 @@ impl<'a> Primary<'a> {
     }
 }
 
-fn progress_bar() -> ProgressBar {
+fn new_progress_bar() -> ProgressBar {
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} objects  {msg}")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
     ProgressBar::new(0).with_style(style)
@@ -246,7 +259,8 @@ impl Verification<'_> {
     fn execute(&self) -> Result<ExitCode, Failure> {
         let args = self.args;
         for signal in [SIGINT, SIGTERM] {
-            // Without the handler, an interruption leaves the verify running, as status shows.
+            // If the handler cannot be installed, an interruption leaves the verification running,
+            // as `status` shows.
             let _ = signal_hook::flag::register(signal, self.interrupted.clone());
         }
         let needs_swap = self.source == Side::Secondary;
@@ -255,37 +269,41 @@ impl Verification<'_> {
             self.request_swap(true)?;
         }
         if args.repair {
-            self.print(&messages::plan(&self.subject, self.source, args));
+            self.print_text(&messages::describe_repair_plan(
+                &self.subject,
+                self.source,
+                args,
+            ));
         }
-        let mut status = self.verify(Side::Primary, self.first_request())?;
+        let mut status = self.run_verify_on(Side::Primary, self.build_first_request())?;
         if args.no_wait {
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
         }
-        self.print(&render::verify_report(&status));
-        self.print(&messages::conflict_copies(&self.subject, &status));
+        self.print_text(&render::render_verify_report(&status));
+        self.print_text(&messages::format_conflict_copies(&self.subject, &status));
         let has_differences = status.phase == VerifyPhase::Done && status.difference_count > 0;
         if has_differences && !args.repair {
-            self.print(&messages::guidance(&self.subject, &status));
+            self.print_text(&messages::describe_next_steps(&self.subject, &status));
         }
         if has_differences && needs_swap && !args.dry_run {
-            self.swap()?;
-            let repaired = self.verify(Side::Secondary, self.repair_request())?;
-            self.print(&messages::conflict_copies(&self.subject, &repaired));
-            status = merge(status, repaired);
+            self.swap_and_wait_for_sync()?;
+            let repaired = self.run_verify_on(Side::Secondary, self.build_repair_request())?;
+            self.print_text(&messages::format_conflict_copies(&self.subject, &repaired));
+            status = merge_statuses(status, repaired);
         }
         self.print_json(&status);
-        match messages::outcome(&self.subject, self.source, &status) {
+        match messages::evaluate_outcome(&self.subject, self.source, &status) {
             Ok(()) => Ok(ExitCode::SUCCESS),
             Err(found) if found.kind == FailureKind::Differs && status.left_count == Some(0) => {
-                self.print(&format!("{}\nNext, {}.\n", found.reason, found.hint));
+                self.print_text(&format!("{}\nNext, {}.\n", found.reason, found.hint));
                 Ok(ExitCode::from(found.kind.exit_code()))
             }
             Err(failure) => Err(failure),
         }
     }
 
-    fn repair_request(&self) -> VerifyRequest {
+    fn build_repair_request(&self) -> VerifyRequest {
         VerifyRequest {
             repair: true,
             direct: self.args.direct,
@@ -300,7 +318,7 @@ impl Verification<'_> {
     }
 
     /// Returns the request for the node that is the primary when the command starts.
-    fn first_request(&self) -> VerifyRequest {
+    fn build_first_request(&self) -> VerifyRequest {
         let args = self.args;
         let preserve = if args.dry_run || args.no_preserve {
             Preserve::Nothing
@@ -316,22 +334,22 @@ impl Verification<'_> {
         VerifyRequest {
             repair: args.repair && !args.dry_run && self.source == Side::Primary,
             preserve,
-            ..self.repair_request()
+            ..self.build_repair_request()
         }
     }
 
     /// Runs a verify on the node that had the role `on` when the command started.
-    fn verify(&self, on: Side, request: VerifyRequest) -> Result<VerifyStatus, Failure> {
+    fn run_verify_on(&self, on: Side, request: VerifyRequest) -> Result<VerifyStatus, Failure> {
         let primary = Primary::new(self.replica, &self.subject, on, self.global);
-        let started = primary.request(Request::Verify(request))?;
+        let started = primary.send_request(Request::Verify(request))?;
         if self.args.no_wait {
             return Ok(started);
         }
         let mut is_stopping = false;
-        let mut status = primary.wait(|| {
+        let mut status = primary.wait_for_verify(|| {
             if !is_stopping && (self.interrupted.load(SeqCst) || self.is_overdue()) {
                 is_stopping = true;
-                primary.request::<VerifyStopped>(Request::VerifyStop {})?;
+                primary.send_request::<VerifyStopped>(Request::VerifyStop {})?;
             }
             Ok(())
         })?;
@@ -344,7 +362,7 @@ impl Verification<'_> {
                 "use a longer --timeout",
             ));
         }
-        name_nodes(&mut status, &self.subject, on);
+        fill_conflict_copy_nodes(&mut status, &self.subject, on);
         Ok(status)
     }
 
@@ -356,16 +374,19 @@ impl Verification<'_> {
     fn request_swap(&self, dry_run: bool) -> EngineResult {
         let request = api::Request::Swap(api::ModuleCommand {
             module: self.subject.name.clone(),
-            node: self.subject.node(Side::Primary).map(str::to_owned),
+            node: self.subject.node_name(Side::Primary).map(str::to_owned),
             dry_run,
             ..api::ModuleCommand::default()
         });
-        node::call::<CommandResponse>(self.global, &request, node::REQUEST_TIMEOUT).map(drop)
+        node::call_daemon::<CommandResponse>(self.global, &request, node::REQUEST_TIMEOUT).map(drop)
     }
 
     /// Makes the source the primary and waits until the pair is in sync.
-    fn swap(&self) -> EngineResult {
-        let (name, source) = (&self.subject.name, self.subject.source(Side::Secondary));
+    fn swap_and_wait_for_sync(&self) -> EngineResult {
+        let (name, source) = (
+            &self.subject.name,
+            self.subject.source_argument(Side::Secondary),
+        );
         let fail = |kind, cause: &str| {
             let operation = format!("cannot repair {name} from {source}");
             let hint = format!("see `understudy status {name}`, then run this command again");
@@ -374,13 +395,13 @@ impl Verification<'_> {
         if self.interrupted.load(SeqCst) {
             return fail(FailureKind::Failed, "interrupted before the swap");
         }
-        self.print(&format!("swapping, so that {source} becomes the primary\n"));
+        self.print_text(&format!("swapping, so that {source} becomes the primary\n"));
         self.request_swap(false)?;
         let deadline = Instant::now() + SWAP_TIMEOUT;
         let mut was_primary = false;
         loop {
             // The daemon may be restarted meanwhile; the swap continues.
-            let module = node::module(self.global, name).ok();
+            let module = node::fetch_module_status(self.global, name).ok();
             match module.as_ref().and_then(ModuleStatus::primary) {
                 Some(primary) if primary.node != source && was_primary => {
                     let cause = "the module returned to the previous primary, because of \
@@ -402,9 +423,9 @@ impl Verification<'_> {
         }
     }
 
-    fn print(&self, text: &str) {
+    fn print_text(&self, text: &str) {
         if !self.global.json {
-            output::text(text);
+            output::print_text(text);
         }
     }
 
@@ -415,20 +436,24 @@ impl Verification<'_> {
         let mut value = json!(status);
         value["name"] = json!(self.subject.name);
         value["dry_run"] = json!(self.args.dry_run);
-        value["source"] = json!(self.args.repair.then(|| self.subject.source(self.source)));
+        value["source"] = json!(
+            self.args
+                .repair
+                .then(|| self.subject.source_argument(self.source))
+        );
         value["swap"] = json!(self.source == Side::Secondary && status.difference_count > 0);
         if status.difference_count > 0 {
             value["correct_copy"] = json!("unknown");
-            let outcome = messages::outcome(&self.subject, self.source, status);
+            let outcome = messages::evaluate_outcome(&self.subject, self.source, status);
             value["hint"] = json!(outcome.err().map(|failure| failure.hint));
         }
-        output::object(&value);
+        output::print_json(&value);
     }
 }
 
 /// Combines the comparison before a swap with the repair after it. The resync in between may have
 /// repaired some of the differences already, so the first list is the complete one.
-fn merge(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
+fn merge_statuses(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
     before.conflict_copies.extend(after.conflict_copies);
     let is_done = after.phase == VerifyPhase::Done;
     VerifyStatus {

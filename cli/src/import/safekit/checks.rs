@@ -1,6 +1,6 @@
 //! Converts `<errd>` and `<check>` to checks and their failure policies.
 
-use super::reader::{Attributes, Reader, elements};
+use super::reader::{Attributes, Reader, child_elements};
 use super::vip::parse_ip;
 use crate::import::draft::{Check, Draft, format_duration};
 use roxmltree::Node;
@@ -30,7 +30,7 @@ fn read_failure_policy(
                 "action=\"{other}\" calls a custom script, which is not supported, so a failure \
                  is only logged. Set `on_failure`"
             );
-            reader.notes.todo(attrs.line, element, text);
+            reader.notes.add_action_required(attrs.line, element, text);
             "log"
         }
     }
@@ -51,21 +51,25 @@ fn applies_to_serving_node(
                 "it belonged to `{other}` and was not imported, because checks run only on the \
                  serving node"
             );
-            reader.notes.todo(line, element, text);
+            reader.notes.add_action_required(line, element, text);
             false
         }
     }
 }
 
-pub(super) fn read_errd<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut attrs = reader.open(node);
+pub(super) fn read_process_checks<'a>(
+    reader: &mut Reader<'a>,
+    node: Node<'a, 'a>,
+    draft: &mut Draft,
+) {
+    let mut attrs = reader.read_attributes(node);
     let poll = reader.take_duration(&mut attrs, "polltimer", "s");
-    reader.close(attrs);
-    for child in elements(node) {
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
         if child.tag_name().name() == "proc" {
             read_process(reader, child, draft, poll);
         } else {
-            reader.note_unknown(child);
+            reader.note_unknown_element(child);
         }
     }
 }
@@ -77,7 +81,7 @@ fn read_process<'a>(
     poll: Option<Duration>,
 ) {
     let element = "<proc>";
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
     let (class, service) = (attrs.take("class"), attrs.take_equals("service", "yes"));
     let on_failure = read_failure_policy(reader, &mut attrs, "stopstart", element);
@@ -92,17 +96,17 @@ fn read_process<'a>(
         .filter_map(|name| attrs.take(name))
         .collect();
     let max_count = reader.take_number::<i32>(&mut attrs, "atmax").unwrap_or(-1);
-    reader.note_replaced(
+    reader.note_replaced_attributes(
         &mut attrs,
         &["restart_services"],
         "a restart always applies to the whole application",
     );
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     if !applies_to_serving_node(reader, class, line, element) {
         return;
     }
     if max_count >= 0 {
-        reader.notes.todo(
+        reader.notes.add_action_required(
             line,
             element,
             format!("{name}: the maximum of {max_count} processes is not checked"),
@@ -117,7 +121,7 @@ fn read_process<'a>(
              does this",
             selectors.join("` and `")
         );
-        return reader.notes.todo(line, element, text);
+        return reader.notes.add_action_required(line, element, text);
     }
     let grace = poll
         .unwrap_or(Duration::from_secs(30))
@@ -145,23 +149,23 @@ fn read_process<'a>(
     draft.add_check(check);
 }
 
-pub(super) fn read<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    for child in elements(node) {
+pub(super) fn read_checks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    for child in child_elements(node) {
         let name = child.tag_name().name();
         let element = format!("<{name}>");
-        let line = reader.line(child);
+        let line = reader.line_number(child);
         match name {
             "tcp" | "ping" => read_network_check(reader, child, draft),
-            "custom" => note_custom(reader, child),
+            "custom" => note_custom_check(reader, child),
             "intf" | "ip" => note_local_check(reader, child, draft),
             "module" => note_module_check(reader, child),
             "splitbrain" => {
                 let text = "the quorum is configured for the whole cluster: `understudy invite \
                      --witness` adds a witness, which records which node it allowed to continue. \
                      To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
-                reader.notes.todo(line, element, text);
+                reader.notes.add_action_required(line, element, text);
             }
-            _ => reader.note_unknown(child),
+            _ => reader.note_unknown_element(child),
         }
     }
 }
@@ -174,7 +178,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
         "ping"
     };
     let element = format!("<{kind}>");
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (line, name, when) = (
         attrs.line,
         attrs.take("ident").unwrap_or_default(),
@@ -186,16 +190,16 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
         "restart"
     };
     let on_failure = read_failure_policy(reader, &mut attrs, fallback, &element);
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     if !applies_to_serving_node(reader, when, line, &element) {
         return;
     }
-    for to in elements(node) {
+    for to in child_elements(node) {
         if to.tag_name().name() != "to" {
-            reader.note_unknown(to);
+            reader.note_unknown_element(to);
             continue;
         }
-        let mut attrs = reader.open(to);
+        let mut attrs = reader.read_attributes(to);
         let given = attrs.take("addr").unwrap_or_default();
         let port = if kind == "tcp" {
             reader.take_number::<u16>(&mut attrs, "port")
@@ -206,7 +210,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
             reader.take_duration(&mut attrs, "interval", "s"),
             reader.take_duration(&mut attrs, "timeout", "s"),
         );
-        reader.close(attrs);
+        reader.note_unused_attributes(attrs);
         let host = if given == "localhost" {
             Some(IpAddr::V4(Ipv4Addr::LOCALHOST))
         } else {
@@ -220,7 +224,9 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
                     "{name}: `{given}` is not an IP address with a port, and host names are not \
                      resolved: add [[check]] kind = \"{kind}\" with `address`"
                 );
-                reader.notes.todo(line, element.as_str(), text);
+                reader
+                    .notes
+                    .add_action_required(line, element.as_str(), text);
                 continue;
             }
         };
@@ -245,39 +251,39 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
 
 /// Adds a note for `<custom>`. It names a long-running program that reports to SafeKit, whereas a
 /// check script is called for each run.
-fn note_custom<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
-    let mut attrs = reader.open(node);
+fn note_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
+    let mut attrs = reader.read_attributes(node);
     let (line, program) = (attrs.line, attrs.take("exec").unwrap_or_default());
     let arguments = attrs
         .take("arg")
         .map(|arguments| format!(" (its arguments were `{arguments}`)"))
         .unwrap_or_default();
-    attrs.ignore(&["ident", "when"]);
+    attrs.ignore_attributes(&["ident", "when"]);
     let on_failure = read_failure_policy(reader, &mut attrs, "noaction", "<custom>");
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     let text = format!(
         "bin/{program} runs continuously and reports to SafeKit. A check script instead runs \
          once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \
          \"script\", script = \"…\", on_failure = \"{on_failure}\""
     );
-    reader.notes.todo(line, "<custom>", text);
+    reader.notes.add_action_required(line, "<custom>", text);
 }
 
 /// Adds notes for `<intf>` and `<ip>`, which check a local address and its interface.
 fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
     let name = node.tag_name().name();
-    let mut attrs = reader.open(node);
-    attrs.ignore(&["ident", "when"]);
+    let mut attrs = reader.read_attributes(node);
+    attrs.ignore_attributes(&["ident", "when"]);
     let line = attrs.line;
-    reader.close(attrs);
-    for to in elements(node) {
-        let mut attrs = reader.open(to);
+    reader.note_unused_attributes(attrs);
+    for to in child_elements(node) {
+        let mut attrs = reader.read_attributes(to);
         let address = attrs
             .take("addr")
             .or_else(|| attrs.take("local_addr"))
             .unwrap_or_default();
-        attrs.ignore(&["interval"]);
-        reader.close(attrs);
+        attrs.ignore_attributes(&["interval"]);
+        reader.note_unused_attributes(attrs);
         // The module's own virtual addresses are always monitored.
         if draft
             .virtual_ip
@@ -290,17 +296,19 @@ fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Dra
             "add [[check]] with kind = \"interface\", interface set to the one that has \
              {address}, and on_failure = \"wait\""
         );
-        reader.notes.todo(line, format!("<{name}>"), text);
+        reader
+            .notes
+            .add_action_required(line, format!("<{name}>"), text);
     }
 }
 
 /// Adds a note for `<module>`, which checks a module on this or another server.
 fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
-    attrs.ignore(&["ident"]);
-    reader.close(attrs);
-    let remote_addresses: Vec<&str> = elements(node)
+    attrs.ignore_attributes(&["ident"]);
+    reader.note_unused_attributes(attrs);
+    let remote_addresses: Vec<&str> = child_elements(node)
         .filter_map(|to| to.attribute("addr"))
         .filter(|address| *address != "127.0.0.1")
         .collect();
@@ -315,5 +323,5 @@ fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
              on_failure = \"wait\""
         ),
     };
-    reader.notes.todo(line, "<module>", text);
+    reader.notes.add_action_required(line, "<module>", text);
 }

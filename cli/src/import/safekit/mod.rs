@@ -7,11 +7,11 @@ mod vip;
 
 use super::draft::{Application, Draft, Replicate, format_duration};
 use super::{Import, ImportContext, Note, import_error};
-use crate::import::{Notes, rendered_file};
+use crate::import::{Notes, make_rendered_file};
 use cluster::config::ModuleKind;
 use cluster::templates::RenderedFile;
 use fsrepl::report::Failure;
-use reader::{Attributes, Reader, elements, parse};
+use reader::{Attributes, Reader, child_elements, parse_xml};
 use roxmltree::Node;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,16 +31,16 @@ pub fn import_module(
     text: &str,
     scripts: Option<Vec<RenderedFile>>,
     mut notes: Vec<Note>,
-    site: &ImportContext,
+    context: &ImportContext,
 ) -> Result<Import, Failure> {
-    let document = parse(file, text, "safe")?;
+    let document = parse_xml(file, text, "safe")?;
     let mut reader = Reader::new(file, &document);
     let mut services = Vec::new();
-    for child in elements(document.root_element()) {
+    for child in child_elements(document.root_element()) {
         match child.tag_name().name() {
             "macro" => reader.define_macro(child),
             "service" => services.push(child),
-            _ => reader.note_unknown(child),
+            _ => reader.note_unknown_element(child),
         }
     }
     let &[service] = services.as_slice() else {
@@ -52,18 +52,18 @@ pub fn import_module(
             "specify the userconfig.xml of one module",
         ));
     };
-    let mut draft = self::read_service(&mut reader, service, site)?;
-    for directory in &site.directories {
+    let mut draft = self::read_service(&mut reader, service, context)?;
+    for directory in &context.directories {
         draft.add_directory(Replicate {
             directory: directory.clone(),
             ..Default::default()
         });
     }
-    let line = reader.line(service);
+    let line = reader.line_number(service);
     if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
         let note = "it replicates nothing, but a mirror needs at least one directory: import it \
              again with `--directory DIR`. An empty directory is enough";
-        reader.notes.todo(line, "<service>", note);
+        reader.notes.add_action_required(line, "<service>", note);
     }
     draft.adapt_failure_actions();
     let files = match draft.application {
@@ -77,9 +77,9 @@ pub fn import_module(
 fn read_service<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
-    site: &ImportContext,
+    context: &ImportContext,
 ) -> Result<Draft, Failure> {
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let mode = attrs.take("mode").unwrap_or_default();
     let kind = match mode.as_str() {
         "mirror" => ModuleKind::Mirror,
@@ -92,21 +92,21 @@ fn read_service<'a>(
             ));
         }
     };
-    let mut draft = Draft::new(kind, site.select_nodes(kind)?);
-    if site.nodes.is_empty() {
+    let mut draft = Draft::new(kind, context.select_nodes(kind)?);
+    if context.nodes.is_empty() {
         let names = draft.nodes.join(", ");
-        reader.notes.todo(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
+        reader.notes.add_action_required(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
              with `understudy init`"));
     }
     if attrs.take_equals("boot", "off") {
         draft.boot = "off";
     }
-    reader.note_replaced(
+    reader.note_replaced_attributes(
         &mut attrs,
         &["boot_delay"],
         "there is no start delay; use `depends_on` to wait for another module",
     );
-    reader.note_replaced(
+    reader.note_replaced_attributes(
         &mut attrs,
         &["automatic_reboot"],
         "understudy never reboots the machine",
@@ -118,27 +118,31 @@ fn read_service<'a>(
             .take_duration(&mut attrs, "loop_interval", "h")
             .map(format_duration),
     );
-    reader.close(attrs);
-    for child in elements(node) {
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
         match child.tag_name().name() {
             "heart" => read_networks(reader, child, "heartbeat"),
             "farm" => read_networks(reader, child, "lan"),
-            "vip" => vip::read(reader, child, &mut draft, site),
-            "rfs" => read_rfs(reader, child, &mut draft),
-            "user" => read_user(reader, child, &mut draft),
-            "errd" => checks::read_errd(reader, child, &mut draft),
-            "check" => checks::read(reader, child, &mut draft),
+            "vip" => vip::read_virtual_ips(reader, child, &mut draft, context),
+            "rfs" => read_replication_settings(reader, child, &mut draft),
+            "user" => read_user_scripts(reader, child, &mut draft),
+            "errd" => checks::read_process_checks(reader, child, &mut draft),
+            "check" => checks::read_checks(reader, child, &mut draft),
             "failover" => {
                 let text = "its rules were not imported: express them with the `on_failure` \
                      setting of each check";
-                reader.notes.todo(reader.line(child), "<failover>", text);
+                reader
+                    .notes
+                    .add_action_required(reader.line_number(child), "<failover>", text);
             }
             "vhost" => {
                 let text = "virtual host names are not supported: if the application writes the \
                      host name into its files, set it in `start`";
-                reader.notes.todo(reader.line(child), "<vhost>", text);
+                reader
+                    .notes
+                    .add_action_required(reader.line_number(child), "<vhost>", text);
             }
-            _ => reader.note_unknown(child),
+            _ => reader.note_unknown_element(child),
         }
     }
     if let Some(application) = &mut draft.application {
@@ -151,7 +155,7 @@ fn read_service<'a>(
 fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft: &mut Draft) {
     let (line, element) = (attrs.line, "<service>");
     if attrs.take_equals("failover", "off") {
-        reader.notes.todo(
+        reader.notes.add_action_required(
             line,
             element,
             "failover=\"off\" corresponds to a command: run `understudy failover off MODULE` \
@@ -160,7 +164,7 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
     }
     match attrs.take("defaultprim").as_deref() {
         None | Some("alone") => {}
-        Some("lastprim") => reader.notes.info(
+        Some("lastprim") => reader.notes.add_info(
             line,
             element,
             "defaultprim=\"lastprim\": the last primary stays primary; use `understudy swap` to \
@@ -174,17 +178,17 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
                 "defaultprim=\"{node}\" is not a node of this module: set preferred_node, and \
                  failback = true"
             );
-            reader.notes.todo(line, element, text);
+            reader.notes.add_action_required(line, element, text);
         }
     }
 }
 
 /// Reads `<heart>` or `<farm>`. The cluster's networks replace both.
 fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let timing_note =
         "failure detection timings are set for the whole cluster, with `profile` in cluster.toml";
-    reader.note_replaced(
+    reader.note_replaced_attributes(
         &mut attrs,
         &[
             "port",
@@ -196,41 +200,43 @@ fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str)
         ],
         timing_note,
     );
-    reader.close(attrs);
-    for child in elements(node) {
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
         if child.tag_name().name() != network {
-            reader.note_unknown(child);
+            reader.note_unknown_element(child);
             continue;
         }
-        let mut attrs = reader.open(child);
+        let mut attrs = reader.read_attributes(child);
         let name = attrs.take("name").unwrap_or_default();
         if attrs.take_equals("ident", "flow") {
             let text = format!(
                 "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the \
                  addresses of the other networks in cluster.toml"
             );
-            reader.notes.todo(attrs.line, format!("<{network}>"), text);
+            reader
+                .notes
+                .add_action_required(attrs.line, format!("<{network}>"), text);
         }
-        reader.note_replaced(&mut attrs, &["pulse", "timeout"], timing_note);
-        reader.close(attrs);
+        reader.note_replaced_attributes(&mut attrs, &["pulse", "timeout"], timing_note);
+        reader.note_unused_attributes(attrs);
         // Before version 7.2, the addresses were listed here.
         reader.note_children_unknown(child);
     }
 }
 
 /// Reads `<user>`, without which SafeKit calls no scripts.
-fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut attrs = reader.open(node);
+fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.read_attributes(node);
     let stop = reader
         .take_duration(&mut attrs, "nicestoptimeout", "s")
         .unwrap_or(SCRIPT_TIMEOUT);
-    reader.note_replaced(
+    reader.note_replaced_attributes(
         &mut attrs,
         &["forcestoptimeout"],
         "processes that survive a forced stop are killed shortly afterwards",
     );
-    attrs.ignore(&["logging", "userlogsize"]);
-    reader.close(attrs);
+    attrs.ignore_attributes(&["logging", "userlogsize"]);
+    reader.note_unused_attributes(attrs);
     draft.application = Some(Application {
         start: "start",
         stop: "stop",
@@ -238,12 +244,12 @@ fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         stop_timeout: Some(format_duration(stop)),
         ..Default::default()
     });
-    for child in elements(node) {
+    for child in child_elements(node) {
         if child.tag_name().name() != "var" {
-            reader.note_unknown(child);
+            reader.note_unknown_element(child);
             continue;
         }
-        let mut attrs = reader.open(child);
+        let mut attrs = reader.read_attributes(child);
         let (name, value) = (
             attrs.take("name").unwrap_or_default(),
             attrs.take("value").unwrap_or_default(),
@@ -251,7 +257,7 @@ fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !name.starts_with(|c: char| c.is_ascii_digit());
         if name.is_empty() || !plain || name.starts_with("UNDERSTUDY_") {
-            reader.notes.todo(
+            reader.notes.add_action_required(
                 attrs.line,
                 "<var>",
                 format!("`{name}` is not a valid variable name: rename it, also in the scripts"),
@@ -259,7 +265,7 @@ fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         } else {
             draft.variables.insert(name, value);
         }
-        reader.close(attrs);
+        reader.note_unused_attributes(attrs);
     }
 }
 
@@ -270,13 +276,13 @@ fn read_user<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
 /// # Errors
 /// Fails if the file is not a valid `cluster.xml`.
 pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>), Failure> {
-    let document = parse(file, text, "cluster")?;
+    let document = parse_xml(file, text, "cluster")?;
     let mut reader = Reader::new(file, &document);
     let mut nodes: Vec<(String, Vec<String>)> = Vec::new();
-    for lans in elements(document.root_element()) {
-        for lan in elements(lans).filter(|lan| lan.tag_name().name() == "lan") {
-            for node in elements(lan).filter(|node| node.tag_name().name() == "node") {
-                let mut attrs = reader.open(node);
+    for lans in child_elements(document.root_element()) {
+        for lan in child_elements(lans).filter(|lan| lan.tag_name().name() == "lan") {
+            for node in child_elements(lan).filter(|node| node.tag_name().name() == "node") {
+                let mut attrs = reader.read_attributes(node);
                 let (name, address) = (
                     attrs.take("name").unwrap_or_default(),
                     attrs.take("addr").unwrap_or_default(),
@@ -286,9 +292,9 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                         "{name} has different local and public addresses: see `bind` and \
                          `advertise` in docs/configuration.md"
                     );
-                    reader.notes.todo(attrs.line, "<node>", text);
+                    reader.notes.add_action_required(attrs.line, "<node>", text);
                 }
-                reader.close(attrs);
+                reader.note_unused_attributes(attrs);
                 let address = match parse_ip(&address) {
                     Some(address) => address.to_string(),
                     None => {
@@ -296,7 +302,9 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                             "host names are not resolved: put the IP address of `{address}` into \
                              cluster.toml"
                         );
-                        reader.notes.todo(reader.line(node), "<node>", text);
+                        reader
+                            .notes
+                            .add_action_required(reader.line_number(node), "<node>", text);
                         continue;
                     }
                 };
@@ -316,7 +324,7 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
          `understudy invite` and `join` for the others",
         named.concat()
     );
-    reader.notes.info(0, "<cluster>", text);
+    reader.notes.add_info(0, "<cluster>", text);
     Ok((
         nodes.into_iter().map(|(name, _)| name).collect(),
         reader.notes.notes,
@@ -325,8 +333,8 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
 
 // The `<rfs>` element, which defines the replicated directories.
 
-fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut attrs = reader.open(node);
+fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.read_attributes(node);
     let line = attrs.line;
     draft.ack = Some(if attrs.take_equals("async", "none") {
         "disk"
@@ -338,14 +346,14 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
         .filter(|rate| *rate > 0)
         .map(|rate| format!("{rate}kB/s"));
     if attrs.take_equals("scripts", "on") {
-        reader.notes.todo(
+        reader.notes.add_action_required(
             line,
             "<rfs>",
             "scripts=\"on\": the _rfs_ scripts are not called",
         );
     }
     if attrs.take("syncat").is_some() {
-        reader.notes.info(
+        reader.notes.add_info(
             line,
             "<rfs>",
             "syncat: resyncs are not scheduled; they always start immediately",
@@ -353,9 +361,9 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
     }
     let outdated = "an outdated copy never takes over automatically; use `understudy promote \
          MODULE --accept outdated` to promote it";
-    reader.note_replaced(&mut attrs, &["syncdelta"], outdated);
+    reader.note_replaced_attributes(&mut attrs, &["syncdelta"], outdated);
     // ACLs are always replicated. The other attributes tune SafeKit's own replication.
-    attrs.ignore(&[
+    attrs.ignore_attributes(&[
         "acl",
         "mountoversuffix",
         "packetsize",
@@ -365,7 +373,7 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
         "roflags",
         "locktimeout",
     ]);
-    attrs.ignore(&[
+    attrs.ignore_attributes(&[
         "sendtimeout",
         "nbrei",
         "namespacepolicy",
@@ -375,40 +383,42 @@ fn read_rfs<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) 
         "allocthreshold",
         "nbremconn",
     ]);
-    attrs.ignore(&["checktime", "checkintv", "nfsbox_options"]);
-    reader.close(attrs);
-    for child in elements(node) {
+    attrs.ignore_attributes(&["checktime", "checkintv", "nfsbox_options"]);
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
         match child.tag_name().name() {
-            "replicated" => read_replicated(reader, child, draft),
+            "replicated" => read_replicated_directory(reader, child, draft),
             "flow" => {
                 let text = "select the replication networks in cluster.toml, with the `roles` of \
                      the nodes' addresses";
-                reader.notes.todo(reader.line(child), "<flow>", text);
+                reader
+                    .notes
+                    .add_action_required(reader.line_number(child), "<flow>", text);
             }
-            _ => reader.note_unknown(child),
+            _ => reader.note_unknown_element(child),
         }
     }
 }
 
-fn read_replicated<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut attrs = reader.open(node);
+fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.read_attributes(node);
     let (line, directory) = (attrs.line, attrs.take("dir").unwrap_or_default());
     // The secondary's copy is always readable and never writable.
-    attrs.ignore(&["mode"]);
-    reader.close(attrs);
+    attrs.ignore_attributes(&["mode"]);
+    reader.note_unused_attributes(attrs);
     if !directory.starts_with('/') {
         let text = format!(
             "`{directory}` is not a Linux directory: add [[replicate]] with the application's \
              data directory (for Windows, see docs/windows.md)"
         );
-        return reader.notes.todo(line, "<replicated>", text);
+        return reader.notes.add_action_required(line, "<replicated>", text);
     }
     let mut replicate = Replicate {
         directory: directory.trim_end_matches('/').to_owned(),
         ..Replicate::default()
     };
-    for child in elements(node) {
-        let mut attrs = reader.open(child);
+    for child in child_elements(node) {
+        let mut attrs = reader.read_attributes(child);
         let line = attrs.line;
         let path = attrs
             .take("path")
@@ -426,15 +436,17 @@ fn read_replicated<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut 
                          replicated. Exclude node-local files with patterns in `exclude`, such \
                          as \"/cache/**\" or \"/**/*.tmp\""
                     );
-                    reader.notes.todo(line, "<notreplicated>", text);
+                    reader
+                        .notes
+                        .add_action_required(line, "<notreplicated>", text);
                 }
             },
             _ => {
-                reader.note_unknown(child);
+                reader.note_unknown_element(child);
                 continue;
             }
         }
-        reader.close(attrs);
+        reader.note_unused_attributes(attrs);
     }
     draft.add_directory(replicate);
 }
@@ -455,7 +467,7 @@ fn escape_pattern(path: &str) -> String {
 /// Converts a regular expression to a pattern that excludes exactly the same files. Returns `None`
 /// if in doubt, because a file that is excluded by mistake is lost with its node.
 fn regex_to_pattern(expression: &str) -> Option<String> {
-    let end = |text: &str| text.strip_suffix('$').and_then(literal_pattern);
+    let end = |text: &str| text.strip_suffix('$').and_then(literal_regex_to_pattern);
     // A suffix match in any directory.
     if let Some(end) = expression
         .trim_start_matches('^')
@@ -466,14 +478,16 @@ fn regex_to_pattern(expression: &str) -> Option<String> {
     }
     let whole = expression.strip_prefix('^')?;
     match whole.trim_end_matches('$').strip_suffix("/.*") {
-        Some(directory) => literal_pattern(directory).map(|directory| format!("/{directory}/**")),
+        Some(directory) => {
+            literal_regex_to_pattern(directory).map(|directory| format!("/{directory}/**"))
+        }
         None => end(whole).map(|path| format!("/{path}")),
     }
 }
 
 /// Returns the literal text that an expression matches, escaped as a pattern, or `None` if it
 /// matches more than one text.
-fn literal_pattern(expression: &str) -> Option<String> {
+fn literal_regex_to_pattern(expression: &str) -> Option<String> {
     let (mut text, mut chars) = (String::new(), expression.chars());
     while let Some(ch) = chars.next() {
         match ch {
@@ -543,7 +557,7 @@ fn convert_scripts(
     if scripts.is_none() {
         let text = "SafeKit's scripts were not found with userconfig.xml: copy them from \
              modules/NAME/bin into bin/ of this module";
-        new_notes.todo(0, "scripts", text);
+        new_notes.add_action_required(0, "scripts", text);
     }
     let mut scripts = scripts.unwrap_or_default();
     let exists = |name: &str| scripts.iter().any(|script| script.path == name);
@@ -554,7 +568,7 @@ fn convert_scripts(
     };
     for start in ["start", "stop"].map(|word| format!("{word}_{suffix}")) {
         if !exists(&start) && !scripts.is_empty() {
-            new_notes.todo(
+            new_notes.add_action_required(
                 0,
                 &*start,
                 "this script is missing (Windows scripts cannot run on Linux): create it, or put \
@@ -563,10 +577,10 @@ fn convert_scripts(
         }
     }
     for (name, replacement) in UNUSED_SCRIPTS.iter().filter(|(name, _)| exists(name)) {
-        new_notes.info(0, *name, format!("it is never called: {replacement}"));
+        new_notes.add_info(0, *name, format!("it is never called: {replacement}"));
     }
     if suffix == "prim" && exists("start_both") {
-        new_notes.todo(
+        new_notes.add_action_required(
             0,
             "start_both",
             "it ran on both nodes: create a module of kind `farm` for anything that must keep \
@@ -589,9 +603,13 @@ fn convert_scripts(
              README.md.\n\
              exec \"$(dirname \"$0\")/safekit\" run {word}_{suffix}\n"
         );
-        scripts.push(rendered_file(word, text, true));
+        scripts.push(make_rendered_file(word, text, true));
     }
-    scripts.push(rendered_file("safekit", include_str!("safekit.sh"), true));
+    scripts.push(make_rendered_file(
+        "safekit",
+        include_str!("safekit.sh"),
+        true,
+    ));
     scripts
 }
 
@@ -605,26 +623,26 @@ fn note_safekit_calls(script: &RenderedFile, notes: &mut Vec<Note>) {
         .zip(1..)
         .filter(|(line, _)| !line.starts_with('#'))
     {
-        if let Some(word) = safekit_command(line).or_else(|| path_variable(line)) {
+        if let Some(word) = find_safekit_command(line).or_else(|| find_path_variable(line)) {
             found.entry(word).or_default().push(number);
         }
     }
     let mut new_notes = Notes::new(&format!("bin/{}", script.path));
     for (word, lines) in found {
-        let (todo, replacement) = replacement_for(&word);
+        let (todo, replacement) = suggest_replacement(&word);
         let more: Vec<String> = lines[1..].iter().map(u32::to_string).collect();
         let more = if more.is_empty() {
             String::new()
         } else {
             format!(" (also on lines {})", more.join(", "))
         };
-        new_notes.add(todo, lines[0], word, format!("{replacement}{more}"));
+        new_notes.add_note(todo, lines[0], word, format!("{replacement}{more}"));
     }
     notes.append(&mut new_notes.notes);
 }
 
 /// Returns `safekit VERB` if the line calls SafeKit, however the path is written.
-fn safekit_command(line: &str) -> Option<String> {
+fn find_safekit_command(line: &str) -> Option<String> {
     let at = line.to_ascii_lowercase().rfind("safekit")?;
     let rest = line[at + "safekit".len()..].trim_start_matches(['"', '\'', '}']);
     let verb = rest.strip_prefix([' ', '\t'])?.split_whitespace().next()?;
@@ -634,7 +652,7 @@ fn safekit_command(line: &str) -> Option<String> {
     ))
 }
 
-fn path_variable(line: &str) -> Option<String> {
+fn find_path_variable(line: &str) -> Option<String> {
     let variable = PATH_VARIABLES
         .iter()
         .find(|variable| line.contains(*variable))?;
@@ -643,7 +661,7 @@ fn path_variable(line: &str) -> Option<String> {
 
 /// Returns whether the administrator must act, and the replacement for a SafeKit command or
 /// variable.
-fn replacement_for(word: &str) -> (bool, &'static str) {
+fn suggest_replacement(word: &str) -> (bool, &'static str) {
     match word.trim_start_matches("safekit ") {
         "printi" | "printw" | "printe" => (false, "its messages still go to the module's log"),
         "stop" | "stopstart" => (

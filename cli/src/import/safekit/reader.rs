@@ -16,7 +16,11 @@ const MAX_VALUE_BYTES: usize = 4096;
 ///
 /// # Errors
 /// Fails if the XML is invalid, defines entities, or has another root element.
-pub(super) fn parse<'a>(file: &str, text: &'a str, root: &str) -> Result<Document<'a>, Failure> {
+pub(super) fn parse_xml<'a>(
+    file: &str,
+    text: &'a str,
+    root: &str,
+) -> Result<Document<'a>, Failure> {
     // Every file contains `<!DOCTYPE safe>`, so a DTD is allowed. Entities are rejected, because
     // SafeKit uses macros instead.
     if text.contains("<!ENTITY") {
@@ -46,7 +50,7 @@ pub(super) fn parse<'a>(file: &str, text: &'a str, root: &str) -> Result<Documen
     Ok(document)
 }
 
-pub(super) fn elements<'a>(node: Node<'a, 'a>) -> impl Iterator<Item = Node<'a, 'a>> {
+pub(super) fn child_elements<'a>(node: Node<'a, 'a>) -> impl Iterator<Item = Node<'a, 'a>> {
     node.children().filter(Node::is_element)
 }
 
@@ -78,7 +82,7 @@ impl Attributes {
     }
 
     /// Consumes attributes whose behaviour is built in or detected automatically.
-    pub(super) fn ignore(&mut self, names: &[&str]) {
+    pub(super) fn ignore_attributes(&mut self, names: &[&str]) {
         names
             .iter()
             .for_each(|name| drop(self.remaining.remove(*name)));
@@ -94,7 +98,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    pub(super) fn line(&self, node: Node<'a, 'a>) -> u32 {
+    pub(super) fn line_number(&self, node: Node<'a, 'a>) -> u32 {
         self.document.text_pos_at(node.range().start).row
     }
 
@@ -104,7 +108,7 @@ impl<'a> Reader<'a> {
             node.attribute("name").unwrap_or_default(),
             node.attribute("value").unwrap_or_default(),
         );
-        let value = self.expand_macros(self.line(node), "<macro>", value);
+        let value = self.expand_macros(self.line_number(node), "<macro>", value);
         self.macros.insert(name, value);
     }
 
@@ -123,7 +127,7 @@ impl<'a> Reader<'a> {
             };
             match self.macros.get(name) {
                 Some(text) => full_text += text,
-                None => self.notes.todo(
+                None => self.notes.add_action_required(
                     line,
                     element,
                     format!("%{name}% is not a macro of this file: replace it with its value"),
@@ -136,7 +140,7 @@ impl<'a> Reader<'a> {
         }
         full_text += rest;
         if full_text.len() > MAX_VALUE_BYTES {
-            self.notes.todo(
+            self.notes.add_action_required(
                 line,
                 element,
                 format!("a value of more than {MAX_VALUE_BYTES} bytes was omitted"),
@@ -146,8 +150,11 @@ impl<'a> Reader<'a> {
         full_text
     }
 
-    pub(super) fn open(&mut self, node: Node<'a, 'a>) -> Attributes {
-        let (line, element) = (self.line(node), format!("<{}>", node.tag_name().name()));
+    pub(super) fn read_attributes(&mut self, node: Node<'a, 'a>) -> Attributes {
+        let (line, element) = (
+            self.line_number(node),
+            format!("<{}>", node.tag_name().name()),
+        );
         let remaining = node
             .attributes()
             .map(|one| {
@@ -165,7 +172,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports the attributes that were not consumed. Call this after taking all known ones.
-    pub(super) fn close(&mut self, attributes: Attributes) {
+    pub(super) fn note_unused_attributes(&mut self, attributes: Attributes) {
         let Attributes {
             line,
             element,
@@ -173,7 +180,7 @@ impl<'a> Reader<'a> {
         } = attributes;
         if !remaining.is_empty() {
             let names: Vec<String> = remaining.into_keys().collect();
-            self.notes.todo(
+            self.notes.add_action_required(
                 line,
                 element,
                 format!(
@@ -185,7 +192,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Consumes those of `names` that are set, and adds a note about their replacement.
-    pub(super) fn note_replaced(
+    pub(super) fn note_replaced_attributes(
         &mut self,
         attrs: &mut Attributes,
         names: &[&str],
@@ -197,7 +204,7 @@ impl<'a> Reader<'a> {
             .filter(|name| attrs.remaining.remove(*name).is_some())
             .collect();
         if !set.is_empty() {
-            self.notes.info(
+            self.notes.add_info(
                 attrs.line,
                 &*attrs.element,
                 format!("{}: {replacement}", set.join(", ")),
@@ -206,10 +213,10 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports an element that is unknown at this position.
-    pub(super) fn note_unknown(&mut self, node: Node<'a, 'a>) {
+    pub(super) fn note_unknown_element(&mut self, node: Node<'a, 'a>) {
         let element = format!("<{}>", node.tag_name().name());
-        self.notes.todo(
-            self.line(node),
+        self.notes.add_action_required(
+            self.line_number(node),
             element,
             "it is unknown and was not imported. Check what it does and whether you need it",
         );
@@ -217,7 +224,7 @@ impl<'a> Reader<'a> {
 
     /// Reports all children of `node` as unknown.
     pub(super) fn note_children_unknown(&mut self, node: Node<'a, 'a>) {
-        elements(node).for_each(|child| self.note_unknown(child));
+        child_elements(node).for_each(|child| self.note_unknown_element(child));
     }
 
     /// Consumes a duration. `unit` applies to a plain number. Returns `None` if it is absent, and
@@ -238,7 +245,7 @@ impl<'a> Reader<'a> {
             .ok()
             .filter(|time| !time.is_zero());
         if time.is_none() {
-            self.notes.info(
+            self.notes.add_info(
                 attrs.line,
                 &*attrs.element,
                 format!("{name} = \"{value}\" is not a usable duration, so the default applies"),
@@ -259,7 +266,7 @@ impl<'a> Reader<'a> {
             .ok()
             .and_then(|number| T::try_from(number).ok());
         if number.is_none() {
-            self.notes.todo(
+            self.notes.add_action_required(
                 attrs.line,
                 &*attrs.element,
                 format!("{name} = \"{value}\" is not a usable number"),

@@ -1,35 +1,33 @@
 //! Converts `<vip>`: the virtual addresses and a farm's load-balancing rules.
 
-use super::reader::{Reader, elements};
+use super::reader::{Reader, child_elements};
 use crate::import::ImportContext;
-use crate::import::draft::{Balance, Draft, Farm, VirtualIp, with_prefix};
+use crate::import::draft::{Balance, Draft, Farm, VirtualIp, format_cidr};
 use cluster::config::ModuleKind;
 use roxmltree::Node;
 use std::net::{IpAddr, Ipv4Addr};
 
-pub(super) fn read<'a>(
+pub(super) fn read_virtual_ips<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
-    site: &ImportContext,
+    context: &ImportContext,
 ) {
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let reset = attrs.take_equals("tcpreset", "off").then_some(false);
     if attrs.take_equals("scriptcontrol", "on") {
         let text = "scripts enabled and disabled the address: use `understudy undrain` and \
              `understudy drain` instead; see docs/farm.md";
-        reader.notes.todo(attrs.line, "<vip>", text);
+        reader.notes.add_action_required(attrs.line, "<vip>", text);
     }
-    reader.close(attrs);
-    for list in elements(node) {
+    reader.note_unused_attributes(attrs);
+    for list in child_elements(node) {
         match list.tag_name().name() {
-            "interface_list" => {
-                elements(list).for_each(|child| read_interface(reader, child, draft, (reset, site)))
-            }
-            "loadbalancing_list" => {
-                elements(list).for_each(|child| read_group(reader, child, draft))
-            }
-            _ => reader.note_unknown(list),
+            "interface_list" => child_elements(list)
+                .for_each(|child| read_interface(reader, child, draft, (reset, context))),
+            "loadbalancing_list" => child_elements(list)
+                .for_each(|child| read_load_balancing_group(reader, child, draft)),
+            _ => reader.note_unknown_element(list),
         }
     }
     if draft.kind == ModuleKind::Farm
@@ -38,7 +36,9 @@ pub(super) fn read<'a>(
     {
         let text =
             "no port rule could be imported: add [[load_balancing]] with the port that clients use";
-        reader.notes.todo(reader.line(node), "<vip>", text);
+        reader
+            .notes
+            .add_action_required(reader.line_number(node), "<vip>", text);
     }
 }
 
@@ -49,26 +49,26 @@ fn read_interface<'a>(
     shared: (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "interface" {
-        return reader.note_unknown(node);
+        return reader.note_unknown_element(node);
     }
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (name, checked) = (attrs.take("name"), !attrs.take_equals("check", "off"));
     // Addresses are always announced repeatedly.
-    attrs.ignore(&["arpreroute", "arpinterval", "arpelapse"]);
-    reader.close(attrs);
-    for child in elements(node) {
-        let mut attrs = reader.open(child);
+    attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
+        let mut attrs = reader.read_attributes(child);
         match child.tag_name().name() {
             "real_interface" => {}
             // The servers share no virtual MAC address, so switches need no configuration for one.
-            "virtual_interface" => attrs.ignore(&["type", "addr"]),
+            "virtual_interface" => attrs.ignore_attributes(&["type", "addr"]),
             _ => {
-                reader.note_unknown(child);
+                reader.note_unknown_element(child);
                 continue;
             }
         }
-        reader.close(attrs);
-        elements(child)
+        reader.note_unused_attributes(attrs);
+        child_elements(child)
             .for_each(|one| read_address(reader, one, draft, (name.as_deref(), checked), shared));
     }
 }
@@ -78,20 +78,20 @@ fn read_address<'a>(
     node: Node<'a, 'a>,
     draft: &mut Draft,
     (interface, checked): (Option<&str>, bool),
-    (reset_connections, site): (Option<bool>, &ImportContext),
+    (reset_connections, context): (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "virtual_addr" {
-        return reader.note_unknown(node);
+        return reader.note_unknown_element(node);
     }
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (line, element) = (attrs.line, "<virtual_addr>");
-    attrs.ignore(&["where", "connections"]);
+    attrs.ignore_attributes(&["where", "connections"]);
     let checked = !attrs.take_equals("check", "off") || checked;
     let (given, mask) = (
         attrs.take("addr").unwrap_or_default(),
         attrs.take("netmask"),
     );
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     let Some(ip) = parse_ip(&given) else {
         let found = if given.is_empty() {
             "empty".to_owned()
@@ -100,23 +100,23 @@ fn read_address<'a>(
         };
         let text =
             format!("its address is {found}: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"");
-        return reader.notes.todo(line, element, text);
+        return reader.notes.add_action_required(line, element, text);
     };
     let known = mask
         .and_then(|mask| parse_prefix(&mask))
-        .or_else(|| (site.prefix_of)(ip));
+        .or_else(|| (context.prefix_of)(ip));
     let prefix = known.unwrap_or(if ip.is_ipv4() { 24 } else { 64 });
     if known.is_none() {
         let text = format!(
             "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in \
              module.toml"
         );
-        reader.notes.todo(line, element, text);
+        reader.notes.add_action_required(line, element, text);
     }
     // SafeKit fails over when the primary loses its address or interface, unless that check is
     // disabled.
     let on_loss = (checked && draft.kind == ModuleKind::Mirror).then_some("failover");
-    let address = with_prefix(ip, prefix);
+    let address = format_cidr(ip, prefix);
     if draft
         .virtual_ip
         .iter()
@@ -148,40 +148,42 @@ fn parse_prefix(mask: &str) -> Option<u8> {
         .filter(|prefix| (1..=32).contains(prefix))
 }
 
-fn read_group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+fn read_load_balancing_group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "group" {
-        return reader.note_unknown(node);
+        return reader.note_unknown_element(node);
     }
-    let mut attrs = reader.open(node);
-    attrs.ignore(&["name"]);
-    reader.close(attrs);
-    for child in elements(node) {
+    let mut attrs = reader.read_attributes(node);
+    attrs.ignore_attributes(&["name"]);
+    reader.note_unused_attributes(attrs);
+    for child in child_elements(node) {
         match child.tag_name().name() {
-            "cluster" => elements(child).for_each(|host| read_weight(reader, host, draft)),
-            "rule" => read_rule(reader, child, draft),
-            _ => reader.note_unknown(child),
+            "cluster" => {
+                child_elements(child).for_each(|host| read_host_weight(reader, host, draft))
+            }
+            "rule" => read_load_balancing_rule(reader, child, draft),
+            _ => reader.note_unknown_element(child),
         }
     }
 }
 
-fn read_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+fn read_host_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "host" {
-        return reader.note_unknown(node);
+        return reader.note_unknown_element(node);
     }
-    let mut attrs = reader.open(node);
+    let mut attrs = reader.read_attributes(node);
     let (line, name, power) = (
         attrs.line,
         attrs.take("name").unwrap_or_default(),
         reader.take_number::<u32>(&mut attrs, "power"),
     );
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     let Some(power) = power else { return };
     if !draft.nodes.contains(&name) {
         let text = format!(
             "{name} is not a node of this module: set each node's weight in [farm], with weights \
              = {{ NODE = {power} }}"
         );
-        return reader.notes.todo(line, "<host>", text);
+        return reader.notes.add_action_required(line, "<host>", text);
     }
     let farm = draft.farm.get_or_insert_with(|| Farm {
         weights: Default::default(),
@@ -192,12 +194,12 @@ fn read_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draf
             "{name} had a different weight in each group, but a farm has one weight per node for \
              all ports. It is now {power}"
         );
-        reader.notes.todo(line, "<host>", text);
+        reader.notes.add_action_required(line, "<host>", text);
     }
 }
 
-fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
-    let mut attrs = reader.open(node);
+fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
+    let mut attrs = reader.read_attributes(node);
     let (line, element) = (attrs.line, "<rule>");
     let (port, protocol) = (
         attrs.take("port").unwrap_or_else(|| "*".into()),
@@ -208,13 +210,13 @@ fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         .take("virtual_addr")
         .is_some_and(|address| address != "*")
     {
-        reader.notes.info(
+        reader.notes.add_info(
             line,
             element,
             "it applied to one address, but a rule now applies to all addresses of the module",
         );
     }
-    reader.close(attrs);
+    reader.note_unused_attributes(attrs);
     // One server automatically replies to ARP for the whole farm.
     if protocol == "arp" {
         return;
@@ -225,7 +227,7 @@ fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         "client-port"
     };
     if filter == "on_ipid" {
-        reader.notes.info(
+        reader.notes.add_info(
             line,
             element,
             "on_ipid: clients are distinguished by address and port instead",
@@ -235,7 +237,7 @@ fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
         Ok(port) if port > 0 && matches!(protocol.as_str(), "tcp" | "udp") => {
             let same = |other: &Balance| other.port == port && other.protocol == protocol;
             if draft.load_balancing.iter().any(same) {
-                reader.notes.todo(
+                reader.notes.add_action_required(
                     line,
                     element,
                     format!("{protocol} port {port} already has a rule: the first one is used"),
@@ -253,7 +255,7 @@ fn read_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft)
                 "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] \
                  with protocol and port for those that clients use"
             );
-            reader.notes.todo(line, element, text);
+            reader.notes.add_action_required(line, element, text);
         }
     }
 }

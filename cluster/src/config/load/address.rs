@@ -3,7 +3,7 @@
 //! `[farm]`.
 
 use super::ModuleContext;
-use super::application::read_script;
+use super::application::read_script_path;
 use crate::config::read::{Section, Value};
 use crate::config::{
     AddressLossPolicy, AddressScript, Affinity, BalanceRule, Farm, ModuleKind, Protocol, VirtualIp,
@@ -12,9 +12,9 @@ use crate::config::{
 use std::net::IpAddr;
 use vip::farm::limits::{LOST_AFTER_RANGE, MAX_WEIGHT};
 
-pub(super) fn read(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
+pub(super) fn read_virtual_ips(root: &Section<'_>, context: &ModuleContext<'_>) -> Vec<VirtualIp> {
     let mut addresses: Vec<VirtualIp> = Vec::new();
-    for section in root.sections("virtual_ip") {
+    for section in root.read_sections("virtual_ip") {
         if let Some(address) = read_virtual_ip(&section, context, &addresses) {
             addresses.push(address);
         }
@@ -28,7 +28,7 @@ fn read_virtual_ip(
     earlier: &[VirtualIp],
 ) -> Option<VirtualIp> {
     let name = section.get("name").map_or(Some("address".into()), |value| {
-        value.validated_text(parse::LABEL, parse::is_label)
+        value.read_validated_text(parse::LABEL, parse::is_valid_label)
     });
     let expected = "an address with a prefix length, such as \"10.0.0.100/24\"";
     let address = section.require("address", expected).and_then(|value| {
@@ -54,7 +54,7 @@ fn read_virtual_ip(
         if context.kind != ModuleKind::Mirror {
             value.report_expected("no script: only a mirror's address can be managed by a script");
         }
-        read_script(&value, context.module_dir)
+        read_script_path(&value, context.module_dir)
     });
     let timeout =
         section
@@ -63,7 +63,7 @@ fn read_virtual_ip(
                 if script.is_none() {
                     value.report_expected("no script_timeout without a script");
                 }
-                value.duration(false)
+                value.parse_duration(false)
             });
     let reject_with_script = |value: &Value<'_>| {
         if script.is_some() {
@@ -75,7 +75,7 @@ fn read_virtual_ip(
     let interface = section
         .get("interface")
         .inspect(reject_with_script)
-        .map(|value| value.validated_text(parse::INTERFACE, parse::is_interface));
+        .map(|value| value.read_validated_text(parse::INTERFACE, parse::is_valid_interface_name));
     let choices = [
         ("restore", AddressLossPolicy::Restore),
         ("failover", AddressLossPolicy::Failover),
@@ -83,7 +83,7 @@ fn read_virtual_ip(
     let on_loss = section.get("on_loss").inspect(reject_with_script).map_or(
         Some(AddressLossPolicy::Restore),
         |value| {
-            let on_loss = value.keyword(&choices);
+            let on_loss = value.parse_keyword(&choices);
             if on_loss == Some(AddressLossPolicy::Failover) && context.kind != ModuleKind::Mirror {
                 value.report_expected("restore: only a mirror can fail over");
             }
@@ -93,7 +93,7 @@ fn read_virtual_ip(
     let reset_connections = section
         .get("reset_connections")
         .inspect(reject_with_script)
-        .map_or(Some(true), |value| value.boolean());
+        .map_or(Some(true), |value| value.parse_boolean());
     section.report_unknown_keys();
     let (address, prefix) = address?;
     let script = match script {
@@ -128,21 +128,21 @@ pub(super) fn read_farm(
     context: &ModuleContext<'_>,
     has_addresses: bool,
 ) -> Option<Farm> {
-    let sections = root.sections("load_balancing");
+    let sections = root.read_sections("load_balancing");
     let mut balance: Vec<BalanceRule> = Vec::new();
     for section in &sections {
-        if let Some(rule) = read_rule(section, &balance) {
+        if let Some(rule) = read_balance_rule(section, &balance) {
             balance.push(rule);
         }
     }
-    let section = root.section("farm");
+    let section = root.read_section("farm");
     let table = section.as_ref();
     let weights = table
-        .and_then(|farm| per_node_numbers(farm, "weights", context))
+        .and_then(|farm| read_per_node_numbers(farm, "weights", context))
         .unwrap_or_default();
-    let priorities = table.and_then(|farm| per_node_numbers(farm, "priorities", context));
+    let priorities = table.and_then(|farm| read_per_node_numbers(farm, "priorities", context));
     let lost_after = match table.and_then(|farm| farm.get("lost_after")) {
-        Some(value) => value.duration(false).filter(|time| {
+        Some(value) => value.parse_duration(false).filter(|time| {
             let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
             if !is_valid {
                 value.report_expected(
@@ -187,12 +187,12 @@ pub(super) fn read_farm(
 
 /// Parses a table that maps node names to numbers. The result is in the order of the module's
 /// nodes.
-fn per_node_numbers(
+fn read_per_node_numbers(
     farm: &Section<'_>,
     key: &'static str,
     context: &ModuleContext<'_>,
 ) -> Option<Vec<Option<u32>>> {
-    let section = farm.section(key)?;
+    let section = farm.read_section(key)?;
     let mut numbers = vec![None; context.nodes.len()];
     for (name, value) in section.entries() {
         let index = context
@@ -200,7 +200,7 @@ fn per_node_numbers(
             .node(name)
             .and_then(|node| context.nodes.iter().position(|id| *id == node.id));
         match index {
-            Some(index) => numbers[index] = value.number(0, MAX_WEIGHT),
+            Some(index) => numbers[index] = value.parse_integer(0, MAX_WEIGHT),
             // The node list is invalid, so the names cannot be checked.
             None if context.nodes.is_empty() => {}
             None => value.report_error(
@@ -221,7 +221,7 @@ fn validate_priorities(
     let mut seen: Vec<u32> = Vec::new();
     for (id, priority) in context.nodes.iter().zip(&set) {
         let Some(priority) = priority else {
-            let name = context.cluster.name_of(*id);
+            let name = context.cluster.node_name(*id);
             farm.inspect(|farm| {
                 farm.report_missing(
                     &format!("priorities.{name}"),
@@ -245,14 +245,14 @@ fn validate_priorities(
     Some(seen)
 }
 
-fn read_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<BalanceRule> {
+fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<BalanceRule> {
     let protocol = section.require("protocol", "tcp or udp");
-    let protocol =
-        protocol.and_then(|value| value.keyword(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
+    let protocol = protocol
+        .and_then(|value| value.parse_keyword(&[("tcp", Protocol::Tcp), ("udp", Protocol::Udp)]));
     let port = section
         .require("port", "the port whose traffic is balanced")
         .and_then(|value| {
-            let port = value.number(1, u16::MAX)?;
+            let port = value.parse_integer(1, u16::MAX)?;
             if earlier
                 .iter()
                 .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
@@ -267,10 +267,12 @@ fn read_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<BalanceRu
     ];
     let affinity = section
         .get("affinity")
-        .map_or(Some(Affinity::ClientIp), |value| value.keyword(&choices));
+        .map_or(Some(Affinity::ClientIp), |value| {
+            value.parse_keyword(&choices)
+        });
     let name = section
         .get("name")
-        .map(|value| value.validated_text(parse::LABEL, parse::is_label));
+        .map(|value| value.read_validated_text(parse::LABEL, parse::is_valid_label));
     section.report_unknown_keys();
     let name = match name {
         Some(given) => given?,

@@ -18,15 +18,18 @@ const DEFAULT_STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const DEFAULT_MAX_RESTARTS: usize = 3;
 const DEFAULT_RESTART_WINDOW: Duration = Duration::from_secs(24 * 3600);
 
-pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Application> {
-    let launch = read_launch(section, context);
+pub(super) fn read_application(
+    section: &Section<'_>,
+    context: &ModuleContext<'_>,
+) -> Option<Application> {
+    let launch = read_launch_method(section, context);
     let probe = section.get("probe").map_or(Some(None), |value| {
-        read_script(&value, context.module_dir).map(Some)
+        read_script_path(&value, context.module_dir).map(Some)
     });
     let time = |key, default| {
         section
             .get(key)
-            .map_or(Some(default), |value| value.duration(false))
+            .map_or(Some(default), |value| value.parse_duration(false))
     };
     let (start_timeout, stop_timeout) = (
         time("start_timeout", DEFAULT_START_TIMEOUT),
@@ -34,7 +37,9 @@ pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option
     );
     let max_restarts = section
         .get("max_restarts")
-        .map_or(Some(DEFAULT_MAX_RESTARTS), |value| value.number(0, 1000));
+        .map_or(Some(DEFAULT_MAX_RESTARTS), |value| {
+            value.parse_integer(0, 1000)
+        });
     let restart_window = time("restart_window", DEFAULT_RESTART_WINDOW);
     section.report_unknown_keys();
     Some(Application {
@@ -48,7 +53,7 @@ pub(super) fn read(section: &Section<'_>, context: &ModuleContext<'_>) -> Option
 }
 
 /// Parses the launch method, which must be exactly one of scripts, a program and a systemd unit.
-fn read_launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
+fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
     let (start, stop) = (section.get("start"), section.get("stop"));
     let (run, unit) = (section.get("run"), section.get("unit"));
     let scripts = start.is_some() || stop.is_some();
@@ -66,11 +71,12 @@ fn read_launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Lau
             expected,
         );
     }
-    // Validate each key even if there are too many, so that all errors are reported at once.
-    let start = start.map(|value| read_script(&value, context.module_dir));
-    let stop = stop.map(|value| read_script(&value, context.module_dir));
+    // Validate each key even if several launch methods are set, so that all errors are reported at
+    // once.
+    let start = start.map(|value| read_script_path(&value, context.module_dir));
+    let stop = stop.map(|value| read_script_path(&value, context.module_dir));
     let run = run.map(|value| load::read_command(&value, context.module_dir));
-    let unit = unit.map(|value| self::read_unit(&value));
+    let unit = unit.map(|value| self::read_unit_name(&value));
     if method_count != 1 {
         return None;
     }
@@ -95,8 +101,8 @@ fn read_launch(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Lau
 }
 
 /// Validates the name of an executable in the module's directory and returns its path.
-pub(super) fn read_script(value: &Value<'_>, module_dir: &Path) -> Option<PathBuf> {
-    let path = module_dir.join(value.validated_text(
+pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<PathBuf> {
+    let path = module_dir.join(value.read_validated_text(
         "the name of an executable in the module's directory",
         load::is_contained_path,
     )?);
@@ -141,17 +147,17 @@ fn has_crlf_shebang(script: &Path) -> bool {
 }
 
 /// Parses the name of a systemd unit, including its type suffix.
-pub(super) fn read_unit(value: &Value<'_>) -> Option<String> {
-    value.validated_text(
+pub(super) fn read_unit_name(value: &Value<'_>) -> Option<String> {
+    value.read_validated_text(
         "a unit name with its type suffix, such as \"postgresql.service\"",
         |text| {
-            let plain = |c: char| {
+            let is_allowed = |c: char| {
                 c.is_ascii_alphanumeric() || matches!(c, ':' | '-' | '_' | '.' | '\\' | '@')
             };
             let typed = text
                 .rsplit_once('.')
                 .is_some_and(|(name, kind)| !name.is_empty() && !kind.is_empty());
-            text.len() <= 255 && !text.starts_with('-') && text.chars().all(plain) && typed
+            text.len() <= 255 && !text.starts_with('-') && text.chars().all(is_allowed) && typed
         },
     )
 }
@@ -205,7 +211,7 @@ pub(super) fn read_checks(
     has_application: bool,
 ) -> Vec<Check> {
     let mut checks: Vec<Check> = Vec::new();
-    for section in root.sections("check") {
+    for section in root.read_sections("check") {
         let names: Vec<String> = checks.iter().map(|check| check.name.clone()).collect();
         if let Some(check) = read_check(&section, context, module, has_application, &names) {
             checks.push(check);
@@ -227,12 +233,12 @@ fn read_check(
             "tcp, ping, interface, process, http, unit, script or module",
         )
         .and_then(|value| {
-            let kind = value.keyword(&KINDS)?;
+            let kind = value.parse_keyword(&KINDS)?;
             KINDS.iter().find(|(_, other)| *other == kind).copied()
         });
     let name = match section.get("name") {
         Some(value) => value
-            .validated_text(parse::LABEL, parse::is_label)
+            .read_validated_text(parse::LABEL, parse::is_valid_label)
             .filter(|name| {
                 load::check_unique(name, earlier, || {
                     value.report_expected("a name that no other check of this module has")
@@ -249,7 +255,7 @@ fn read_check(
                 })
             }),
     };
-    let timing = read_timing(section);
+    let timing = read_check_timing(section);
     let on_failure = read_failure_policy(section, context, has_application);
     let kind = match kind_name {
         Some((kind_name, kind)) => {
@@ -284,7 +290,7 @@ fn read_check_kind(
     let label = |key, expected: &str| {
         section
             .require(key, expected)
-            .and_then(|value| value.validated_text(expected, parse::is_label))
+            .and_then(|value| value.read_validated_text(expected, parse::is_valid_label))
     };
     match kind {
         CheckKindName::Tcp => {
@@ -298,7 +304,7 @@ fn read_check_kind(
                 if ips.is_empty() {
                     port.report_expected("an `address` instead: the module has no [[virtual_ip]]");
                 }
-                let port = port.number(1, u16::MAX)?;
+                let port = port.parse_integer(1, u16::MAX)?;
                 return Some(CheckKind::Tcp {
                     addresses: ips
                         .iter()
@@ -317,18 +323,21 @@ fn read_check_kind(
             })
         }
         CheckKindName::Ping => Some(CheckKind::Ping {
-            address: load::read_host(&section.require("address", "the IP address to ping")?)?,
+            address: load::read_host_address(
+                &section.require("address", "the IP address to ping")?,
+            )?,
         }),
         CheckKindName::Interface => {
             let value = section.require("interface", parse::INTERFACE)?;
             Some(CheckKind::Interface {
-                interface: value.validated_text(parse::INTERFACE, parse::is_interface)?,
+                interface: value
+                    .read_validated_text(parse::INTERFACE, parse::is_valid_interface_name)?,
             })
         }
         CheckKindName::Process => {
             let count = section
                 .get("count")
-                .map_or(Some(1), |value| value.number(1, 100_000));
+                .map_or(Some(1), |value| value.parse_integer(1, 100_000));
             let process = label("process", "the name of a process, such as \"nginx\"");
             Some(CheckKind::Process {
                 process: process?,
@@ -336,10 +345,12 @@ fn read_check_kind(
             })
         }
         CheckKindName::Http => {
-            let status = section.get("status").map(|value| value.number(100, 599));
+            let status = section
+                .get("status")
+                .map(|value| value.parse_integer(100, 599));
             let contains = section
                 .get("contains")
-                .map(|value| value.text("a quoted string").map(str::to_owned));
+                .map(|value| value.read_text("a quoted string").map(str::to_owned));
             let url = section
                 .require("url", "a URL that begins with http://")
                 .and_then(|value| {
@@ -356,7 +367,7 @@ fn read_check_kind(
             })
         }
         CheckKindName::Unit => Some(CheckKind::Unit {
-            unit: read_unit(&section.require("unit", "the name of a systemd unit")?)?,
+            unit: read_unit_name(&section.require("unit", "the name of a systemd unit")?)?,
         }),
         CheckKindName::Script => {
             let value = section.require(
@@ -364,34 +375,34 @@ fn read_check_kind(
                 "the name of an executable in the module's directory",
             )?;
             Some(CheckKind::Script {
-                script: read_script(&value, context.module_dir)?,
+                script: read_script_path(&value, context.module_dir)?,
             })
         }
         CheckKindName::Module => {
             let value = section.require("module", "the name of another module")?;
             Some(CheckKind::Module {
-                module: super::other_module(&value, module, context.module_dir)?,
+                module: super::read_other_module_name(&value, module, context.module_dir)?,
             })
         }
     }
 }
 
-fn read_timing(section: &Section<'_>) -> Option<CheckTiming> {
+fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
     let time = |key, default, allow_zero| {
         section
             .get(key)
-            .map_or(Some(default), |value| value.duration(allow_zero))
+            .map_or(Some(default), |value| value.parse_duration(allow_zero))
     };
     let times = |key, default| {
         section.get(key).map_or(Some(default), |value| {
-            value.number(1, limits::MAX_CONSECUTIVE_CHECKS)
+            value.parse_integer(1, limits::MAX_CONSECUTIVE_CHECKS)
         })
     };
     let (interval, timeout) = (
         time("interval", DEFAULT_CHECK_INTERVAL, false),
         time(
             "timeout",
-            DEFAULT_CHECK_TIMEOUT.min(peek_interval(section)),
+            DEFAULT_CHECK_TIMEOUT.min(peek_check_interval(section)),
             false,
         ),
     );
@@ -414,10 +425,10 @@ fn read_timing(section: &Section<'_>) -> Option<CheckTiming> {
 
 /// Returns the check's interval without reporting errors. The default timeout is capped at this
 /// value.
-fn peek_interval(section: &Section<'_>) -> Duration {
+fn peek_check_interval(section: &Section<'_>) -> Duration {
     let set = section
         .get("interval")
-        .and_then(|value| value.parse_silently(parse::duration));
+        .and_then(|value| value.parse_silently(parse::parse_duration));
     set.filter(|time| !time.is_zero())
         .unwrap_or(DEFAULT_CHECK_INTERVAL)
 }
@@ -444,7 +455,7 @@ fn read_failure_policy(
         }
         return Some(FailurePolicy::Restart);
     };
-    let action = value.keyword(&choices)?;
+    let action = value.parse_keyword(&choices)?;
     match (action, context.kind) {
         (FailurePolicy::Restart, _) if !has_application => value
             .report_expected("failover, stop, wait or log: there is no [application] to restart"),

@@ -1,6 +1,6 @@
 //! Parses `cluster.toml`.
 
-use super::{read_command, read_host, read_path, transpose};
+use super::{read_command, read_host_address, read_path, validate_optional_setting};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
@@ -22,34 +22,34 @@ const FENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default of `[fence] delay`: enough for a typical BMC to cut the power.
 const FENCE_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
-    load::check_schema(root);
+pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Option<Cluster> {
+    load::check_schema_version(root);
     let name = root
         .require("name", "a name")
-        .and_then(|value| value.validated_text(parse::NAME, parse::is_name));
+        .and_then(|value| value.read_validated_text(parse::NAME, parse::is_valid_name));
     let key_file = root.require(
         "key_file",
         "the file created by `understudy keygen`, identical on all nodes",
     );
     let key_file = key_file.and_then(|value| read_path(&value, dir));
-    let profile = read_profile(root);
+    let profile = read_timing_profile(root);
     let nodes = read_nodes(root);
     let quorum = root
-        .section("quorum")
+        .read_section("quorum")
         .map(|section| read_quorum(&section, dir));
     let ports = root
-        .section("ports")
+        .read_section("ports")
         .map_or(Some(Ports::default()), |section| read_ports(&section));
     let http = root
-        .section("http")
+        .read_section("http")
         .map_or(Some(Http::default()), |section| {
             read_http(&section, dir, ports)
         });
     let fence = root
-        .section("fence")
+        .read_section("fence")
         .map(|section| read_fence(&section, dir));
     let notify = root
-        .section("notify")
+        .read_section("notify")
         .map_or(Some(Notify::default()), |section| {
             read_notify(&section, dir)
         });
@@ -58,25 +58,25 @@ pub(super) fn read(root: &Section<'_>, dir: &Path, digest: String) -> Option<Clu
         key_file: key_file?,
         profile: profile?,
         nodes: nodes?,
-        quorum: transpose(quorum)?,
+        quorum: validate_optional_setting(quorum)?,
         ports: ports?,
         http: http?,
-        fence: transpose(fence)?,
+        fence: validate_optional_setting(fence)?,
         notify: notify?,
         digest,
     })
 }
 
-fn read_profile(root: &Section<'_>) -> Option<Profile> {
+fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
     let choices =
         ["lan", "virtual", "wan", "fast"].map(|profile_name| (profile_name, profile_name));
     let profile_name = root
         .get("profile")
-        .map_or(Some("lan"), |value| value.keyword(&choices));
+        .map_or(Some("lan"), |value| value.parse_keyword(&choices));
     let mut profile = profile_name
         .and_then(Profile::from_name)
         .unwrap_or(Profile::LAN);
-    let Some(times) = root.section("times") else {
+    let Some(times) = root.read_section("times") else {
         return profile_name.map(|_| profile);
     };
     let fields: [(&'static str, &mut Duration); 10] = [
@@ -94,7 +94,7 @@ fn read_profile(root: &Section<'_>) -> Option<Profile> {
     let mut is_valid = true;
     for (key, time) in fields {
         if let Some(value) = times.get(key) {
-            match value.duration(false) {
+            match value.parse_duration(false) {
                 Some(set) => *time = set,
                 None => is_valid = false,
             }
@@ -113,7 +113,7 @@ fn read_profile(root: &Section<'_>) -> Option<Profile> {
 }
 
 fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
-    let sections = root.sections("node");
+    let sections = root.read_sections("node");
     if sections.is_empty() {
         root.report_missing(
             "node",
@@ -134,7 +134,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
         let name = section
             .require("name", "the node's name")
             .and_then(|value| {
-                let name = value.validated_text(parse::NAME, parse::is_name)?;
+                let name = value.read_validated_text(parse::NAME, parse::is_valid_name)?;
                 let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
                 load::check_unique(&name, &names, || {
                     value.report_expected("a name that no other node has")
@@ -148,7 +148,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
         });
         let serial = section
             .get("serial")
-            .map_or(Some(0), |value| value.number(0, u32::MAX));
+            .map_or(Some(0), |value| value.parse_integer(0, u32::MAX));
         section.report_unknown_keys();
         match (name, networks, serial) {
             (Some(name), Some(networks), Some(serial)) => nodes.push(NodeConfig {
@@ -165,13 +165,14 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
 
 /// Parses a node's networks. `taken` contains all addresses seen so far.
 fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Network>> {
-    let list = value.list()?;
+    let list = value.read_list()?;
     let mut networks = Vec::new();
     for item in &list {
         let network = if item.is_table() {
-            item.section().and_then(|section| read_network(&section))
+            item.read_section()
+                .and_then(|section| read_network(&section))
         } else {
-            read_host(item).map(|address| Network {
+            read_host_address(item).map(|address| Network {
                 bind: address,
                 advertise: address,
                 heartbeat: true,
@@ -197,18 +198,20 @@ fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Netwo
 }
 
 fn read_network(section: &Section<'_>) -> Option<Network> {
-    let advertise = section.get("advertise").map(|value| read_host(&value));
-    let bind = section.get("bind").map(|value| read_host(&value));
+    let advertise = section
+        .get("advertise")
+        .map(|value| read_host_address(&value));
+    let bind = section.get("bind").map(|value| read_host_address(&value));
     if advertise.is_none() && bind.is_none() {
         section.report_missing("bind", "the address on which the node listens");
     }
     let (mut heartbeat, mut replication) = (true, true);
     if let Some(value) = section.get("roles") {
         let choices = [("heartbeat", 0), ("replication", 1)];
-        let list = value.list()?;
+        let list = value.read_list()?;
         let roles: Vec<i32> = list
             .iter()
-            .filter_map(|role| role.keyword(&choices))
+            .filter_map(|role| role.parse_keyword(&choices))
             .collect();
         (heartbeat, replication) = (roles.contains(&0), roles.contains(&1));
         if list.is_empty() {
@@ -229,8 +232,8 @@ fn read_network(section: &Section<'_>) -> Option<Network> {
     })
 }
 
-/// Checks that both roles are covered and that the networks match the first node's in number,
-/// address family and roles.
+/// Checks that a node has a heartbeat network and a replication network, and that its networks
+/// match the first node's in number, address family and roles.
 fn check_networks_match(
     value: &Value<'_>,
     networks: &[Network],
@@ -295,7 +298,7 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
     ];
     let kind = section
         .require("kind", "witness, etcd, tiebreaker or none")
-        .and_then(|value| value.keyword(&choices));
+        .and_then(|value| value.parse_keyword(&choices));
     let quorum = match kind {
         None => {
             // The valid keys depend on the kind, so the rest cannot be validated.
@@ -328,7 +331,7 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
         Some(QuorumKindName::Tiebreaker) => {
             let address = section
                 .require("address", "the address to ping, usually the router's")
-                .and_then(|value| read_host(&value));
+                .and_then(|value| read_host_address(&value));
             section.reject_keys(&["key_file"], "no such key: a tiebreaker is only pinged");
             address.map(|address| Quorum::Tiebreaker { address })
         }
@@ -360,7 +363,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
          \"10.0.0.9:2379\"]",
     );
     let endpoints = endpoints.and_then(|value| {
-        let list = value.list()?;
+        let list = value.read_list()?;
         if !(1..=limits::MAX_ETCD_ENDPOINTS).contains(&list.len()) {
             value.report_error(
                 format!("{} members", list.len()),
@@ -375,16 +378,16 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     });
     let path = |key| section.get(key).map(|value| read_path(&value, dir));
     let ca = path("ca");
-    let identity = both_or_neither(
+    let identity = require_both_or_neither(
         section,
         ["certificate", "key"],
         path("certificate"),
         path("key"),
     );
-    let user = section
-        .get("user")
-        .map(|value| value.validated_text("the name of an etcd user", |text| !text.is_empty()));
-    let login = both_or_neither(
+    let user = section.get("user").map(|value| {
+        value.read_validated_text("the name of an etcd user", |text| !text.is_empty())
+    });
+    let login = require_both_or_neither(
         section,
         ["user", "password_file"],
         user,
@@ -400,14 +403,14 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     }
     Some(Etcd {
         endpoints: endpoints?,
-        ca: transpose(ca)?,
+        ca: validate_optional_setting(ca)?,
         identity: identity?,
         login: login?,
     })
 }
 
 /// Validates two keys that must be either both present or both absent.
-fn both_or_neither<T, U>(
+fn require_both_or_neither<T, U>(
     section: &Section<'_>,
     keys: [&str; 2],
     one: Option<Option<T>>,
@@ -450,7 +453,7 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
     let port = |key, default| {
         section
             .get(key)
-            .map_or(Some(default), |value| value.number(1, u16::MAX))
+            .map_or(Some(default), |value| value.parse_integer(1, u16::MAX))
     };
     let (heartbeat, control, http) = (
         port("heartbeat", default.heartbeat),
@@ -459,7 +462,9 @@ fn read_ports(section: &Section<'_>) -> Option<Ports> {
     );
     let console = section
         .get("console")
-        .map_or(Some(default.console), |value| value.number(0, u16::MAX));
+        .map_or(Some(default.console), |value| {
+            value.parse_integer(0, u16::MAX)
+        });
     section.report_unknown_keys();
     let ports = Ports {
         heartbeat: heartbeat?,
@@ -482,7 +487,7 @@ fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<
          TLS and a token";
     let port = section.require("tls_port", expected);
     let port = port.and_then(|value| {
-        let port = value.number(1, u16::MAX)?;
+        let port = value.parse_integer(1, u16::MAX)?;
         if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
             value.report_expected("a port that is not already configured");
         }
@@ -513,10 +518,10 @@ fn read_fence(section: &Section<'_>, dir: &Path) -> Option<Fence> {
     let program = program.and_then(|value| read_command(&value, dir));
     let timeout = section
         .get("timeout")
-        .map_or(Some(FENCE_TIMEOUT), |value| value.duration(false));
+        .map_or(Some(FENCE_TIMEOUT), |value| value.parse_duration(false));
     let delay = section
         .get("delay")
-        .map_or(Some(FENCE_DELAY), |value| value.duration(true));
+        .map_or(Some(FENCE_DELAY), |value| value.parse_duration(true));
     section.report_unknown_keys();
     Some(Fence {
         command: program?,
@@ -538,7 +543,7 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
     });
     let body = section
         .get("webhook_body")
-        .map(|value| value.text("a string").map(str::to_owned));
+        .map(|value| value.read_text("a string").map(str::to_owned));
     if let Some(value) = section.get("webhook_body").filter(|_| webhook.is_none()) {
         value.report_error("no webhook", "`webhook`, the URL to which the body is sent");
     }
@@ -549,10 +554,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .then(|| read_mail(section));
     section.report_unknown_keys();
     Some(Notify {
-        command: transpose(program)?,
-        webhook: transpose(webhook)?,
-        webhook_body: transpose(body)?,
-        mail: transpose(mail)?,
+        command: validate_optional_setting(program)?,
+        webhook: validate_optional_setting(webhook)?,
+        webhook_body: validate_optional_setting(body)?,
+        mail: validate_optional_setting(mail)?,
     })
 }
 
@@ -568,10 +573,10 @@ fn read_mail(section: &Section<'_>) -> Option<Smtp> {
     });
     let from = section
         .require("mail_from", expected)
-        .and_then(|value| value.validated_text(address, is_address));
+        .and_then(|value| value.read_validated_text(address, is_address));
     let to = section
         .require("mail_to", expected)
-        .and_then(|value| value.text_list("a list of mail addresses", is_address));
+        .and_then(|value| value.read_text_list("a list of mail addresses", is_address));
     Some(Smtp {
         server: server?,
         from: from?,

@@ -1,8 +1,8 @@
 //! Loads and validates configuration files.
 //!
-//! Each function reports all errors in the files that it reads. [`load_all`] also reports conflicts
-//! between modules. Each module directory has a digest, which is equal on two nodes exactly if the
-//! directories are equivalent.
+//! Each function reports all errors in the files that it reads. [`load_cluster_and_modules`] also
+//! reports conflicts between modules. Each module directory has a digest, which is equal on two
+//! nodes exactly if the directories are equivalent.
 
 mod address;
 mod application;
@@ -39,11 +39,11 @@ pub fn load_cluster(dir: &Path) -> Result<Cluster, Vec<Problem>> {
 /// # Errors
 /// Returns every error in the file with its line, or a single error if the file cannot be read.
 pub fn load_cluster_file(file: &Path) -> Result<Cluster, Vec<Problem>> {
-    let file = absolute(file);
-    let text = read::text(&file).map_err(|problem| vec![problem])?;
+    let file = make_absolute(file);
+    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
     let dir = file.parent().unwrap_or(Path::new("/"));
-    parse(&file, &text, |root| {
-        cluster::read(
+    parse_document(&file, &text, |root| {
+        cluster::read_cluster(
             root,
             dir,
             blake3::hash(text.as_bytes()).to_hex().to_string(),
@@ -65,7 +65,7 @@ pub fn load_module(dir: &Path, name: &str, cluster: &Cluster) -> Result<Module, 
 /// Returns every error in the file, or a single error if the file, its directory or the directory's
 /// name is unusable.
 pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Problem>> {
-    let file = absolute(file);
+    let file = make_absolute(file);
     let module_dir = file.parent().unwrap_or(Path::new("/"));
     let name = module_dir
         .file_name()
@@ -78,21 +78,21 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
         found,
         expected: expected.into(),
     };
-    if !parse::is_name(&name) {
+    if !parse::is_valid_name(&name) {
         return Err(vec![file_problem(
             format!("a directory named {}", parse::quote_truncated(&name)),
             &format!("a module's name: {}", parse::NAME),
         )]);
     }
-    let text = read::text(&file).map_err(|problem| vec![problem])?;
-    let digest = module_digest(module_dir).map_err(|reason| {
+    let text = read::read_text(&file).map_err(|problem| vec![problem])?;
+    let digest = compute_module_digest(module_dir).map_err(|reason| {
         vec![file_problem(
             reason,
             "a directory that contains only regular files and directories",
         )]
     })?;
-    parse(&file, &text, |root| {
-        module::read(root, module_dir, &name, cluster, digest)
+    parse_document(&file, &text, |root| {
+        module::read_module(root, module_dir, &name, cluster, digest)
     })
 }
 
@@ -106,17 +106,17 @@ pub fn load_module_file(file: &Path, cluster: &Cluster) -> Result<Module, Vec<Pr
     clippy::type_complexity,
     reason = "the cluster and each module can fail independently"
 )]
-pub fn load_all(
+pub fn load_cluster_and_modules(
     dir: &Path,
 ) -> Result<(Cluster, Vec<(String, Result<Module, Vec<Problem>>)>), Vec<Problem>> {
     let cluster = load_cluster(dir)?;
-    let names = module_names(dir).map_err(|problem| vec![problem])?;
+    let names = list_module_names(dir).map_err(|problem| vec![problem])?;
     let mut modules: Vec<_> = names
         .into_iter()
         .map(|name| (load_module(dir, &name, &cluster), name))
         .map(|(m, n)| (n, m))
         .collect();
-    for (name, problem) in module::cross_module_problems(&modules) {
+    for (name, problem) in module::find_cross_module_problems(&modules) {
         let Some((_, outcome)) = modules.iter_mut().find(|(other, _)| *other == name) else {
             continue;
         };
@@ -134,10 +134,10 @@ pub fn load_all(
 /// Returns its own errors, its conflicts with other modules, and their errors. No module is added
 /// while another is invalid.
 pub fn load_additional_module(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
-    let (cluster, mut modules) = load_all(dir)?;
+    let (cluster, mut modules) = load_cluster_and_modules(dir)?;
     let new = load_module_file(file, &cluster)?;
     modules.push((new.name.clone(), Ok(new.clone())));
-    let conflicts = module::cross_module_problems(&modules)
+    let conflicts = module::find_cross_module_problems(&modules)
         .into_iter()
         .map(|(_, problem)| problem);
     let problems: Vec<Problem> = conflicts
@@ -157,8 +157,8 @@ pub fn load_additional_module(dir: &Path, file: &Path) -> Result<Module, Vec<Pro
 
 /// Returns the sorted names of the non-hidden directories in `DIR/modules`, or an empty list if
 /// that directory does not exist.
-pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
-    let modules_dir = absolute(dir).join(MODULES_DIR);
+pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
+    let modules_dir = make_absolute(dir).join(MODULES_DIR);
     let problem = |found: String| Problem {
         file: modules_dir.clone(),
         line: 0,
@@ -188,7 +188,7 @@ pub fn module_names(dir: &Path) -> Result<Vec<String>, Problem> {
 
 /// Parses a document and interprets it with `read`. The value is returned only if no error was
 /// reported.
-fn parse<T>(
+fn parse_document<T>(
     file: &Path,
     text: &str,
     read: impl FnOnce(&Section<'_>) -> Option<T>,
@@ -204,14 +204,14 @@ fn parse<T>(
 }
 
 /// Makes `path` absolute, because daemons change their working directory.
-fn absolute(path: &Path) -> PathBuf {
+fn make_absolute(path: &Path) -> PathBuf {
     std::path::absolute(path).unwrap_or_else(|_| path.into())
 }
 
 /// Checks the version of the format.
-fn check_schema(root: &Section<'_>) {
+fn check_schema_version(root: &Section<'_>) {
     if let Some(value) = root.require("schema", "schema = 1, the version of this format") {
-        value.number(1u32, 1);
+        value.parse_integer(1u32, 1);
     }
 }
 
@@ -226,10 +226,10 @@ fn read_path(value: &Value<'_>, dir: &Path) -> Option<PathBuf> {
 fn read_command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
     let expected =
         "a list of a program and its arguments, such as [\"/usr/bin/thing\", \"--flag\"]";
-    let values = value.list()?;
+    let values = value.read_list()?;
     let mut argv: Vec<String> = values
         .iter()
-        .filter_map(|value| value.text(expected))
+        .filter_map(|value| value.read_text(expected))
         .map(str::to_owned)
         .collect();
     match argv.first_mut() {
@@ -245,9 +245,10 @@ fn read_command(value: &Value<'_>, dir: &Path) -> Option<Vec<String>> {
 }
 
 /// Reads a unicast IP address.
-fn read_host(value: &Value<'_>) -> Option<IpAddr> {
-    let address: IpAddr = value
-        .read("an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)")?;
+fn read_host_address(value: &Value<'_>) -> Option<IpAddr> {
+    let address: IpAddr = value.parse_from_str(
+        "an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)",
+    )?;
     if address.is_unspecified() || address.is_multicast() {
         value.report_expected("the address of one host");
         return None;
@@ -265,7 +266,7 @@ fn read_url(value: &Value<'_>, schemes: &[&str], expected: &str) -> Option<Strin
         host.is_some_and(|host| !host.is_empty())
             && !text.chars().any(|c| c.is_whitespace() || c.is_control())
     };
-    value.validated_text(expected, is_valid)
+    value.read_validated_text(expected, is_valid)
 }
 
 /// Returns true if `text` is a relative path that cannot escape its base directory.
@@ -296,7 +297,7 @@ fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -
 
 /// Combines an optional setting with its validation result. Returns `None` only if the setting is
 /// present and invalid.
-fn transpose<T>(read: Option<Option<T>>) -> Option<Option<T>> {
+fn validate_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }
 
@@ -311,12 +312,12 @@ fn transpose<T>(read: Option<Option<T>>) -> Option<Option<T>> {
 /// directory and so cannot be pushed to other nodes.
 pub fn list_module_files(module_dir: &Path) -> Result<Vec<(PathBuf, bool)>, String> {
     let mut files = Vec::new();
-    walk(module_dir, Path::new(""), 0, &mut files)?;
+    collect_module_files(module_dir, Path::new(""), 0, &mut files)?;
     files.sort();
     Ok(files)
 }
 
-fn walk(
+fn collect_module_files(
     module_dir: &Path,
     relative: &Path,
     depth: usize,
@@ -341,7 +342,7 @@ fn walk(
         let metadata = entry.metadata().map_err(read_error)?;
         let path = relative.join(&name);
         if metadata.is_dir() {
-            walk(module_dir, &path, depth + 1, files)?;
+            collect_module_files(module_dir, &path, depth + 1, files)?;
         } else if metadata.is_file() {
             files.push((path, metadata.mode() & 0o100 != 0));
         } else {
@@ -362,7 +363,7 @@ fn walk(
 }
 
 /// Returns a digest of the names, execute bits and contents of the files in a module directory.
-pub fn module_digest(module_dir: &Path) -> Result<String, String> {
+pub fn compute_module_digest(module_dir: &Path) -> Result<String, String> {
     let mut all = blake3::Hasher::new();
     for (path, executable) in list_module_files(module_dir)? {
         let name = path.as_os_str().as_encoded_bytes();
@@ -393,14 +394,14 @@ struct ModuleContext<'a> {
 }
 
 /// Reads the name of another module, whose directory must exist.
-fn other_module(value: &Value<'_>, name: &str, module_dir: &Path) -> Option<String> {
+fn read_other_module_name(value: &Value<'_>, name: &str, module_dir: &Path) -> Option<String> {
     let expected = "the name of another module (its directory in modules/)";
     let exists = |other: &str| {
         module_dir
             .parent()
             .is_some_and(|modules| modules.join(other).join(MODULE_FILE).is_file())
     };
-    value.validated_text(expected, |other| {
-        parse::is_name(other) && other != name && exists(other)
+    value.read_validated_text(expected, |other| {
+        parse::is_valid_name(other) && other != name && exists(other)
     })
 }

@@ -42,14 +42,14 @@ const MIRROR_KEYS: [&str; 10] = [
 /// The keys that are valid only for a farm.
 const FARM_KEYS: [&str; 2] = ["load_balancing", "farm"];
 
-pub(super) fn read(
+pub(super) fn read_module(
     root: &Section<'_>,
     module_dir: &Path,
     name: &str,
     cluster: &Cluster,
     digest: String,
 ) -> Option<Module> {
-    load::check_schema(root);
+    load::check_schema_version(root);
     let choices = [
         ("mirror", ModuleKind::Mirror),
         ("farm", ModuleKind::Farm),
@@ -57,7 +57,7 @@ pub(super) fn read(
     ];
     let Some(kind) = root
         .require("kind", "mirror, farm or service")
-        .and_then(|value| value.keyword(&choices))
+        .and_then(|value| value.parse_keyword(&choices))
     else {
         // The valid keys depend on the kind, so accept those of every kind.
         for (key, _) in root.entries() {
@@ -79,18 +79,18 @@ pub(super) fn read(
     };
     let mirror = read_mirror_keys(root, &context);
     let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
-        value.keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
+        value.parse_keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
     });
     let depends_on = read_depends_on(root, name, module_dir);
-    let virtual_ips = address::read(root, &context);
+    let virtual_ips = address::read_virtual_ips(root, &context);
     let application = root
-        .section("application")
-        .map(|section| application::read(&section, &context));
+        .read_section("application")
+        .map(|section| application::read_application(&section, &context));
     let checks =
         application::read_checks(root, &context, (name, &virtual_ips), application.is_some());
     let alike = root
         .get("alike")
-        .map(|value| application::read_script(&value, module_dir));
+        .map(|value| application::read_script_path(&value, module_dir));
     let variables = read_variables(root);
     let farm = match kind {
         ModuleKind::Farm => address::read_farm(root, &context, !virtual_ips.is_empty()),
@@ -121,9 +121,9 @@ pub(super) fn read(
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
-        application: load::transpose(application)?,
+        application: load::validate_optional_setting(application)?,
         checks,
-        drift_check: load::transpose(alike)?,
+        drift_check: load::validate_optional_setting(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -134,7 +134,7 @@ pub(super) fn read(
     };
     // If every value is valid, also run the checks that the farm performs when it starts.
     if root.error_count() == 0
-        && let Some(Err(err)) = module.farm_settings(cluster).map(Settings::validate)
+        && let Some(Err(err)) = module.build_farm_settings(cluster).map(Settings::validate)
     {
         root.report_error(err.found, err.expected);
     }
@@ -151,7 +151,7 @@ fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option
         ModuleKind::Farm => (limits::FARM_NODES, "2 to 32 nodes for a farm"),
     };
     let value = root.require("nodes", expected)?;
-    let list = value.list()?;
+    let list = value.read_list()?;
     let mut nodes = Vec::new();
     for item in &list {
         let Some(id) = read_node(item, cluster) else {
@@ -174,7 +174,7 @@ pub(super) fn read_node(value: &Value<'_>, cluster: &Cluster) -> Option<NodeId> 
         .iter()
         .map(|node| (node.name.as_str(), node.id))
         .collect();
-    value.keyword(&choices)
+    value.parse_keyword(&choices)
 }
 
 /// The mirror-only settings. Other kinds of module get the default values.
@@ -210,7 +210,10 @@ fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<M
             start_after_power_cut: false,
         });
     }
-    let flag = |key| root.get(key).map_or(Some(false), |value| value.boolean());
+    let flag = |key| {
+        root.get(key)
+            .map_or(Some(false), |value| value.parse_boolean())
+    };
     let preferred = read_preferred_node(root, context);
     let failback = flag("failback");
     if failback == Some(true) && root.get("preferred_node").is_none() {
@@ -223,15 +226,15 @@ fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<M
     let transport = root
         .get("transport")
         .map_or(Some(Transport::default()), |value| {
-            value.keyword(&Transport::CHOICES)
+            value.parse_keyword(&Transport::CHOICES)
         });
     let replicate = read_replicated_dirs(root, context);
     let resync_max_rate = root
         .get("resync_max_rate")
-        .map(|value| value.parse_with(parse::RATE, parse::rate));
+        .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
     let keep_budget = root
         .get("keep_budget")
-        .map(|value| value.parse_with(parse::BUDGET, parse::budget));
+        .map(|value| value.parse_with(parse::BUDGET, parse::parse_space_budget));
     let (low_latency, idmap, start_after_power_cut) = (
         flag("low_latency"),
         flag("idmap"),
@@ -267,7 +270,7 @@ fn read_ack(root: &Section<'_>) -> Option<Ack> {
     let Some(value) = root.get("ack") else {
         return Some(Ack::default());
     };
-    value.keyword(&[
+    value.parse_keyword(&[
         ("fsync", Ack::Fsync),
         ("memory", Ack::Memory),
         ("disk", Ack::Disk),
@@ -280,8 +283,8 @@ fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<Str
         return Vec::new();
     };
     let mut names = Vec::new();
-    for item in value.list().unwrap_or_default() {
-        if let Some(other) = super::other_module(&item, name, module_dir)
+    for item in value.read_list().unwrap_or_default() {
+        if let Some(other) = super::read_other_module_name(&item, name, module_dir)
             && load::check_unique(&other, &names, || {
                 item.report_expected("no duplicate modules")
             })
@@ -294,18 +297,18 @@ fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<Str
 
 fn read_variables(root: &Section<'_>) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
-    let Some(section) = root.section("variables") else {
+    let Some(section) = root.read_section("variables") else {
         return variables;
     };
     for (key, value) in section.entries() {
-        let plain = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
+        let is_identifier = key.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !key.starts_with(|c: char| c.is_ascii_digit());
-        if key.is_empty() || !plain || key.starts_with("UNDERSTUDY_") {
+        if key.is_empty() || !is_identifier || key.starts_with("UNDERSTUDY_") {
             value.report_error(
                 "this name",
                 "letters, digits and `_`, not beginning with a digit or UNDERSTUDY_",
             );
-        } else if let Some(text) = value.text("a quoted string") {
+        } else if let Some(text) = value.read_text("a quoted string") {
             variables.insert(key.to_owned(), text.to_owned());
         }
     }
@@ -316,7 +319,7 @@ type Loaded = Result<Module, Vec<Problem>>;
 
 /// Returns the conflicts between valid modules. Each is attributed to the module whose file should
 /// change, which is the later one by name.
-pub(super) fn cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(String, Problem)> {
+pub(super) fn find_cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(String, Problem)> {
     let valid: Vec<&Module> = modules
         .iter()
         .filter_map(|(_, module)| module.as_ref().ok())
@@ -333,14 +336,14 @@ pub(super) fn cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(String
     problems
 }
 
-fn module_problem(
+fn build_module_problem(
     module: &Module,
     key: &str,
     found: String,
     expected: String,
 ) -> (String, Problem) {
     let file = module.dir.join(MODULE_FILE);
-    let line = std::fs::read_to_string(&file).map_or(0, |text| line_of(&text, &found));
+    let line = std::fs::read_to_string(&file).map_or(0, |text| find_line_of_value(&text, &found));
     (
         module.name.clone(),
         Problem {
@@ -355,7 +358,7 @@ fn module_problem(
 
 /// Returns the number of the first line that contains the first quoted string in `found`, or 0 if
 /// there is none.
-fn line_of(text: &str, found: &str) -> usize {
+fn find_line_of_value(text: &str, found: &str) -> usize {
     let needle = found.split('"').nth(1).unwrap_or_default();
     let is_match = |line: &str| {
         !needle.is_empty() && line.contains(needle) && !line.trim_start().starts_with('#')
@@ -367,18 +370,18 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
     if !module.nodes.iter().any(|node| other.nodes.contains(node)) {
         return;
     }
-    for ours in &module.replicate {
-        for theirs in &other.replicate {
-            if ours.directory.starts_with(&theirs.directory)
-                || theirs.directory.starts_with(&ours.directory)
+    for replicate in &module.replicate {
+        for other_replicate in &other.replicate {
+            if replicate.directory.starts_with(&other_replicate.directory)
+                || other_replicate.directory.starts_with(&replicate.directory)
             {
-                problems.push(module_problem(
+                problems.push(build_module_problem(
                     module,
                     "replicate.directory",
-                    format!("\"{}\"", ours.directory.display()),
+                    format!("\"{}\"", replicate.directory.display()),
                     format!(
                         "a directory neither above nor below {} of module {}",
-                        theirs.directory.display(),
+                        other_replicate.directory.display(),
                         other.name
                     ),
                 ));
@@ -388,14 +391,14 @@ fn check_directory_overlap(module: &Module, other: &Module, problems: &mut Vec<(
 }
 
 fn check_address_conflict(module: &Module, other: &Module, problems: &mut Vec<(String, Problem)>) {
-    for ours in &module.virtual_ips {
+    for virtual_ip in &module.virtual_ips {
         if other
             .virtual_ips
             .iter()
-            .any(|theirs| theirs.address == ours.address)
+            .any(|other_ip| other_ip.address == virtual_ip.address)
         {
-            let found = format!("\"{}/{}\"", ours.address, ours.prefix);
-            problems.push(module_problem(
+            let found = format!("\"{}/{}\"", virtual_ip.address, virtual_ip.prefix);
+            problems.push(build_module_problem(
                 module,
                 "virtual_ip.address",
                 found,
@@ -413,9 +416,9 @@ fn check_dependency_cycles(valid: &[&Module], problems: &mut Vec<(String, Proble
         .collect();
     for module in valid {
         for first in &module.depends_on {
-            if let Some(path) = dependency_path(&dependencies, first, &module.name) {
+            if let Some(path) = find_dependency_path(&dependencies, first, &module.name) {
                 let found = format!("\"{first}\", which depends on {} ({path})", module.name);
-                problems.push(module_problem(
+                problems.push(build_module_problem(
                     module,
                     "depends_on",
                     found,
@@ -427,7 +430,7 @@ fn check_dependency_cycles(valid: &[&Module], problems: &mut Vec<(String, Proble
 }
 
 /// Returns the dependency path from `from` to `to`, if there is one.
-fn dependency_path(
+fn find_dependency_path(
     dependencies: &BTreeMap<&str, &Vec<String>>,
     from: &str,
     to: &str,
@@ -471,7 +474,7 @@ fn check_dependency_nodes(valid: &[&Module], problems: &mut Vec<(String, Problem
             };
             if !module.nodes.iter().all(|node| needed.nodes.contains(node)) {
                 let found = format!("\"{name}\", which does not run on all nodes of this module");
-                problems.push(module_problem(
+                problems.push(build_module_problem(
                     module,
                     key,
                     found,
@@ -488,7 +491,7 @@ pub(super) fn read_replicated_dirs(
     root: &Section<'_>,
     context: &ModuleContext<'_>,
 ) -> Vec<ReplicateConfig> {
-    let sections = root.sections("replicate");
+    let sections = root.read_sections("replicate");
     if sections.is_empty() {
         root.report_missing("replicate", "[[replicate]] with the directory to replicate");
     }
@@ -503,10 +506,10 @@ pub(super) fn read_replicated_dirs(
     }
     let mut taken: Vec<ReplicateConfig> = Vec::new();
     for section in sections.iter().take(limits::MAX_DIRECTORIES) {
-        let Some(replicate) = read_replicate(section, context) else {
+        let Some(replicate) = read_replicate_table(section, context) else {
             continue;
         };
-        if check_distinct(section, &replicate, &taken) {
+        if check_directory_is_distinct(section, &replicate, &taken) {
             taken.push(replicate);
         }
     }
@@ -514,7 +517,7 @@ pub(super) fn read_replicated_dirs(
 }
 
 /// Checks that a directory neither overlaps another one of the module nor shares its name.
-fn check_distinct(
+fn check_directory_is_distinct(
     section: &Section<'_>,
     replicate: &ReplicateConfig,
     taken: &[ReplicateConfig],
@@ -556,11 +559,14 @@ fn check_distinct(
     true
 }
 
-fn read_replicate(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<ReplicateConfig> {
+fn read_replicate_table(
+    section: &Section<'_>,
+    context: &ModuleContext<'_>,
+) -> Option<ReplicateConfig> {
     let directory = section
         .require("directory", "an absolute path")
         .and_then(|value| {
-            let absolute = value.validated_text(
+            let absolute = value.read_validated_text(
                 "an absolute path without `.` and `..` that is not the root directory",
                 load::is_normalized_absolute,
             )?;
@@ -570,7 +576,7 @@ fn read_replicate(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<
         });
     let name = section
         .get("name")
-        .map(|value| value.validated_text(parse::LABEL, parse::is_label));
+        .map(|value| value.read_validated_text(parse::LABEL, parse::is_valid_label));
     let exclude = section
         .get("exclude")
         .map(|value| read_exclude_patterns(&value))
@@ -578,7 +584,7 @@ fn read_replicate(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<
     let below = "a path relative to the directory, such as \"PG_VERSION\"";
     let require = section
         .get("require")
-        .and_then(|value| value.text_list(below, load::is_contained_path))
+        .and_then(|value| value.read_text_list(below, load::is_contained_path))
         .unwrap_or_default();
     section.report_unknown_keys();
     let directory = directory?;
@@ -615,8 +621,8 @@ fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &Modul
 
 fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {
     let mut patterns = Vec::new();
-    for item in value.list().unwrap_or_default() {
-        let Some(text) = item.text("a pattern such as \"/cache/**\"") else {
+    for item in value.read_list().unwrap_or_default() {
+        let Some(text) = item.read_text("a pattern such as \"/cache/**\"") else {
             continue;
         };
         match Exclude::new(&[text.to_owned()]) {

@@ -3,18 +3,18 @@
 use super::*;
 
 /// Returns the problems reported for a `cluster.toml`.
-fn cluster_problems(text: &str) -> Vec<String> {
+fn collect_cluster_problems(text: &str) -> Vec<String> {
     let dir = TempConfigDir::new();
     dir.write("cluster.toml", text);
-    dir.problem_lines(load_cluster(dir.path()))
+    dir.format_problem_lines(load_cluster(dir.path()))
 }
 
 /// Returns the problems reported for a module in the reference cluster.
-fn module_problems(text: &str) -> Vec<String> {
+fn collect_module_problems(text: &str) -> Vec<String> {
     let dir = TempConfigDir::new();
     dir.write_module("m", text);
-    let cluster = dir.cluster();
-    dir.problem_lines(load_module(dir.path(), "m", &cluster))
+    let cluster = dir.load_cluster_config();
+    dir.format_problem_lines(load_module(dir.path(), "m", &cluster))
         .iter()
         .map(|line| line.replace("modules/m/", ""))
         .collect()
@@ -23,12 +23,12 @@ fn module_problems(text: &str) -> Vec<String> {
 /// Returns the problems reported for the reference module with `line` replaced.
 fn problems_with_line_replaced(line: &str, replacement: &str) -> Vec<String> {
     assert!(MODULE.contains(line), "{line}");
-    module_problems(&MODULE.replace(line, replacement))
+    collect_module_problems(&MODULE.replace(line, replacement))
 }
 
 #[test]
 fn all_cluster_errors_are_reported_together() {
-    let problems = cluster_problems(
+    let problems = collect_cluster_problems(
         r#"schema = 2
 name = "my cluster"
 profile = "lann"
@@ -59,35 +59,36 @@ mail_to = ["ops"]
 
 #[test]
 fn syntax_errors_include_line_numbers() {
-    let problems = cluster_problems("schema = 1\nname = \nkey_file = \"k\nname = 3\n[node\n");
+    let problems =
+        collect_cluster_problems("schema = 1\nname = \nkey_file = \"k\nname = 3\n[node\n");
     insta::assert_snapshot!(problems.join("\n"));
 }
 
 #[test]
 fn empty_cluster_file_reports_missing_keys() {
-    insta::assert_snapshot!(cluster_problems("").join("\n"));
+    insta::assert_snapshot!(collect_cluster_problems("").join("\n"));
 }
 
 #[test]
 fn unreadable_files_are_rejected() {
     let dir = TempConfigDir::new();
     std::fs::remove_file(dir.path().join("cluster.toml")).unwrap();
-    let problems = dir.problem_lines(load_cluster(dir.path()));
+    let problems = dir.format_problem_lines(load_cluster(dir.path()));
     assert_eq!(problems.len(), 1);
     assert!(
         problems[0].starts_with("cluster.toml: found no readable file (No such file"),
         "{problems:?}"
     );
     std::fs::create_dir(dir.path().join("cluster.toml")).unwrap();
-    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("not a regular file"));
+    assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("not a regular file"));
     std::fs::remove_dir(dir.path().join("cluster.toml")).unwrap();
     std::fs::write(dir.path().join("cluster.toml"), b"name = \"\xff\"").unwrap();
-    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("invalid UTF-8"));
+    assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("invalid UTF-8"));
     dir.write(
         "cluster.toml",
         &"#".repeat(limits::MAX_FILE_BYTES as usize + 1),
     );
-    assert!(dir.problem_lines(load_cluster(dir.path()))[0].contains("a larger file"));
+    assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("a larger file"));
 }
 
 #[test]
@@ -96,7 +97,7 @@ fn inconsistent_nodes_are_rejected() {
         format!("[[node]]\nname = \"{name}\"\naddresses = {addresses}\n")
     };
     let problems = |nodes: &[String]| {
-        cluster_problems(&format!(
+        collect_cluster_problems(&format!(
             "schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}",
             nodes.concat()
         ))
@@ -135,7 +136,7 @@ fn inconsistent_nodes_are_rejected() {
 #[test]
 fn inconsistent_timeouts_are_rejected() {
     let problems =
-        cluster_problems(&CLUSTER.replace("[quorum]", "[times]\npulse = \"1s\"\n[quorum]"));
+        collect_cluster_problems(&CLUSTER.replace("[quorum]", "[times]\npulse = \"1s\"\n[quorum]"));
     insta::assert_snapshot!(problems.join("\n"));
 }
 
@@ -143,7 +144,7 @@ fn inconsistent_timeouts_are_rejected() {
 fn invalid_quorum_settings_are_rejected() {
     let problems = |quorum: &str| {
         let (top, _) = CLUSTER.split_once("[quorum]").unwrap();
-        cluster_problems(&format!("{top}[quorum]\n{quorum}\n")).join("\n")
+        collect_cluster_problems(&format!("{top}[quorum]\n{quorum}\n")).join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -165,7 +166,8 @@ fn invalid_quorum_settings_are_rejected() {
 
 #[test]
 fn conflicting_or_zero_ports_are_rejected() {
-    let problems = |extra: &str| cluster_problems(&format!("{CLUSTER}{extra}\n")).join("\n");
+    let problems =
+        |extra: &str| collect_cluster_problems(&format!("{CLUSTER}{extra}\n")).join("\n");
     insta::assert_snapshot!(
         [
             problems("[ports]\ncontrol = 7480"),
@@ -180,7 +182,7 @@ fn conflicting_or_zero_ports_are_rejected() {
 
 #[test]
 fn all_module_errors_are_reported_together() {
-    let problems = module_problems(
+    let problems = collect_module_problems(
         r#"schema = 1
 kind = "mirror"
 nodes = ["node1", "node3"]
@@ -294,7 +296,8 @@ fn invalid_directory_paths_are_rejected() {
     let above = dir.path().parent().unwrap().display().to_string();
     for bad in [inside, above] {
         dir.write_module("m", &MODULE.replace("/var/lib/postgresql/15/main", &bad));
-        let problems = dir.problem_lines(load_module(dir.path(), "m", &dir.cluster()));
+        let problems =
+            dir.format_problem_lines(load_module(dir.path(), "m", &dir.load_cluster_config()));
         assert!(
             problems.len() == 1
                 && problems[0].contains("does not overlap the configuration directory"),
@@ -308,7 +311,7 @@ fn application_requires_exactly_one_valid_launch_method() {
     let problems = |application: &str| {
         let (top, rest) = MODULE.split_once("[application]").unwrap();
         let (_, checks) = rest.split_once("[[check]]").unwrap();
-        module_problems(&format!(
+        collect_module_problems(&format!(
             "{top}[application]\n{application}\n\n[[check]]{checks}"
         ))
         .join("\n")
@@ -332,7 +335,7 @@ fn application_requires_exactly_one_valid_launch_method() {
 fn check_keys_must_match_check_kind() {
     let problems = |check: &str| {
         let (top, _) = MODULE.split_once("[[check]]").unwrap();
-        module_problems(&format!("{top}[[check]]\n{check}\n")).join("\n")
+        collect_module_problems(&format!("{top}[[check]]\n{check}\n")).join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -375,10 +378,12 @@ fn impossible_failure_actions_are_rejected() {
          address = \"10.0.0.9\"\n";
     insta::assert_snapshot!(
         [
-            module_problems(without_application).join("\n"),
-            module_problems(&format!("{without_application}on_failure = \"restart\"")).join("\n"),
-            module_problems(&format!("{without_application}on_failure = \"failover\"")).join("\n"),
-            module_problems(&format!("{farm}on_failure = \"failover\"")).join("\n"),
+            collect_module_problems(without_application).join("\n"),
+            collect_module_problems(&format!("{without_application}on_failure = \"restart\""))
+                .join("\n"),
+            collect_module_problems(&format!("{without_application}on_failure = \"failover\""))
+                .join("\n"),
+            collect_module_problems(&format!("{farm}on_failure = \"failover\"")).join("\n"),
         ]
         .join("\n")
     );
@@ -389,21 +394,27 @@ fn module_keys_must_match_module_kind() {
     let farm = "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
     insta::assert_snapshot!(
         [
-            module_problems(&format!(
+            collect_module_problems(&format!(
                 "{farm}ack = \"disk\"\nfailback = true\n[[replicate]]\ndirectory = \"/srv\"\n"
             ))
             .join("\n"),
-            module_problems(&MODULE.replace(
+            collect_module_problems(&MODULE.replace(
                 "[application]",
                 "[farm]\nlost_after = \"1s\"\n[application]"
             ))
             .join("\n"),
-            module_problems(&MODULE.replace("kind = \"mirror\"  ", "kind = \"mirrored\"  "))
-                .join("\n"),
-            module_problems("schema = 1\nkind = \"service\"\nnodes = [\"node1\", \"node2\"]\n")
-                .join("\n"),
-            module_problems("schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node1\"]\n")
-                .join("\n"),
+            collect_module_problems(
+                &MODULE.replace("kind = \"mirror\"  ", "kind = \"mirrored\"  ")
+            )
+            .join("\n"),
+            collect_module_problems(
+                "schema = 1\nkind = \"service\"\nnodes = [\"node1\", \"node2\"]\n"
+            )
+            .join("\n"),
+            collect_module_problems(
+                "schema = 1\nkind = \"mirror\"\nnodes = [\"node1\", \"node1\"]\n"
+            )
+            .join("\n"),
         ]
         .join("\n")
     );
@@ -439,7 +450,7 @@ fn script_with_crlf_line_endings_is_rejected() {
          stop = \"stop\"\n",
     );
     dir.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
-    let problems = load_module(dir.path(), "m", &dir.cluster()).unwrap_err();
+    let problems = load_module(dir.path(), "m", &dir.load_cluster_config()).unwrap_err();
     assert!(
         problems.len() == 1 && problems[0].found.contains("has Windows line endings"),
         "{problems:?}"
@@ -449,7 +460,7 @@ fn script_with_crlf_line_endings_is_rejected() {
 #[test]
 fn invalid_farm_settings_are_rejected() {
     let problems = |extra: &str| {
-        module_problems(&format!(
+        collect_module_problems(&format!(
             "schema = 1\nkind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n{extra}"
         ))
         .join("\n")
@@ -515,10 +526,10 @@ fn conflicts_between_modules_are_rejected() {
          nodes = [\"node1\"]\n\
          virtual_ip = [{ address = \"10.0.0.100/24\" }]\n",
     );
-    let (_, modules) = load_all(dir.path()).unwrap();
+    let (_, modules) = load_cluster_and_modules(dir.path()).unwrap();
     let problems: Vec<String> = modules
         .into_iter()
-        .flat_map(|(_, module)| dir.problem_lines(module))
+        .flat_map(|(_, module)| dir.format_problem_lines(module))
         .collect();
     insta::assert_snapshot!(problems.join("\n"));
 }
@@ -527,15 +538,16 @@ fn conflicts_between_modules_are_rejected() {
 fn module_directory_name_must_be_valid() {
     let dir = TempConfigDir::new();
     dir.write_module("a b", MODULE);
-    let cluster = dir.cluster();
-    let problems = dir.problem_lines(load_module(dir.path(), "a b", &cluster));
+    let cluster = dir.load_cluster_config();
+    let problems = dir.format_problem_lines(load_module(dir.path(), "a b", &cluster));
     assert!(problems[0].starts_with("modules/a b/module.toml: found a directory named \"a b\", expected a module's name: at \
          most 64"), "{problems:?}");
     assert!(
-        dir.problem_lines(load_module(dir.path(), "../..", &cluster))[0]
+        dir.format_problem_lines(load_module(dir.path(), "../..", &cluster))[0]
             .contains("a module's name")
     );
     assert!(
-        dir.problem_lines(load_module(dir.path(), "none", &cluster))[0].contains("No such file")
+        dir.format_problem_lines(load_module(dir.path(), "none", &cluster))[0]
+            .contains("No such file")
     );
 }

@@ -3,13 +3,13 @@
 
 use super::*;
 use crate::config::tests::{MODULE, TempConfigDir};
-use crate::config::{load_all, load_cluster};
+use crate::config::{load_cluster, load_cluster_and_modules};
 use std::net::{TcpListener, UdpSocket};
 use std::path::PathBuf;
 
 /// Returns a `cluster.toml` with a loopback address derived from `host`, so that concurrent tests
 /// do not collide.
-fn cluster_text(host: u8, ports: (u16, u16, u16)) -> String {
+fn render_cluster_toml(host: u8, ports: (u16, u16, u16)) -> String {
     let (heartbeat, control, http) = ports;
     format!(
         "schema = 1\n\
@@ -42,7 +42,7 @@ fn write_valid_config(dir: &TempConfigDir, host: u8) -> PathBuf {
         control.local_addr().unwrap().port(),
         http.local_addr().unwrap().port(),
     );
-    dir.write("cluster.toml", &cluster_text(host, ports));
+    dir.write("cluster.toml", &render_cluster_toml(host, ports));
     KeyRing::generate_file(&dir.path().join("c.key")).unwrap();
     let data = dir.path().with_extension("data");
     std::fs::create_dir(&data).unwrap();
@@ -63,13 +63,13 @@ impl Drop for RemoveOnDrop {
     }
 }
 
-fn local_findings(dir: &TempConfigDir) -> Vec<String> {
-    let (cluster, modules) = load_all(dir.path()).unwrap();
+fn run_local_checks(dir: &TempConfigDir) -> Vec<String> {
+    let (cluster, modules) = load_cluster_and_modules(dir.path()).unwrap();
     let modules: Vec<Module> = modules
         .into_iter()
         .map(|(_, module)| module.unwrap_or_else(|problems| panic!("{problems:?}")))
         .collect();
-    check_local(&cluster, &modules, &cluster.nodes[0])
+    check_local_node(&cluster, &modules, &cluster.nodes[0])
         .iter()
         .map(ConfigFinding::to_string)
         .collect()
@@ -79,7 +79,7 @@ fn local_findings(dir: &TempConfigDir) -> Vec<String> {
 fn valid_host_has_no_findings() {
     let dir = TempConfigDir::new();
     let data = RemoveOnDrop(write_valid_config(&dir, 1));
-    assert_eq!(local_findings(&dir), Vec::<String>::new());
+    assert_eq!(run_local_checks(&dir), Vec::<String>::new());
     assert!(data.0.is_dir());
 }
 
@@ -91,7 +91,7 @@ fn unsuitable_fence_times_are_reported() {
     let findings = |keys: &str| {
         let text = format!("{base}[fence]\ncommand = [\"/bin/true\"]\n{keys}");
         dir.write("cluster.toml", &text);
-        local_findings(&dir).join("\n")
+        run_local_checks(&dir).join("\n")
     };
     assert_eq!(findings(""), "");
     assert!(findings("delay = \"0s\"").contains("power each other off"));
@@ -101,9 +101,9 @@ fn unsuitable_fence_times_are_reported() {
 #[test]
 fn local_nodes_are_identified_by_address() {
     let dir = TempConfigDir::new();
-    dir.write("cluster.toml", &cluster_text(2, (1, 2, 3)));
+    dir.write("cluster.toml", &render_cluster_toml(2, (1, 2, 3)));
     let cluster = load_cluster(dir.path()).unwrap();
-    let names: Vec<&str> = local_nodes(&cluster)
+    let names: Vec<&str> = find_local_nodes(&cluster)
         .iter()
         .map(|node| node.name.as_str())
         .collect();
@@ -120,7 +120,7 @@ fn readable_key_and_missing_directory_are_reported() {
     )
     .unwrap();
     std::fs::remove_dir(&data.0).unwrap();
-    let findings = local_findings(&dir);
+    let findings = run_local_checks(&dir);
     assert_eq!(findings.len(), 2, "{findings:?}");
     assert!(
         findings[0].starts_with("error: node node1: ")
@@ -147,7 +147,7 @@ fn witness_key_must_differ_from_cluster_key() {
             "{text}[quorum]\nkind = \"witness\"\naddress = \"203.0.113.9\"\nkey_file = \"c.key\"\n"
         ),
     );
-    let findings = local_findings(&dir);
+    let findings = run_local_checks(&dir);
     assert!(
         findings.len() == 1 && findings[0].contains("is the same as the cluster key"),
         "{findings:?}"
@@ -159,7 +159,7 @@ fn non_local_address_is_reported() {
     let dir = TempConfigDir::new();
     let _data = RemoveOnDrop(write_valid_config(&dir, 5));
     let cluster = load_cluster(dir.path()).unwrap();
-    let findings: Vec<String> = check_local(&cluster, &[], &cluster.nodes[1])
+    let findings: Vec<String> = check_local_node(&cluster, &[], &cluster.nodes[1])
         .iter()
         .map(ConfigFinding::to_string)
         .collect();
@@ -176,7 +176,7 @@ fn ports_in_use_are_reported() {
     let cluster = load_cluster(dir.path()).unwrap();
     let _tcp = TcpListener::bind(("127.77.6.1", cluster.ports.control)).unwrap();
     let _udp = UdpSocket::bind(("127.77.6.1", cluster.ports.heartbeat)).unwrap();
-    let findings = local_findings(&dir);
+    let findings = run_local_checks(&dir);
     assert_eq!(findings.len(), 2, "{findings:?}");
     assert!(
         findings[0].contains("(control, TCP) of 127.77.6.1 is held by "),
@@ -213,7 +213,7 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
              [[check]]{checks}"
         ),
     );
-    let findings = local_findings(&dir).join("\n");
+    let findings = run_local_checks(&dir).join("\n");
     for part in [
         "the owner of ",
         "UID 3999999998, is not a user on this machine",

@@ -3,7 +3,7 @@
 
 use super::*;
 
-fn facts(node: &str) -> NodeFacts {
+fn sample_node_facts(node: &str) -> NodeFacts {
     let owner = Owner {
         uid: 105,
         user: Some("postgres".into()),
@@ -26,24 +26,30 @@ fn facts(node: &str) -> NodeFacts {
     }
 }
 
-fn finding_lines(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
-    compare(a, b).iter().map(ConfigFinding::to_string).collect()
+fn render_differences(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
+    compare_node_facts(a, b)
+        .iter()
+        .map(ConfigFinding::to_string)
+        .collect()
 }
 
 #[test]
 fn equal_nodes_have_no_findings() {
-    assert_eq!(compare(&facts("n1"), &facts("n2")), []);
+    assert_eq!(
+        compare_node_facts(&sample_node_facts("n1"), &sample_node_facts("n2")),
+        []
+    );
     let root = Owner {
         uid: 0,
         user: Some("root".into()),
         gid: 0,
         group: Some("root".into()),
     };
-    let mut empty = facts("n2");
+    let mut empty = sample_node_facts("n2");
     empty.owners.insert("/srv/db".into(), root);
     empty.clock += 4_999;
     assert_eq!(
-        compare(&facts("n1"), &empty),
+        compare_node_facts(&sample_node_facts("n1"), &empty),
         [],
         "a new directory that is still owned by root gets its owner from the resync"
     );
@@ -51,22 +57,22 @@ fn equal_nodes_have_no_findings() {
 
 #[test]
 fn file_version_and_clock_differences_are_reported() {
-    let mut other = facts("n2");
+    let mut other = sample_node_facts("n2");
     other.cluster = "x".into();
     other.modules.insert("db".into(), "x".into());
     other.modules.remove("web");
     other.version = "1.2.4".into();
     other.clock -= 90_000;
-    insta::assert_snapshot!(finding_lines(&facts("n1"), &other).join("\n"));
+    insta::assert_snapshot!(render_differences(&sample_node_facts("n1"), &other).join("\n"));
 }
 
 #[test]
 fn mismatched_data_owners_are_reported() {
     let with = |change: &dyn Fn(&mut NodeFacts)| {
-        let mut other = facts("n2");
+        let mut other = sample_node_facts("n2");
         other.owners.clear();
         change(&mut other);
-        finding_lines(&facts("n1"), &other).join("\n")
+        render_differences(&sample_node_facts("n1"), &other).join("\n")
     };
     insta::assert_snapshot!(
         [
@@ -84,15 +90,15 @@ fn mismatched_data_owners_are_reported() {
         .join("\n")
     );
     // A user that both nodes get from a directory service appears in neither local file.
-    let (mut a, mut b) = (facts("n1"), facts("n2"));
+    let (mut a, mut b) = (sample_node_facts("n1"), sample_node_facts("n2"));
     a.users.remove("postgres");
     b.users.remove("postgres");
-    assert_eq!(compare(&a, &b), []);
+    assert_eq!(compare_node_facts(&a, &b), []);
 }
 
 #[test]
 fn node_facts_survive_serialization() {
-    let facts = facts("n1");
+    let facts = sample_node_facts("n1");
     assert_eq!(
         rmp_serde::from_slice::<NodeFacts>(&rmp_serde::to_vec_named(&facts).unwrap()).unwrap(),
         facts
@@ -115,19 +121,19 @@ fn facts_are_collected_from_local_host() {
             &data.path().display().to_string(),
         ),
     );
-    let (cluster, modules) = crate::config::load_all(dir.path()).unwrap();
+    let (cluster, modules) = crate::config::load_cluster_and_modules(dir.path()).unwrap();
     let modules: Vec<Module> = modules
         .into_iter()
         .map(|(_, module)| module.unwrap())
         .collect();
-    let facts = gather_facts(&cluster, &modules, "node1", "1.0");
+    let facts = gather_node_facts(&cluster, &modules, "node1", "1.0");
     let metadata = data.path().metadata().unwrap();
     let owner = &facts.owners[&data.path().display().to_string()];
     assert_eq!((owner.uid, owner.gid), (metadata.uid(), metadata.gid()));
     assert_eq!(facts.users["root"], 0);
     assert_eq!(facts.modules["db"], modules[0].digest);
     assert_eq!(
-        compare(
+        compare_node_facts(
             &facts,
             &NodeFacts {
                 node: "node2".into(),

@@ -13,7 +13,7 @@ const fn secs(seconds: u64) -> Duration {
 #[test]
 fn reference_cluster_loads() {
     let dir = TempConfigDir::new();
-    let cluster = dir.cluster();
+    let cluster = dir.load_cluster_config();
     assert_eq!(cluster.name, "demo");
     assert_eq!(cluster.key_file, dir.path().join("cluster.key"));
     assert_eq!(cluster.profile, Profile::LAN);
@@ -26,7 +26,7 @@ fn reference_cluster_loads() {
             console: 7482
         }
     );
-    let plain = |address: &str| {
+    let basic = |address: &str| {
         let address = address.parse().unwrap();
         Network {
             bind: address,
@@ -41,13 +41,13 @@ fn reference_cluster_loads() {
             NodeConfig {
                 id: NodeId(0),
                 name: "node1".into(),
-                networks: vec![plain("10.0.0.1"), plain("10.1.0.1")],
+                networks: vec![basic("10.0.0.1"), basic("10.1.0.1")],
                 serial: 0
             },
             NodeConfig {
                 id: NodeId(1),
                 name: "node2".into(),
-                networks: vec![plain("10.0.0.2"), plain("10.1.0.2")],
+                networks: vec![basic("10.0.0.2"), basic("10.1.0.2")],
                 serial: 0
             },
         ]
@@ -73,7 +73,7 @@ fn reference_cluster_loads() {
 fn reference_module_loads() {
     let dir = TempConfigDir::new();
     dir.write_module("db", MODULE);
-    let module = load_module(dir.path(), "db", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "db", &dir.load_cluster_config()).unwrap();
     let module_dir = dir.path().join("modules/db");
     assert_eq!(
         (module.name.as_str(), &module.dir, module.kind),
@@ -149,7 +149,7 @@ fn check_port_expands_to_virtual_addresses() {
         "db",
         &MODULE.replace("address = \"10.0.0.100:5432\"", "port = 5432"),
     );
-    let module = load_module(dir.path(), "db", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "db", &dir.load_cluster_config()).unwrap();
     assert_eq!(
         module.checks[0].kind,
         CheckKind::Tcp {
@@ -180,7 +180,7 @@ notify = { command = ["/bin/tell"], webhook = "https://hooks.example.org/x", mai
 http = { tls_port = 7443, certificate = "tls.pem", key = "tls.key", token_file = "token" }
 "#,
     );
-    let cluster = dir.cluster();
+    let cluster = dir.load_cluster_config();
     let at = |name: &str| dir.path().join(name);
     assert_eq!(
         cluster.profile,
@@ -286,7 +286,7 @@ lost_after = "2s"
 run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 "#,
     );
-    let module = load_module(dir.path(), "web", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "web", &dir.load_cluster_config()).unwrap();
     let farm = module.farm.unwrap();
     assert_eq!(
         (farm.weights, farm.priorities, farm.lost_after),
@@ -309,15 +309,15 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 }
 
 #[test]
-fn addressless_and_chain_farms_load() {
+fn farms_without_address_or_with_priorities_load() {
     let dir = TempConfigDir::new();
     dir.write("cluster.toml", THREE_NODES);
     dir.write_module(
         "plain",
         "schema = 1\nkind = \"farm\"\nnodes = [\"n1\", \"n2\"]\n",
     );
-    let plain = load_module(dir.path(), "plain", &dir.cluster()).unwrap();
-    assert_eq!(plain.farm.unwrap().balance, []);
+    let basic = load_module(dir.path(), "plain", &dir.load_cluster_config()).unwrap();
+    assert_eq!(basic.farm.unwrap().balance, []);
     dir.write_module(
         "chain",
         "schema = 1\n\
@@ -329,7 +329,7 @@ fn addressless_and_chain_farms_load() {
          n1 = 1\n\
          n3 = 5\n",
     );
-    let chain = load_module(dir.path(), "chain", &dir.cluster()).unwrap();
+    let chain = load_module(dir.path(), "chain", &dir.load_cluster_config()).unwrap();
     assert_eq!(chain.farm.unwrap().priorities, Some(vec![5, 1]));
 }
 
@@ -343,7 +343,7 @@ fn address_can_be_managed_by_script() {
             "script = \"start\"\nscript_timeout = \"5s\" ",
         ),
     );
-    let module = load_module(dir.path(), "m", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "m", &dir.load_cluster_config()).unwrap();
     let script = module.virtual_ips[0].script.clone().unwrap();
     assert_eq!(
         (script.file, script.timeout),
@@ -399,7 +399,7 @@ module = "db"
 on_failure = "stop"
 "#,
     );
-    let module = load_module(dir.path(), "app", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "app", &dir.load_cluster_config()).unwrap();
     let kinds: Vec<&CheckKind> = module.checks.iter().map(|check| &check.kind).collect();
     assert_eq!(
         module.checks[0].timing.timeout,
@@ -474,7 +474,7 @@ fn mirror_specific_keys_load() {
          [[replicate]]\n\
          directory = \"/srv//a b/\"\n",
     );
-    let module = load_module(dir.path(), "m", &dir.cluster()).unwrap();
+    let module = load_module(dir.path(), "m", &dir.load_cluster_config()).unwrap();
     assert_eq!(
         (module.ack, module.resync_max_rate, module.snapshot_budget),
         (Ack::Disk, Some(100 << 20), Some(2 << 30))
@@ -497,7 +497,7 @@ fn load_all_reports_each_module_separately() {
     dir.write_module("a", "schema = 2\n");
     dir.write("modules/.git/x", "");
     dir.write("modules/README", "");
-    let (cluster, modules) = load_all(dir.path()).unwrap();
+    let (cluster, modules) = load_cluster_and_modules(dir.path()).unwrap();
     assert_eq!(cluster.name, "demo");
     let names: Vec<(&str, bool)> = modules
         .iter()
@@ -505,7 +505,7 @@ fn load_all_reports_each_module_separately() {
         .collect();
     assert_eq!(names, [("a", false), ("b", true)]);
     std::fs::remove_dir_all(dir.path().join("modules")).unwrap();
-    assert_eq!(load_all(dir.path()).unwrap().1.len(), 0);
+    assert_eq!(load_cluster_and_modules(dir.path()).unwrap().1.len(), 0);
 }
 
 #[test]
@@ -516,7 +516,8 @@ fn directory_digest_covers_names_content_and_executable_bit() {
         dir.write_module("db", MODULE);
         dir.write_script("modules/db/lib/part");
     }
-    let digest = |dir: &TempConfigDir| load::module_digest(&dir.path().join("modules/db")).unwrap();
+    let digest =
+        |dir: &TempConfigDir| load::compute_module_digest(&dir.path().join("modules/db")).unwrap();
     let before = digest(&dir);
     assert_eq!(before, digest(&other));
     other.write("modules/db/.start.swp", "");
@@ -548,6 +549,6 @@ fn directory_digest_covers_names_content_and_executable_bit() {
         "the executable bit must change the digest"
     );
     std::os::unix::fs::symlink("part", dir.path().join("modules/db/link")).unwrap();
-    let err = load::module_digest(&dir.path().join("modules/db")).unwrap_err();
+    let err = load::compute_module_digest(&dir.path().join("modules/db")).unwrap_err();
     assert!(err.contains("modules/db/link"), "{err}");
 }

@@ -110,12 +110,12 @@ impl TempConfigDir {
         self.write_script(&format!("{dir}/stop"));
     }
 
-    pub(super) fn cluster(&self) -> Cluster {
+    pub(super) fn load_cluster_config(&self) -> Cluster {
         load_cluster(self.path()).unwrap()
     }
 
     /// Returns the problems as they are shown to the operator, without the directory prefix.
-    pub(super) fn problem_lines<T>(&self, outcome: Result<T, Vec<Problem>>) -> Vec<String> {
+    pub(super) fn format_problem_lines<T>(&self, outcome: Result<T, Vec<Problem>>) -> Vec<String> {
         let problems = outcome.err().unwrap_or_default();
         problems
             .iter()
@@ -131,7 +131,7 @@ impl TempConfigDir {
 const DOCUMENT: &str = include_str!("../../../../docs/configuration.md");
 
 /// Returns the examples in the documentation that are complete files.
-fn examples() -> Vec<&'static str> {
+fn extract_documented_examples() -> Vec<&'static str> {
     let blocks = DOCUMENT
         .split("```toml\n")
         .skip(1)
@@ -142,13 +142,14 @@ fn examples() -> Vec<&'static str> {
 #[test]
 fn documented_examples_load() {
     let dir = TempConfigDir::new();
-    let (modules, clusters): (Vec<_>, Vec<_>) = examples()
+    let (modules, clusters): (Vec<_>, Vec<_>) = extract_documented_examples()
         .into_iter()
         .partition(|text| text.contains("kind = \"mirror\""));
     assert_eq!((clusters.len(), modules.len()), (1, 1));
     dir.write("cluster.toml", clusters[0]);
     dir.write_module("db", modules[0]);
-    load_module(dir.path(), "db", &dir.cluster()).unwrap_or_else(|problems| panic!("{problems:?}"));
+    load_module(dir.path(), "db", &dir.load_cluster_config())
+        .unwrap_or_else(|problems| panic!("{problems:?}"));
 }
 
 #[test]
@@ -173,7 +174,7 @@ fn every_key_is_documented() {
          [notify]\n\
          zzzzzzzz = 1\n",
     );
-    let mut problems = dir.problem_lines(load_cluster(dir.path()));
+    let mut problems = dir.format_problem_lines(load_cluster(dir.path()));
     dir.write("cluster.toml", CLUSTER);
     for (kind, tables) in [
         (
@@ -193,7 +194,11 @@ fn every_key_is_documented() {
         ),
     ] {
         dir.write_module("m", &format!("zzzzzzzz = 1\n{kind}{tables}"));
-        problems.extend(dir.problem_lines(load_module(dir.path(), "m", &dir.cluster())));
+        problems.extend(dir.format_problem_lines(load_module(
+            dir.path(),
+            "m",
+            &dir.load_cluster_config(),
+        )));
     }
     let unknown: Vec<&str> = problems
         .iter()
@@ -220,7 +225,7 @@ fn every_key_is_documented() {
 }
 
 /// Generates variants of a reference file in which one range is replaced with other text.
-fn mangled(text: &'static str) -> impl Strategy<Value = String> {
+fn mangled_text_strategy(text: &'static str) -> impl Strategy<Value = String> {
     let other = prop_oneof![
         Just(String::new()),
         "[a-z_]{1,12} = [0-9]{1,24}\n",
@@ -257,21 +262,21 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn arbitrary_cluster_file_never_panics(text in prop_oneof![mangled(CLUSTER), "(?s).{0,200}"]) {
+    fn arbitrary_cluster_file_never_panics(text in prop_oneof![mangled_text_strategy(CLUSTER), "(?s).{0,200}"]) {
         let dir = TempConfigDir::new();
         dir.write("cluster.toml", &text);
         assert_problems_are_well_formed(load_cluster(dir.path()), &text);
     }
 
     #[test]
-    fn arbitrary_module_file_never_panics(text in prop_oneof![mangled(MODULE), "(?s).{0,200}"]) {
+    fn arbitrary_module_file_never_panics(text in prop_oneof![mangled_text_strategy(MODULE), "(?s).{0,200}"]) {
         let dir = TempConfigDir::new();
         dir.write_module("m", &text);
-        assert_problems_are_well_formed(load_module(dir.path(), "m", &dir.cluster()), &text);
+        assert_problems_are_well_formed(load_module(dir.path(), "m", &dir.load_cluster_config()), &text);
     }
 
     #[test]
     fn value_parsers_never_panic(text in "(?s).{0,200}") {
-        let _ = (parse::duration(&text), parse::rate(&text), parse::is_name(&text), parse::closest_match(&text, ["address", "name"]));
+        let _ = (parse::parse_duration(&text), parse::parse_rate(&text), parse::is_valid_name(&text), parse::find_closest_match(&text, ["address", "name"]));
     }
 }

@@ -1,7 +1,7 @@
 //! Tests of pushing a configuration from one directory to another, which must be atomic.
 
 use super::*;
-use crate::config::load_all;
+use crate::config::load_cluster_and_modules;
 use crate::config::tests::{CLUSTER, MODULE, TempConfigDir};
 use std::os::unix::fs::MetadataExt;
 
@@ -11,7 +11,7 @@ fn config_dir(dir: &TempConfigDir) -> PathBuf {
     dir.path().join("etc")
 }
 
-fn target() -> TempConfigDir {
+fn create_target_config() -> TempConfigDir {
     let dir = TempConfigDir::new();
     dir.write("etc/cluster.toml", CLUSTER);
     dir.write_module_at(
@@ -39,7 +39,7 @@ fn target() -> TempConfigDir {
     dir
 }
 
-fn source() -> TempConfigDir {
+fn create_source_config() -> TempConfigDir {
     let dir = TempConfigDir::new();
     dir.write_module("db", MODULE);
     dir.write("modules/db/sql/look.sql", "select 1;\n");
@@ -51,7 +51,7 @@ fn source() -> TempConfigDir {
 
 #[test]
 fn pack_omits_keys_and_hidden_files() {
-    let images = pack(source().path()).unwrap();
+    let images = pack_config_dir(create_source_config().path()).unwrap();
     let message: Vec<(&str, u32)> = images
         .iter()
         .map(|image| (image.path.as_str(), image.mode))
@@ -75,11 +75,11 @@ fn pack_omits_keys_and_hidden_files() {
 
 #[test]
 fn unpack_replaces_config_and_preserves_local_files() {
-    let (source, target) = (source(), target());
-    let images = pack(source.path()).unwrap();
-    unpack(&config_dir(&target), &images).unwrap();
-    assert_eq!(pack(&config_dir(&target)).unwrap(), images);
-    let (_, modules) = load_all(&config_dir(&target)).unwrap();
+    let (source, target) = (create_source_config(), create_target_config());
+    let images = pack_config_dir(source.path()).unwrap();
+    install_config(&config_dir(&target), &images).unwrap();
+    assert_eq!(pack_config_dir(&config_dir(&target)).unwrap(), images);
+    let (_, modules) = load_cluster_and_modules(&config_dir(&target)).unwrap();
     assert_eq!(
         modules
             .iter()
@@ -101,7 +101,7 @@ fn unpack_replaces_config_and_preserves_local_files() {
     let previous = target.path().join("etc.previous");
     assert!(previous.join("modules/old/module.toml").exists());
     assert!(!target.path().join(".etc.next").exists());
-    unpack(&config_dir(&target), &images).unwrap();
+    install_config(&config_dir(&target), &images).unwrap();
     assert!(
         !previous.join("modules/old/module.toml").exists(),
         "only the most recent previous configuration is retained"
@@ -111,14 +111,14 @@ fn unpack_replaces_config_and_preserves_local_files() {
 
 #[test]
 fn unpack_follows_symlinked_config_directory() {
-    let (source, target) = (source(), target());
+    let (source, target) = (create_source_config(), create_target_config());
     let link = target.path().join("link");
     std::os::unix::fs::symlink("etc", &link).unwrap();
-    unpack(&link, &pack(source.path()).unwrap()).unwrap();
+    install_config(&link, &pack_config_dir(source.path()).unwrap()).unwrap();
     assert!(config_dir(&target).join("modules/db/start").exists() && link.is_symlink());
 }
 
-fn image(path: &str) -> FileImage {
+fn empty_file_image(path: &str) -> FileImage {
     FileImage {
         path: path.into(),
         mode: 0o644,
@@ -128,8 +128,8 @@ fn image(path: &str) -> FileImage {
 
 #[test]
 fn unpack_rejects_invalid_paths() {
-    let target = target();
-    let before = pack(&config_dir(&target)).unwrap();
+    let target = create_target_config();
+    let before = pack_config_dir(&config_dir(&target)).unwrap();
     for path in [
         "../x",
         "/etc/passwd",
@@ -149,41 +149,48 @@ fn unpack_rejects_invalid_paths() {
         "modules/db/module.toml/x",
         "cluster.toml/x",
     ] {
-        let mut images = pack(source().path()).unwrap();
-        images.push(image(path));
-        let message = unpack(&config_dir(&target), &images)
+        let mut images = pack_config_dir(create_source_config().path()).unwrap();
+        images.push(empty_file_image(path));
+        let message = install_config(&config_dir(&target), &images)
             .unwrap_err()
             .to_string();
         assert!(message.starts_with(path), "{path}: {message}");
     }
-    let mut twice = pack(source().path()).unwrap();
-    twice.push(image("modules/db/start"));
+    let mut twice = pack_config_dir(create_source_config().path()).unwrap();
+    twice.push(empty_file_image("modules/db/start"));
     assert!(
-        unpack(&config_dir(&target), &twice)
+        install_config(&config_dir(&target), &twice)
             .unwrap_err()
             .to_string()
             .contains("sent twice")
     );
     assert!(
-        unpack(&config_dir(&target), &[image("modules/db/start")])
-            .unwrap_err()
-            .to_string()
-            .contains("cluster.toml: missing from the received files")
+        install_config(
+            &config_dir(&target),
+            &[empty_file_image("modules/db/start")]
+        )
+        .unwrap_err()
+        .to_string()
+        .contains("cluster.toml: missing from the received files")
     );
-    assert_eq!(pack(&config_dir(&target)).unwrap(), before);
+    assert_eq!(pack_config_dir(&config_dir(&target)).unwrap(), before);
     assert!(!target.path().join("etc.previous").exists());
 }
 
 #[test]
 fn unpack_rejects_invalid_configuration() {
-    let target = target();
-    let before = pack(&config_dir(&target)).unwrap();
-    let source = source();
+    let target = create_target_config();
+    let before = pack_config_dir(&config_dir(&target)).unwrap();
+    let source = create_source_config();
     source.write_module(
         "db",
         &MODULE.replace("nodes = [", "node = [\"node1\"]\nnodes = ["),
     );
-    let error = unpack(&config_dir(&target), &pack(source.path()).unwrap()).unwrap_err();
+    let error = install_config(
+        &config_dir(&target),
+        &pack_config_dir(source.path()).unwrap(),
+    )
+    .unwrap_err();
     let message = error.to_string().replace(
         &config_dir(&target)
             .canonicalize()
@@ -197,26 +204,26 @@ fn unpack_rejects_invalid_configuration() {
         "the received configuration is invalid: DIR/modules/db/module.toml:3: node: found an \
          unknown key, expected `nodes`?"
     );
-    assert_eq!(pack(&config_dir(&target)).unwrap(), before);
+    assert_eq!(pack_config_dir(&config_dir(&target)).unwrap(), before);
     assert!(!target.path().join(".etc.next").exists());
 }
 
 #[test]
 fn size_limits_are_enforced() {
-    let dir = source();
+    let dir = create_source_config();
     dir.write(
         "modules/db/large",
         &"x".repeat(limits::MAX_PUSH_FILE_BYTES as usize + 1),
     );
     assert!(
-        pack(dir.path())
+        pack_config_dir(dir.path())
             .unwrap_err()
             .to_string()
             .contains("modules/db/large: larger than 1 MiB")
     );
-    let mut images = vec![image("cluster.toml")];
+    let mut images = vec![empty_file_image("cluster.toml")];
     images[0].bytes = vec![0; limits::MAX_PUSH_FILE_BYTES as usize + 1];
-    assert!(unpack(dir.path(), &images).is_err());
+    assert!(install_config(dir.path(), &images).is_err());
     let full = |n: usize| FileImage {
         path: format!("modules/a/{n}"),
         mode: 0,
@@ -224,7 +231,7 @@ fn size_limits_are_enforced() {
     };
     let images: Vec<FileImage> = (0..17).map(full).collect();
     assert!(
-        unpack(dir.path(), &images)
+        install_config(dir.path(), &images)
             .unwrap_err()
             .to_string()
             .contains("16 MiB")
@@ -250,9 +257,9 @@ fn diff_uses_unified_format() {
         text("new", 0o644, ""),
         text("same", 0o644, "s\n"),
     ];
-    assert_eq!(diff(&local, &local), "");
+    assert_eq!(diff_configs(&local, &local), "");
     assert_eq!(
-        diff(&local, &remote),
+        diff_configs(&local, &remote),
         "--- here/a\n+++ there/a\n@@ -1,3 +1,3 @@\n 1\n-2\n+two\n 3\n\
          b: executable here, not executable there\n\
          --- here/gone\n+++ /dev/null\n@@ -1 +0,0 @@\n-g\n\
@@ -264,12 +271,12 @@ fn diff_uses_unified_format() {
         bytes: vec![0xff],
     }];
     assert_eq!(
-        diff(&binary, &[text("a", 0, "x")]),
+        diff_configs(&binary, &[text("a", 0, "x")]),
         "a: binary files differ\n"
     );
     let many = "x\n".repeat(limits::MAX_DIFF_LINES + 1);
     assert_eq!(
-        diff(&[text("a", 0, &many)], &[text("a", 0, "x")]),
+        diff_configs(&[text("a", 0, &many)], &[text("a", 0, "x")]),
         "a: large files differ\n"
     );
 }
@@ -283,10 +290,13 @@ fn push_cannot_add_or_remove_quorum() {
         let (source, target) = (TempConfigDir::new(), TempConfigDir::new());
         source.write("cluster.toml", pushed);
         target.write("etc/cluster.toml", local);
-        unpack(&config_dir(&target), &pack(source.path()).unwrap())
-            .err()
-            .map(|err| err.to_string())
-            .unwrap_or_default()
+        install_config(
+            &config_dir(&target),
+            &pack_config_dir(source.path()).unwrap(),
+        )
+        .err()
+        .map(|err| err.to_string())
+        .unwrap_or_default()
     };
     assert!(
         push_error(CLUSTER, &without_quorum).contains("it has no [quorum], but this node has one")

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 /// The maximum number of connections to the public port, across all addresses.
 pub const PUBLIC_CONNECTIONS: usize = 512;
-/// The maximum per client, so that a client that never completes its requests leaves slots for
-/// others.
+/// The maximum number of connections per client to the public port, so that a client that never
+/// completes its requests leaves slots for others.
 pub const PUBLIC_PER_CLIENT: usize = 128;
 /// The maximum number of connections to the protected port.
 pub const PROTECTED_CONNECTIONS: usize = 64;
-/// The maximum per client on the protected port.
+/// The maximum number of connections per client to the protected (TLS) port.
 pub const PROTECTED_PER_CLIENT: usize = 16;
 /// The timeout for receiving a request head, counted from when its first byte could arrive.
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,8 +24,8 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
 /// The maximum number of concurrent responses that query other components.
 pub const CONCURRENT_QUERIES: usize = 2;
-/// The number of blocking threads for these and the console's requests, with a margin for a stuck
-/// query.
+/// The number of blocking threads for metrics, status and console queries, with a margin for a
+/// stuck query.
 pub const BLOCKING_THREADS: usize = CONCURRENT_QUERIES + CONSOLE_CONCURRENT_QUERIES + 3;
 /// The timeout for an engine's metrics. An engine responds from memory unless it is stuck.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -40,7 +40,7 @@ pub const MAX_TOKEN_CHARS: usize = 1024;
 
 /// The maximum number of connections to the console. A page uses one or two.
 pub const CONSOLE_CONNECTIONS: usize = 128;
-/// The maximum per client on the console port.
+/// The maximum number of connections per client to the console port.
 pub const CONSOLE_PER_CLIENT: usize = 32;
 /// The maximum number of concurrent console requests that query other components.
 pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;

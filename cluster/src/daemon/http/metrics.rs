@@ -31,7 +31,7 @@ const LINKS: [(&str, LinkState); 4] = [
 ///
 /// # Errors
 /// Never fails in practice, because writing to a string cannot fail.
-pub fn render(metrics: Metrics) -> Result<String, fmt::Error> {
+pub fn render_metrics(metrics: Metrics) -> Result<String, fmt::Error> {
     let mut registry = Registry::with_prefix("understudy");
     registry.register_collector(Box::new(MetricsCollector(metrics)));
     let mut page = String::new();
@@ -45,15 +45,15 @@ struct MetricsCollector(Metrics);
 impl Collector for MetricsCollector {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let mut out = MetricWriter(encoder);
-        write_node(&mut out, &self.0)?;
+        write_node_metrics(&mut out, &self.0)?;
         let modules = &self.0.modules;
-        write_states(&mut out, modules)?;
-        write_service(&mut out, modules)?;
-        write_resync(&mut out, modules)?;
-        write_engines(&mut out, modules)?;
-        write_conflict_copies(&mut out, modules)?;
-        write_farms(&mut out, modules)?;
-        write_peers(&mut out, &self.0)
+        write_state_metrics(&mut out, modules)?;
+        write_service_metrics(&mut out, modules)?;
+        write_resync_metrics(&mut out, modules)?;
+        write_engine_metrics(&mut out, modules)?;
+        write_conflict_copy_metrics(&mut out, modules)?;
+        write_farm_metrics(&mut out, modules)?;
+        write_peer_metrics(&mut out, &self.0)
     }
 }
 
@@ -63,7 +63,7 @@ type Labels = Vec<(&'static str, String)>;
 struct MetricWriter<'a>(DescriptorEncoder<'a>);
 
 impl MetricWriter<'_> {
-    fn gauge(
+    fn write_gauge(
         &mut self,
         name: &str,
         help: &str,
@@ -85,7 +85,7 @@ impl MetricWriter<'_> {
     }
 
     /// Writes a counter. The encoder appends `_total` to the name.
-    fn counter(
+    fn write_counter(
         &mut self,
         name: &str,
         help: &str,
@@ -117,7 +117,7 @@ fn sanitize_labels(labels: Labels) -> Labels {
         .collect()
 }
 
-fn module_labels(module: &ModuleMetrics) -> Labels {
+fn build_module_labels(module: &ModuleMetrics) -> Labels {
     vec![("module", module.name.clone())]
 }
 
@@ -126,12 +126,12 @@ fn with_label(mut labels: Labels, name: &'static str, value: &str) -> Labels {
     labels
 }
 
-fn flag(on: bool) -> f64 {
+fn bool_to_gauge(on: bool) -> f64 {
     f64::from(u8::from(on))
 }
 
 /// Returns one sample for each of `variants`: 1 for `current` and 0 for the others.
-fn state_set(
+fn build_state_samples(
     labels: &Labels,
     name: &'static str,
     variants: &[&'static str],
@@ -142,14 +142,14 @@ fn state_set(
         .map(|variant| {
             (
                 with_label(labels.clone(), name, variant),
-                flag(*variant == current),
+                bool_to_gauge(*variant == current),
             )
         })
         .collect()
 }
 
-fn write_node(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
-    out.gauge(
+fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
+    out.write_gauge(
         "build_info",
         "Program version; always 1",
         [(vec![("version", metrics.version.clone())], 1.0)],
@@ -159,120 +159,130 @@ fn write_node(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
         ("node", metrics.node.clone()),
         ("quorum", metrics.quorum.clone()),
     ];
-    out.gauge(
+    out.write_gauge(
         "node_info",
         "Identity of this node; always 1",
         [(node, 1.0)],
     )?;
     let port = |port: &'static str| vec![("port", port.to_owned())];
     let connections = &metrics.connections;
-    out.gauge(
+    out.write_gauge(
         "http_connections",
         "Open connections",
         connections.iter().map(|at| (port(at.port), at.open as f64)),
     )?;
     let refused = connections.iter().map(|at| (port(at.port), at.refused));
-    out.counter(
+    out.write_counter(
         "http_connections_refused",
         "Connections refused because no slot was free",
         refused,
     )
 }
 
-fn write_states(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let state = |module: &ModuleMetrics| {
-        state_set(
-            &module_labels(module),
+        build_state_samples(
+            &build_module_labels(module),
             "state",
             &STATES,
             &module.snapshot.state,
         )
     };
-    out.gauge(
+    out.write_gauge(
         "module_state",
         "1 for the current state of the module on this node",
         modules.iter().flat_map(state),
     )?;
     let info = |module: &ModuleMetrics| {
-        let labels = with_label(module_labels(module), "kind", &module.snapshot.kind);
+        let labels = with_label(build_module_labels(module), "kind", &module.snapshot.kind);
         (
             with_label(labels, "reason_code", &module.snapshot.reason_code),
             1.0,
         )
     };
-    out.gauge(
+    out.write_gauge(
         "module_info",
         "Kind of the module and reason code of its state; always 1",
         modules.iter().map(info),
     )?;
     let readiness = |module: &ModuleMetrics| {
-        state_set(
-            &module_labels(module),
+        build_state_samples(
+            &build_module_labels(module),
             "readiness",
             &READINESS,
             module.snapshot.readiness.as_str(),
         )
     };
-    out.gauge(
+    out.write_gauge(
         "module_readiness",
         "1 for the current readiness of the module on this node",
         modules.iter().flat_map(readiness),
     )?;
-    let role =
-        |module: &ModuleMetrics| state_set(&module_labels(module), "role", &ROLES, role_of(module));
-    out.gauge(
+    let role = |module: &ModuleMetrics| {
+        build_state_samples(
+            &build_module_labels(module),
+            "role",
+            &ROLES,
+            role_label(module),
+        )
+    };
+    out.write_gauge(
         "module_role",
         "1 for the current role of this node",
-        replicated(modules).flat_map(role),
+        filter_mirror_modules(modules).flat_map(role),
     )?;
     let data = |module: &ModuleMetrics| {
-        state_set(
-            &module_labels(module),
+        build_state_samples(
+            &build_module_labels(module),
             "data",
             &DATA,
             module.snapshot.data.as_deref().unwrap_or_default(),
         )
     };
-    out.gauge(
+    out.write_gauge(
         "module_data",
         "1 for the current state of this node's data; all 0 if it has none yet",
-        replicated(modules).flat_map(data),
+        filter_mirror_modules(modules).flat_map(data),
     )?;
-    let in_sync =
-        replicated(modules).map(|module| (module_labels(module), flag(is_in_sync(module))));
-    out.gauge(
+    let in_sync = filter_mirror_modules(modules).map(|module| {
+        (
+            build_module_labels(module),
+            bool_to_gauge(is_in_sync(module)),
+        )
+    });
+    out.write_gauge(
         "module_in_sync",
         "1 while both replicas are in sync",
         in_sync,
     )?;
     let can = |module: &ModuleMetrics| {
         (
-            module_labels(module),
-            flag(module.snapshot.can_fail_over.now),
+            build_module_labels(module),
+            bool_to_gauge(module.snapshot.can_fail_over.now),
         )
     };
-    out.gauge(
+    out.write_gauge(
         "module_can_fail_over",
         "1 while the other node could take over immediately",
-        replicated(modules).map(can),
+        filter_mirror_modules(modules).map(can),
     )?;
     let age = modules.iter().filter_map(|module| {
         module
             .age
-            .map(|age| (module_labels(module), age.as_secs_f64()))
+            .map(|age| (build_module_labels(module), age.as_secs_f64()))
     });
-    out.gauge(
+    out.write_gauge(
         "module_state_age_seconds",
         "Time since the state or its reason last changed",
         age,
     )
 }
 
-fn replicated(modules: &[ModuleMetrics]) -> impl Iterator<Item = &ModuleMetrics> {
+fn filter_mirror_modules(modules: &[ModuleMetrics]) -> impl Iterator<Item = &ModuleMetrics> {
     modules.iter().filter(|module| module.replicates)
 }
 
-fn role_of(module: &ModuleMetrics) -> &'static str {
+fn role_label(module: &ModuleMetrics) -> &'static str {
     match module.snapshot.state.as_str() {
         "PRIM" | "ALONE" => "primary",
         "SECOND" => "secondary",
@@ -280,7 +290,8 @@ fn role_of(module: &ModuleMetrics) -> &'static str {
     }
 }
 
-/// A secondary that is still resynchronising is not `Ready`.
+/// Returns true if both replicas are in sync. A secondary that is still resynchronising is not
+/// `Ready`.
 fn is_in_sync(module: &ModuleMetrics) -> bool {
     match module.snapshot.state.as_str() {
         "PRIM" => true,
@@ -289,41 +300,45 @@ fn is_in_sync(module: &ModuleMetrics) -> bool {
     }
 }
 
-fn write_service(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+fn write_service_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let all = |extract: fn(&ModuleMetrics) -> bool| {
         modules
             .iter()
-            .map(move |module| (module_labels(module), flag(extract(module))))
+            .map(move |module| (build_module_labels(module), bool_to_gauge(extract(module))))
     };
-    out.gauge(
+    out.write_gauge(
         "module_serves",
         "1 while the health URL returns 200 OK",
         all(|module| module.snapshot.serves),
     )?;
-    let failover = replicated(modules)
-        .map(|module| (module_labels(module), flag(module.snapshot.failover_on)));
-    out.gauge(
+    let failover = filter_mirror_modules(modules).map(|module| {
+        (
+            build_module_labels(module),
+            bool_to_gauge(module.snapshot.failover_on),
+        )
+    });
+    out.write_gauge(
         "module_failover_enabled",
         "1 while automatic failover is on",
         failover,
     )?;
-    out.gauge(
+    out.write_gauge(
         "module_checks_enabled",
         "1 while checks are enabled",
         all(|module| module.snapshot.checks_on),
     )?;
     let restarts = modules
         .iter()
-        .map(|module| (module_labels(module), module.restarts));
-    out.counter(
+        .map(|module| (build_module_labels(module), module.restarts));
+    out.write_counter(
         "application_restarts",
         "Application restarts since the daemon started",
         restarts,
     )?;
     let checks = modules.iter().flat_map(|module| {
         module.snapshot.checks.iter().flat_map(|check| {
-            let labels = with_label(module_labels(module), "check", &check.name);
-            state_set(
+            let labels = with_label(build_module_labels(module), "check", &check.name);
+            build_state_samples(
                 &labels,
                 "result",
                 &RESULTS,
@@ -333,31 +348,31 @@ fn write_service(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::
             )
         })
     });
-    out.gauge("check_result", "1 for the last result of the check", checks)?;
+    out.write_gauge("check_result", "1 for the last result of the check", checks)?;
     let addresses = modules.iter().flat_map(|module| {
         let one = |address: &AddressMetrics| {
             (
-                with_label(module_labels(module), "address", &address.address),
-                flag(address.held),
+                with_label(build_module_labels(module), "address", &address.address),
+                bool_to_gauge(address.held),
             )
         };
         module.addresses.iter().map(one)
     });
-    out.gauge(
+    out.write_gauge(
         "virtual_ip_held",
         "1 while the address is on an interface of this node",
         addresses,
     )
 }
 
-fn write_resync(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
-    let active = replicated(modules).map(|module| {
+fn write_resync_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let active = filter_mirror_modules(modules).map(|module| {
         (
-            module_labels(module),
-            flag(module.snapshot.resync.is_some()),
+            build_module_labels(module),
+            bool_to_gauge(module.snapshot.resync.is_some()),
         )
     });
-    out.gauge(
+    out.write_gauge(
         "resync_active",
         "1 while this node is resynchronising the other one",
         active,
@@ -394,19 +409,23 @@ fn write_resync(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::R
     for (name, help, extract) in gauges {
         let running = modules.iter().filter_map(|module| {
             Some((
-                module_labels(module),
+                build_module_labels(module),
                 extract(module.snapshot.resync.as_ref()?)?,
             ))
         });
-        out.gauge(name, help, running)?;
+        out.write_gauge(name, help, running)?;
     }
     Ok(())
 }
 
-fn write_engines(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
-    let up =
-        replicated(modules).map(|module| (module_labels(module), flag(module.engine.is_some())));
-    out.gauge(
+fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+    let up = filter_mirror_modules(modules).map(|module| {
+        (
+            build_module_labels(module),
+            bool_to_gauge(module.engine.is_some()),
+        )
+    });
+    out.write_gauge(
         "engine_up",
         "1 while the module's engine on this node responds",
         up,
@@ -439,94 +458,104 @@ fn write_engines(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::
         ),
     ];
     for (name, key, help) in counters {
-        let samples = modules
-            .iter()
-            .filter_map(|module| Some((module_labels(module), engine_counter(module, key)?)));
-        out.counter(name, help, samples)?;
+        let samples = modules.iter().filter_map(|module| {
+            Some((
+                build_module_labels(module),
+                get_engine_counter(module, key)?,
+            ))
+        });
+        out.write_counter(name, help, samples)?;
     }
     let unacknowledged = modules.iter().filter_map(|module| {
         let (sent, acknowledged) = (
-            engine_counter(module, "sequence")?,
-            engine_counter(module, "acknowledged")?,
+            get_engine_counter(module, "sequence")?,
+            get_engine_counter(module, "acknowledged")?,
         );
         Some((
-            module_labels(module),
+            build_module_labels(module),
             sent.saturating_sub(acknowledged) as f64,
         ))
     });
-    out.gauge(
+    out.write_gauge(
         "engine_operations_unacknowledged",
         "Operations that the other node has not acknowledged",
         unacknowledged,
     )?;
     let numbers = |key: &'static str| {
         modules.iter().filter_map(move |module| {
-            Some((module_labels(module), engine_counter(module, key)? as f64))
+            Some((
+                build_module_labels(module),
+                get_engine_counter(module, key)? as f64,
+            ))
         })
     };
-    out.gauge(
+    out.write_gauge(
         "engine_on_way_bytes",
         "Replication lag: bytes in operations that the other node has not acknowledged",
         numbers("on_way_bytes"),
     )?;
     let age = numbers("on_way_milliseconds").map(|(labels, age)| (labels, age / 1000.0));
-    out.gauge(
+    out.write_gauge(
         "engine_on_way_seconds",
         "Replication lag: age of the oldest operation that the other node has not acknowledged",
         age,
     )?;
-    out.gauge(
+    out.write_gauge(
         "engine_objects",
         "Files and directories in the replica",
         numbers("objects"),
     )?;
-    out.gauge(
+    out.write_gauge(
         "engine_dirty_log_slots",
         "Activity log slots in use",
         numbers("dirty_log_slots"),
     )
 }
 
-fn engine_counter(module: &ModuleMetrics, key: &str) -> Option<u64> {
+fn get_engine_counter(module: &ModuleMetrics, key: &str) -> Option<u64> {
     module.engine.as_ref()?.counters.get(key).copied()
 }
 
-fn write_conflict_copies(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+fn write_conflict_copy_metrics(
+    out: &mut MetricWriter<'_>,
+    modules: &[ModuleMetrics],
+) -> fmt::Result {
     let trees = || {
         modules
             .iter()
             .filter_map(|module| Some((module, &module.engine.as_ref()?.kept)))
     };
-    out.gauge(
+    out.write_gauge(
         "kept_trees",
         "Number of conflict copies",
-        trees().map(|(module, trees)| (module_labels(module), trees.len() as f64)),
+        trees().map(|(module, trees)| (build_module_labels(module), trees.len() as f64)),
     )?;
     let bytes = trees().map(|(module, trees)| {
         (
-            module_labels(module),
+            build_module_labels(module),
             trees.iter().map(|tree| tree.bytes as f64).sum(),
         )
     });
-    out.gauge("kept_bytes", "Total size of the conflict copies", bytes)
+    out.write_gauge("kept_bytes", "Total size of the conflict copies", bytes)
 }
 
-fn write_farms(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
+fn write_farm_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let farms = || {
         modules
             .iter()
             .filter_map(|module| module.farm.as_ref().map(|farm| (module, farm)))
     };
-    out.gauge(
+    out.write_gauge(
         "farm_drained",
         "1 while this server accepts no new clients",
-        farms().map(|(module, farm)| (module_labels(module), flag(farm.drained))),
+        farms().map(|(module, farm)| (build_module_labels(module), bool_to_gauge(farm.drained))),
     )?;
     let in_trouble = |farm: &FarmOnNode| {
         farm.trouble.is_some() || farm.map.as_ref().is_some_and(|map| map.trouble.is_some())
     };
-    let trouble = farms().map(|(module, farm)| (module_labels(module), flag(in_trouble(farm))));
-    out.gauge(
+    let trouble = farms()
+        .map(|(module, farm)| (build_module_labels(module), bool_to_gauge(in_trouble(farm))));
+    out.write_gauge(
         "farm_trouble",
         "1 while a farm operation on this server has failed and is being retried",
         trouble,
@@ -535,26 +564,26 @@ fn write_farms(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Re
         let servers = farm.map.iter().flat_map(|map| &map.servers);
         servers.map(|server| {
             (
-                with_label(module_labels(module), "server", &server.name),
+                with_label(build_module_labels(module), "server", &server.name),
                 server.share,
             )
         })
     });
-    out.gauge(
+    out.write_gauge(
         "farm_share_ratio",
         "Share of the clients assigned to a server, as applied on this node",
         shares,
     )
 }
 
-fn write_peers(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
+fn write_peer_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
     let reachable = metrics.peers.iter().map(|peer| {
         (
             vec![("peer", peer.name.clone())],
-            flag(peer.presence == Presence::Reachable),
+            bool_to_gauge(peer.presence == Presence::Reachable),
         )
     });
-    out.gauge(
+    out.write_gauge(
         "peer_heard",
         "1 while the other node's heartbeats arrive on at least one network",
         reachable,
@@ -576,17 +605,17 @@ fn write_peers(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Result {
         LINKS.map(|(variant, which)| {
             (
                 with_label(labels.clone(), "state", variant),
-                flag(which == state),
+                bool_to_gauge(which == state),
             )
         })
     });
-    out.gauge(
+    out.write_gauge(
         "network_state",
         "1 for the current state of a network to the other node",
         states,
     )?;
     let silence = networks().map(|(labels, _, silence)| (labels, silence.as_secs_f64()));
-    out.gauge(
+    out.write_gauge(
         "heartbeat_silence_seconds",
         "Time without a heartbeat on the network",
         silence,
@@ -619,11 +648,11 @@ pub struct Metrics {
 pub struct ModuleMetrics {
     pub name: String,
     pub snapshot: ModuleSnapshot,
-    /// The time since its state or the reason for it changed.
+    /// The time since the module's state or the reason for it changed.
     pub age: Option<Duration>,
     /// The number of application restarts since the daemon started.
     pub restarts: u64,
-    /// Its virtual addresses. Empty if they could not be queried.
+    /// The module's virtual addresses. Empty if they could not be queried.
     pub addresses: Vec<AddressMetrics>,
     /// True for a mirror, which has an engine while it is running.
     pub replicates: bool,

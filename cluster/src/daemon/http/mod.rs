@@ -29,10 +29,10 @@ use axum_server::accept::Accept;
 use axum_server::tls_rustls::RustlsAcceptor;
 use fsrepl::connection_limiter::{PortSlot, PortSlots};
 use fsrepl::node::api::Status;
-use fsrepl::panics::contain;
+use fsrepl::panics::catch_panic;
 use hyper_util::rt::TokioTimer;
 use metrics::{AddressMetrics, ConnectionStats, Metrics, ModuleMetrics, PeerMetrics};
-use routes::{Access, HttpShared, router};
+use routes::{Access, HttpShared, build_router};
 use serde_json::Value;
 use std::future::{Future, Ready, ready};
 use std::io::{self, IoSlice};
@@ -76,11 +76,11 @@ impl Default for ConnectionSlots {
 }
 
 impl ConnectionSlots {
-    fn connections(&self) -> [ConnectionStats; 2] {
+    fn connection_stats(&self) -> [ConnectionStats; 2] {
         let stats = |port, slots: &PortSlots| ConnectionStats {
             port,
-            open: slots.open(),
-            refused: slots.refused(),
+            open: slots.open_count(),
+            refused: slots.refused_count(),
         };
         [
             stats("public", &self.public),
@@ -105,10 +105,10 @@ pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<Htt
     let mut addresses: Vec<IpAddr> = node_addresses.chain(loopback).collect();
     addresses.sort_unstable();
     addresses.dedup();
-    let public = listen(&addresses, node.cluster.ports.http)?;
+    let public = bind_listeners(&addresses, node.cluster.ports.http)?;
     let protected = protected
         .map(|protected| {
-            listen(&addresses, protected.port()).map(|listeners| (listeners, protected))
+            bind_listeners(&addresses, protected.port()).map(|listeners| (listeners, protected))
         })
         .transpose()?;
     let port_slots = ConnectionSlots::default();
@@ -118,7 +118,7 @@ pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<Htt
     };
     let http = serve(public, protected, Arc::new(source), &port_slots)?;
     // A failure of the console does not affect the other servers.
-    if let Err(err) = open_console(node, &addresses, http.runtime.as_ref()) {
+    if let Err(err) = start_console(node, &addresses, http.runtime.as_ref()) {
         tracing::error!(
             %err,
             port = node.cluster.ports.console,
@@ -128,7 +128,7 @@ pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<Htt
     Ok(http)
 }
 
-fn open_console(
+fn start_console(
     node: &Arc<Node>,
     addresses: &[IpAddr],
     runtime: Option<&tokio::runtime::Runtime>,
@@ -136,24 +136,24 @@ fn open_console(
     let Some(runtime) = runtime.filter(|_| node.cluster.ports.console != 0) else {
         return Ok(());
     };
-    let listeners = listen(addresses, node.cluster.ports.console)?;
+    let listeners = bind_listeners(addresses, node.cluster.ports.console)?;
     let console = console::Console::new(node).map_err(io::Error::other)?;
     let _entered = runtime.enter();
-    let routes = console::router(console.clone());
+    let routes = console::build_router(console.clone());
     for listener in listeners {
-        runtime.spawn(supervise(
+        runtime.spawn(supervise_server(
             listener.local_addr()?,
-            console.serve(listener, &console.tls, &routes)?,
+            console.serve_on_listener(listener, &console.tls, &routes)?,
         ));
     }
     runtime.spawn(console.clone().serve_virtual_addresses(routes));
     runtime.spawn(console.clone().renew_certificate());
     runtime.spawn(console.clone().push_users());
-    runtime.spawn(console.run_feed());
+    runtime.spawn(console.run_status_feed());
     Ok(())
 }
 
-fn listen(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
+fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener>> {
     let mut listeners = Vec::new();
     for &ip in addresses {
         let address = SocketAddr::new(ip, port);
@@ -185,32 +185,36 @@ pub fn serve(
     let runtime = build_runtime()?;
     let entered = runtime.enter();
     let shared = HttpShared::new(source);
-    let service =
-        |access| router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>();
+    let service = |access| {
+        build_router(shared.clone(), access).into_make_service_with_connect_info::<SocketAddr>()
+    };
     for listener in public {
         let address = listener.local_addr()?;
-        let server = server(
+        let server = build_server(
             listener,
             LimitingAcceptor {
                 slots: port_slots.public.clone(),
                 trust_on_response: true,
             },
         )?;
-        runtime.spawn(supervise(address, server.serve(service(Access::Loopback))));
+        runtime.spawn(supervise_server(
+            address,
+            server.serve(service(Access::Loopback)),
+        ));
     }
     if let Some((listeners, protected)) = protected {
         for listener in listeners {
             let address = listener.local_addr()?;
             let tls = RustlsAcceptor::new(protected.config.clone())
                 .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-            let server = server(
+            let server = build_server(
                 listener,
                 tls.acceptor(LimitingAcceptor {
                     slots: port_slots.protected.clone(),
                     trust_on_response: false,
                 }),
             )?;
-            runtime.spawn(supervise(
+            runtime.spawn(supervise_server(
                 address,
                 server.serve(service(Access::Token(
                     protected.token.clone(),
@@ -229,7 +233,7 @@ pub fn serve(
 fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // A panic caused by an untrusted request must fail only that request.
-    builder.on_thread_start(fsrepl::panics::contain_thread);
+    builder.on_thread_start(fsrepl::panics::contain_panics_on_thread);
     builder
         .worker_threads(1)
         .max_blocking_threads(limits::BLOCKING_THREADS)
@@ -239,7 +243,7 @@ fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
 }
 
 /// Creates the server of one listener, with its limits.
-fn server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr, A>> {
+fn build_server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr, A>> {
     listener.set_nonblocking(true)?;
     let mut server = axum_server::from_tcp(listener)?
         .acceptor(acceptor)
@@ -253,7 +257,7 @@ fn server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<SocketAddr
     Ok(server)
 }
 
-async fn supervise(
+async fn supervise_server(
     address: SocketAddr,
     serving: impl Future<Output = io::Result<()>> + Send + 'static,
 ) {
@@ -270,7 +274,8 @@ async fn supervise(
 async fn reload_tls_files(mut protected: TlsEndpoint) {
     loop {
         tokio::time::sleep(limits::RELOAD_INTERVAL).await;
-        // This checks three files and occasionally reads them.
+        // The reload checks the certificate, key and token files and occasionally reads them, so it
+        // may block.
         let reloaded = tokio::task::spawn_blocking(move || {
             protected.reload_if_changed();
             protected
@@ -341,7 +346,10 @@ impl DeadlineStream {
     }
 
     /// Marks the client as trusted after the first successful write.
-    fn after_write(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn trust_client_after_write(
+        &mut self,
+        written: Poll<io::Result<usize>>,
+    ) -> Poll<io::Result<usize>> {
         if matches!(written, Poll::Ready(Ok(_))) && !std::mem::replace(&mut self.skip_trust, true) {
             self.slot.mark_trusted();
         }
@@ -369,7 +377,7 @@ impl AsyncWrite for DeadlineStream {
         let written = self
             .stream_before_deadline(context)?
             .poll_write(context, bytes);
-        self.after_write(written)
+        self.trust_client_after_write(written)
     }
 
     fn poll_write_vectored(
@@ -380,7 +388,7 @@ impl AsyncWrite for DeadlineStream {
         let written = self
             .stream_before_deadline(context)?
             .poll_write_vectored(context, slices);
-        self.after_write(written)
+        self.trust_client_after_write(written)
     }
 
     // Vectored writes send the head and body in one call, and so in one segment.
@@ -410,7 +418,7 @@ impl ResponseSource for NodeSource {
         self.node.status_store.is_serving(module)
     }
 
-    fn status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, String> {
         operator::handle_local(&self.node, Request::Status { module: None })
             .map_err(|failure| failure.to_string())
     }
@@ -422,14 +430,14 @@ impl ResponseSource for NodeSource {
             cluster: node.cluster.name.clone(),
             node: node.name().to_owned(),
             quorum: node.quorum().name().to_owned(),
-            modules: collect_modules(node),
-            peers: peer_metrics(node),
-            connections: self.port_slots.connections().to_vec(),
+            modules: collect_all_module_metrics(node),
+            peers: collect_peer_metrics(node),
+            connections: self.port_slots.connection_stats().to_vec(),
         }
     }
 }
 
-fn collect_modules(node: &Arc<Node>) -> Vec<ModuleMetrics> {
+fn collect_all_module_metrics(node: &Arc<Node>) -> Vec<ModuleMetrics> {
     let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     let held = node.addresses.held_addresses().ok();
     let held = held.as_deref();
@@ -441,7 +449,7 @@ fn collect_modules(node: &Arc<Node>) -> Vec<ModuleMetrics> {
             .collect();
         let gathered = queries.into_iter().filter_map(|(handle, query)| {
             let engine = query.and_then(|thread| thread.join().ok().flatten());
-            module_metrics(node, handle, held, engine)
+            collect_module_metrics(node, handle, held, engine)
         });
         gathered.collect()
     })
@@ -458,7 +466,8 @@ fn spawn_engine_query<'scope, 'env>(
         return None;
     }
     let work = move || {
-        contain(|| operator::engine_status(node, &handle.module, limits::ENGINE_TIMEOUT)).flatten()
+        catch_panic(|| operator::engine_status(node, &handle.module, limits::ENGINE_TIMEOUT))
+            .flatten()
     };
     std::thread::Builder::new()
         .name("figures".into())
@@ -466,7 +475,7 @@ fn spawn_engine_query<'scope, 'env>(
         .ok()
 }
 
-fn module_metrics(
+fn collect_module_metrics(
     node: &Node,
     handle: &ModuleHandle,
     held: Option<&[AddressStatus]>,
@@ -476,9 +485,9 @@ fn module_metrics(
     let snapshot = node.status_store.local_snapshot(name)?;
     Some(ModuleMetrics {
         name: name.clone(),
-        age: snapshot.since.as_deref().and_then(age_since),
-        restarts: node.status_store.restarts(name),
-        addresses: held.map_or_else(Vec::new, |held| address_metrics(handle, held)),
+        age: snapshot.since.as_deref().and_then(elapsed_since_rfc3339),
+        restarts: node.status_store.restart_count(name),
+        addresses: held.map_or_else(Vec::new, |held| collect_address_metrics(handle, held)),
         replicates: handle.module.kind == ModuleKind::Mirror,
         engine,
         farm: node.farm_status(name),
@@ -486,13 +495,13 @@ fn module_metrics(
     })
 }
 
-fn age_since(since: &str) -> Option<Duration> {
+fn elapsed_since_rfc3339(since: &str) -> Option<Duration> {
     let since = humantime::parse_rfc3339(since).ok()?;
     // If the clock was set back, report an age of zero.
     Some(SystemTime::now().duration_since(since).unwrap_or_default())
 }
 
-fn address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec<AddressMetrics> {
+fn collect_address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec<AddressMetrics> {
     let module = &handle.module;
     let is_held = |address: &crate::config::VirtualIp| {
         held.iter().any(|held| {
@@ -512,7 +521,7 @@ fn address_metrics(handle: &ModuleHandle, held: &[AddressStatus]) -> Vec<Address
         .collect()
 }
 
-fn peer_metrics(node: &Node) -> Vec<PeerMetrics> {
+fn collect_peer_metrics(node: &Node) -> Vec<PeerMetrics> {
     let Some(heartbeats) = node.heartbeats.get() else {
         return Vec::new();
     };

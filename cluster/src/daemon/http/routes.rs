@@ -24,7 +24,7 @@ pub trait ResponseSource: Send + Sync + 'static {
     ///
     /// # Errors
     /// Returns a message if the status cannot be collected.
-    fn status(&self) -> Result<Value, String>;
+    fn collect_status(&self) -> Result<Value, String>;
     /// Collects the metrics. May block.
     fn collect_metrics(&self) -> Metrics;
 }
@@ -58,22 +58,23 @@ impl HttpShared {
 }
 
 /// Returns the routes of one port.
-pub fn router(shared: HttpShared, access: Access) -> Router {
+pub fn build_router(shared: HttpShared, access: Access) -> Router {
     let private = Router::new()
-        .route("/metrics", get(figures))
-        .route("/api/v1/status", get(status))
+        .route("/metrics", get(handle_metrics))
+        .route("/api/v1/status", get(handle_status))
         .layer(from_fn_with_state(access, authorize));
     Router::new()
-        .route("/health/{module}", health_routes())
-        .route("/var/modules/{module}/ready.txt", health_routes())
+        .route("/health/{module}", build_health_routes())
+        .route("/var/modules/{module}/ready.txt", build_health_routes())
         .merge(private)
-        .fallback(|| async { plain(StatusCode::NOT_FOUND, "NOT FOUND") })
+        .fallback(|| async { build_text_response(StatusCode::NOT_FOUND, "NOT FOUND") })
         .with_state(shared)
 }
 
 /// Handles GET, HEAD and OPTIONS, which HAProxy sends by default.
-fn health_routes() -> MethodRouter<HttpShared> {
-    get(health).options(|shared, module| async { health(shared, module).await.status() })
+fn build_health_routes() -> MethodRouter<HttpShared> {
+    get(handle_health)
+        .options(|shared, module| async { handle_health(shared, module).await.status() })
 }
 
 const TEXT: (HeaderName, HeaderValue) =
@@ -81,15 +82,15 @@ const TEXT: (HeaderName, HeaderValue) =
 const NO_STORE: (HeaderName, HeaderValue) =
     (header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
 
-fn plain(status: StatusCode, body: &'static str) -> Response {
+fn build_text_response(status: StatusCode, body: &'static str) -> Response {
     (status, [TEXT, NO_STORE], body).into_response()
 }
 
-async fn health(State(shared): State<HttpShared>, Path(module): Path<String>) -> Response {
+async fn handle_health(State(shared): State<HttpShared>, Path(module): Path<String>) -> Response {
     if shared.source.is_serving(&module) {
-        plain(StatusCode::OK, "OK")
+        build_text_response(StatusCode::OK, "OK")
     } else {
-        plain(StatusCode::NOT_FOUND, "NOT FOUND")
+        build_text_response(StatusCode::NOT_FOUND, "NOT FOUND")
     }
 }
 
@@ -101,7 +102,7 @@ async fn authorize(
 ) -> Response {
     match access {
         Access::Loopback if from.ip().to_canonical().is_loopback() => next.run(request).await,
-        Access::Loopback => plain(
+        Access::Loopback => build_text_response(
             StatusCode::FORBIDDEN,
             "available only from this host; remote clients must use [http] tls_port with a token\n",
         ),
@@ -110,10 +111,10 @@ async fn authorize(
             if authorization
                 .is_some_and(|authorization| token.read().matches_header(authorization.as_bytes()))
             {
-                slots.trust([from.ip()]);
+                slots.trust_addresses([from.ip()]);
                 return next.run(request).await;
             }
-            let mut refusal = plain(
+            let mut refusal = build_text_response(
                 StatusCode::UNAUTHORIZED,
                 "send `Authorization: Bearer` with the token from [http] token_file\n",
             );
@@ -125,29 +126,33 @@ async fn authorize(
     }
 }
 
-async fn figures(State(shared): State<HttpShared>) -> Response {
-    match run_query(&shared, |source| metrics::render(source.collect_metrics())).await {
+async fn handle_metrics(State(shared): State<HttpShared>) -> Response {
+    match run_query(&shared, |source| {
+        metrics::render_metrics(source.collect_metrics())
+    })
+    .await
+    {
         Ok(Ok(text)) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
-        Ok(Err(err)) => failed(&err.to_string()),
+        Ok(Err(err)) => log_and_build_error_response(&err.to_string()),
         Err(refusal) => refusal,
     }
 }
 
-async fn status(State(shared): State<HttpShared>) -> Response {
-    match run_query(&shared, ResponseSource::status).await {
+async fn handle_status(State(shared): State<HttpShared>) -> Response {
+    match run_query(&shared, ResponseSource::collect_status).await {
         Ok(Ok(value)) => (
             [(header::CONTENT_TYPE, "application/json")],
             value.to_string(),
         )
             .into_response(),
-        Ok(Err(err)) => failed(&err),
+        Ok(Err(err)) => log_and_build_error_response(&err),
         Err(refusal) => refusal,
     }
 }
 
-fn failed(err: &str) -> Response {
+fn log_and_build_error_response(err: &str) -> Response {
     tracing::error!(err, "an HTTP request failed");
-    plain(
+    build_text_response(
         StatusCode::INTERNAL_SERVER_ERROR,
         "failed; see the daemon's log for the cause\n",
     )
@@ -170,7 +175,7 @@ async fn run_query<T: Send + 'static>(
         };
         tokio::task::spawn_blocking(job).await.ok()
     };
-    let refusal = || plain(StatusCode::SERVICE_UNAVAILABLE, "busy; try again\n");
+    let refusal = || build_text_response(StatusCode::SERVICE_UNAVAILABLE, "busy; try again\n");
     tokio::time::timeout(limits::RESPONSE_TIMEOUT, work)
         .await
         .ok()

@@ -27,7 +27,7 @@ impl ResponseSource for FakeSource {
         self.0.lock().contains(module)
     }
 
-    fn status(&self) -> Result<Value, String> {
+    fn collect_status(&self) -> Result<Value, String> {
         Ok(json!({ "schema": 1, "cluster": "demo" }))
     }
 
@@ -52,11 +52,11 @@ impl FakeSource {
 }
 
 /// Starts a server on the public port.
-fn start_public(limiters: &ConnectionSlots) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
-    start_public_on("127.0.0.1", limiters)
+fn start_public_server(limiters: &ConnectionSlots) -> (HttpServer, Arc<FakeSource>, SocketAddr) {
+    start_public_server_on("127.0.0.1", limiters)
 }
 
-fn start_public_on(
+fn start_public_server_on(
     ip: &str,
     limiters: &ConnectionSlots,
 ) -> (HttpServer, Arc<FakeSource>, SocketAddr) {

@@ -67,7 +67,7 @@ pub struct TlsEndpoint {
 /// The inode, size and modification time of a file, or `None` if it is inaccessible.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
-fn file_stamps(settings: &Tls) -> Vec<FileStamp> {
+fn read_file_stamps(settings: &Tls) -> Vec<FileStamp> {
     let stamp_of = |path: &Path| {
         std::fs::metadata(path)
             .ok()
@@ -88,7 +88,7 @@ impl TlsEndpoint {
     }
 
     fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
-        let stamps = file_stamps(settings);
+        let stamps = read_file_stamps(settings);
         let (config, token) = (
             load_server_config(settings)?,
             load_token(&settings.token_file)?,
@@ -113,7 +113,7 @@ impl TlsEndpoint {
     /// Reloads the files if any of them has changed. If they are unusable, logs the error once and
     /// keeps the previous configuration.
     pub fn reload_if_changed(&mut self) {
-        let current = file_stamps(&self.settings);
+        let current = read_file_stamps(&self.settings);
         if current == self.stamps {
             return;
         }
@@ -137,7 +137,7 @@ impl TlsEndpoint {
     }
 }
 
-fn file_error(path: &Path, err: impl std::fmt::Display, hint: &str) -> Failure {
+fn build_file_error(path: &Path, err: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Usage,
         format!("cannot serve HTTPS with {}", path.display()),
@@ -150,7 +150,7 @@ fn read_file(path: &Path, hint: &str) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read =
         File::open(path).and_then(|file| file.take(limits::MAX_FILE_BYTES).read_to_end(&mut bytes));
-    read.map_err(|err| file_error(path, err, hint))?;
+    read.map_err(|err| build_file_error(path, err, hint))?;
     Ok(bytes)
 }
 
@@ -158,10 +158,10 @@ fn load_token(path: &Path) -> Result<Token, Failure> {
     let hint = "write a long random token to the file (`openssl rand -hex 32`) and make it \
          readable only by root (chmod 600)";
     let mode = std::fs::metadata(path)
-        .map_err(|err| file_error(path, err, hint))?
+        .map_err(|err| build_file_error(path, err, hint))?
         .mode();
     if mode & 0o007 != 0 {
-        return Err(file_error(
+        return Err(build_file_error(
             path,
             format!(
                 "the file is accessible to all users (mode {:04o})",
@@ -170,9 +170,9 @@ fn load_token(path: &Path) -> Result<Token, Failure> {
             hint,
         ));
     }
-    let text =
-        String::from_utf8(read_file(path, hint)?).map_err(|err| file_error(path, err, hint))?;
-    Token::parse(&text).map_err(|err| file_error(path, err, hint))
+    let text = String::from_utf8(read_file(path, hint)?)
+        .map_err(|err| build_file_error(path, err, hint))?;
+    Token::parse(&text).map_err(|err| build_file_error(path, err, hint))
 }
 
 fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
@@ -180,9 +180,9 @@ fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
     let bytes = read_file(&settings.certificate, hint)?;
     let chain: Result<Vec<CertificateDer<'static>>, _> =
         CertificateDer::pem_slice_iter(&bytes).collect();
-    let chain = chain.map_err(|err| file_error(&settings.certificate, err, hint))?;
+    let chain = chain.map_err(|err| build_file_error(&settings.certificate, err, hint))?;
     if chain.is_empty() {
-        return Err(file_error(
+        return Err(build_file_error(
             &settings.certificate,
             "the file contains no certificate",
             hint,
@@ -191,12 +191,12 @@ fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
     let hint =
         "specify a PEM file that contains the certificate's private key, without a passphrase";
     let key = PrivateKeyDer::from_pem_slice(&read_file(&settings.key, hint)?)
-        .map_err(|err| file_error(&settings.key, err, hint))?;
+        .map_err(|err| build_file_error(&settings.key, err, hint))?;
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let builder = builder.map_err(|err| {
-        file_error(
+        build_file_error(
             &settings.certificate,
             err,
             "use a different build of understudy",
@@ -208,7 +208,7 @@ fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
     );
     let config = builder.with_no_client_auth().with_single_cert(chain, key);
     let mut config = config.map_err(|err| {
-        file_error(
+        build_file_error(
             &settings.key,
             format!("the key does not match the certificate: {err}"),
             &hint,

@@ -12,7 +12,7 @@ use crate::replica::{Generation, Replica, merge_replicas};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
 use fsrepl::node::api::{ConflictCopyInfo, EngineView};
 use fsrepl::node::change::IdentityChange;
-use fsrepl::node::holders::{Holder, users_of};
+use fsrepl::node::holders::{Holder, find_device_users};
 use fsrepl::node::identity::{Identity, LeaseHolder};
 use fsrepl::node::mount_guard::ReadOnlyCover;
 use fsrepl::node::mounts::engine_device_on;
@@ -82,25 +82,25 @@ impl LocalReplica {
     }
 
     /// Returns the merged state of all directories, on which decisions are based.
-    pub fn replica(&self) -> Replica {
+    pub fn merged_replica(&self) -> Replica {
         let all: Vec<Replica> = self
             .directories
             .iter()
-            .map(|directory| self.summarize(directory.identity.as_ref()))
+            .map(|directory| self.summarize_identity(directory.identity.as_ref()))
             .collect();
         merge_replicas(&all)
     }
 
     /// Returns the merged state together with the other stored values that the controller needs.
-    pub fn stored(&self) -> Stored {
+    pub fn build_stored_state(&self) -> Stored {
         Stored {
-            replica: self.replica(),
+            replica: self.merged_replica(),
             exists: self.is_replica(),
-            session: self.session(),
+            session: self.combined_session(),
         }
     }
 
-    fn summarize(&self, identity: Option<&Identity>) -> Replica {
+    fn summarize_identity(&self, identity: Option<&Identity>) -> Replica {
         identity.map_or_else(Replica::default, |identity| {
             Replica::from_identity(identity, &self.boot, self.durable)
         })
@@ -108,7 +108,7 @@ impl LocalReplica {
 
     /// Returns the ID of the module's replica set. Returns `None` before the initial sync, or if
     /// one of several directories is unreadable.
-    pub fn set_id(&self) -> Option<Uuid> {
+    pub fn replica_set_id(&self) -> Option<Uuid> {
         let [first, others @ ..] = self.directories.as_slice() else {
             return None;
         };
@@ -145,8 +145,8 @@ impl LocalReplica {
 
     /// Returns the generations that the directory at `index` has missed compared with the others.
     /// They must enter its history when all directories start a new generation.
-    pub fn missed_generations(&self, index: usize) -> Vec<Generation> {
-        let local = self.summarize(
+    pub fn list_missed_generations(&self, index: usize) -> Vec<Generation> {
+        let local = self.summarize_identity(
             self.directories
                 .get(index)
                 .and_then(|directory| directory.identity.as_ref()),
@@ -154,7 +154,7 @@ impl LocalReplica {
         if local.current.is_none() {
             return Vec::new();
         }
-        self.replica()
+        self.merged_replica()
             .lineage()
             .into_iter()
             .filter(|generation| !local.has_generation(*generation))
@@ -175,7 +175,7 @@ impl LocalReplica {
 
     /// Returns the combined session of all directories, or `None` unless every directory has an
     /// identity.
-    pub fn session(&self) -> Option<Session> {
+    pub fn combined_session(&self) -> Option<Session> {
         let all: Option<Vec<&Identity>> = self
             .directories
             .iter()
@@ -196,7 +196,7 @@ impl LocalReplica {
         for directory in &mut self.directories {
             if let Ok(listing) = conflict_commands::list_offline(&directory.path) {
                 self.conflict_copies
-                    .extend(conflict_commands::summarize_newest(listing.kept));
+                    .extend(conflict_commands::summarize_newest_copies(listing.kept));
             }
             match OfflineReplica::open(&directory.path, &self.state) {
                 Ok(offline) => directory.identity = offline.identity().cloned(),
@@ -236,13 +236,13 @@ impl LocalReplica {
 
     /// Makes the directories read-only while the module is not running, because changes would be
     /// missing on the peer. A directory that is not a replica yet is left writable.
-    pub fn guard(&self) {
+    pub fn attach_read_only_guard(&self) {
         for directory in self
             .directories
             .iter()
             .filter(|directory| directory.identity.is_some())
         {
-            if mount::is_covered(&directory.path) {
+            if mount::has_read_only_cover(&directory.path) {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
@@ -257,7 +257,7 @@ impl LocalReplica {
 
     /// Removes the read-only guard so that the operator can edit the directories. The next start
     /// detects the changes.
-    pub fn unguard(&self) {
+    pub fn remove_read_only_guard(&self) {
         for directory in &self.directories {
             if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
                 tracing::warn!(
@@ -282,7 +282,7 @@ impl LocalReplica {
                 run: &self.run,
                 state: &self.state,
             };
-            return only.record(
+            return only.record_identity_change(
                 &dirs,
                 &IdentityChange::MoveLease {
                     holder,
@@ -293,7 +293,7 @@ impl LocalReplica {
                 app_running,
             );
         }
-        if self.session() != Some((generation, session)) {
+        if self.combined_session() != Some((generation, session)) {
             let reason = "the change was intended for a different session or generation";
             return Err(Failure::new(
                 FailureKind::Refused,
@@ -302,7 +302,7 @@ impl LocalReplica {
                 "",
             ));
         }
-        self.record_in_each(engine_running, app_running, |identity| {
+        self.record_in_each_directory(engine_running, app_running, |identity| {
             identity.map(|identity| IdentityChange::MoveLease {
                 holder,
                 generation: identity.current,
@@ -313,13 +313,13 @@ impl LocalReplica {
 
     /// Records consent to the peer's generation `next`. Fails if a directory has started a
     /// generation that the daemon has not seen yet.
-    pub fn yield_to(
+    pub fn record_consent(
         &mut self,
         next: Generation,
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        self.record_in_each(engine_running, app_running, |identity| {
+        self.record_in_each_directory(engine_running, app_running, |identity| {
             identity.map(|identity| IdentityChange::YieldTo {
                 next,
                 from: identity.current,
@@ -331,7 +331,7 @@ impl LocalReplica {
     ///
     /// It is never recorded directly while the application is running. That would remove the mount
     /// left by a dead engine, and the application would continue on the backing directory.
-    pub fn record(
+    pub fn record_identity_change(
         &mut self,
         change: &IdentityChange,
         engine_running: bool,
@@ -339,13 +339,13 @@ impl LocalReplica {
     ) -> Result<(), Failure> {
         let several = self.directories.len() > 1;
         // Skip a directory that was added to the module and is not a replica yet.
-        self.record_in_each(engine_running, app_running, |identity| {
+        self.record_in_each_directory(engine_running, app_running, |identity| {
             (identity.is_some() || !several).then(|| change.clone())
         })
     }
 
     /// Records a change in every directory, even if some fail. Returns the first failure.
-    fn record_in_each(
+    fn record_in_each_directory(
         &mut self,
         engine_running: bool,
         app_running: bool,
@@ -358,7 +358,8 @@ impl LocalReplica {
         let mut outcome = Ok(());
         for directory in &mut self.directories {
             if let Some(change) = change(directory.identity.as_ref()) {
-                let recorded = directory.record(&dirs, &change, engine_running, app_running);
+                let recorded =
+                    directory.record_identity_change(&dirs, &change, engine_running, app_running);
                 outcome = outcome.and(recorded);
             }
         }
@@ -381,7 +382,7 @@ struct NodeDirs<'a> {
 }
 
 impl Directory {
-    fn record(
+    fn record_identity_change(
         &mut self,
         dirs: &NodeDirs<'_>,
         change: &IdentityChange,
@@ -389,7 +390,7 @@ impl Directory {
         app_running: bool,
     ) -> Result<(), Failure> {
         if engine_running {
-            match engine::record_change(dirs.run, &self.engine, change) {
+            match engine::record_identity_change(dirs.run, &self.engine, change) {
                 // Apply the change to the cached identity, which the engine's next status update
                 // replaces.
                 Ok(()) => {
@@ -485,7 +486,7 @@ impl UnmountWorker {
             if self.engine.has_exited() {
                 return;
             }
-            let users = self.users();
+            let users = self.find_blocking_processes();
             if started.elapsed() >= FORCED_UNMOUNT_DELAY {
                 return self.force_unmount(&users);
             }
@@ -501,7 +502,7 @@ impl UnmountWorker {
                              killing it after {HOLDER_KILL_DELAY:?}"
                         );
                         self.status_store
-                            .note(&self.module, &text, "directory_in_use");
+                            .log_notice(&self.module, &text, "directory_in_use");
                         // An interactive shell ignores SIGTERM but not SIGHUP, and a stopped
                         // process handles neither until it receives SIGCONT.
                         [Signal::TERM, Signal::HUP, Signal::CONT]
@@ -518,12 +519,12 @@ impl UnmountWorker {
         }
     }
 
-    fn users(&self) -> Vec<Holder> {
+    fn find_blocking_processes(&self) -> Vec<Holder> {
         let spared = self.spared.lock().clone();
         let all = self
             .mounted
             .iter()
-            .flat_map(|(directory, device)| users_of(device, directory));
+            .flat_map(|(directory, device)| find_device_users(device, directory));
         all.filter(|user| may_be_killed(user.pid, &spared))
             .collect()
     }
@@ -542,14 +543,14 @@ impl UnmountWorker {
             "a nested mount, a loop device or an export (there is no process to terminate)"
                 .to_owned()
         } else {
-            fsrepl::node::holders::describe(users)
+            fsrepl::node::holders::describe_holders(users)
         };
         let text = format!(
             "a replicated directory is still in use by {description}; forcing the unmount, so \
              further I/O on it fails"
         );
         self.status_store
-            .note(&self.module, &text, "directory_cut_off");
+            .log_notice(&self.module, &text, "directory_cut_off");
         // A second SIGTERM makes an engine stop waiting for the users of its mount.
         self.engine.terminate();
     }

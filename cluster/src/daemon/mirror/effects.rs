@@ -51,20 +51,26 @@ impl Mirror {
                 let role = |mirror: &Mirror, index| RoleSpec::Secondary {
                     discard: save_conflict_copy || mirror.disk.may_discard(index),
                 };
-                inputs.extend(self.start_engine(role).err().map(Mirror::start_failure));
+                inputs.extend(
+                    self.start_engine(role)
+                        .err()
+                        .map(Mirror::build_start_failure_input),
+                );
             }
-            Effect::Promote(promotion) => {
-                inputs.extend(self.promote(promotion).err().map(Mirror::start_failure))
-            }
+            Effect::Promote(promotion) => inputs.extend(
+                self.promote(promotion)
+                    .err()
+                    .map(Mirror::build_start_failure_input),
+            ),
             Effect::RequestEngineExit => self
                 .engine
                 .iter()
                 .for_each(|(_, engine)| engine.terminate()),
             Effect::StopEngine => {
                 self.stop_engine();
-                inputs.push_back(Input::Stored(self.disk.stored()));
+                inputs.push_back(Input::Stored(self.disk.build_stored_state()));
             }
-            Effect::Quiesce => self.quiesce(inputs),
+            Effect::Quiesce => self.quiesce_engines(inputs),
             Effect::KillEngine => {
                 tracing::error!(
                     module = self.module.name,
@@ -73,7 +79,7 @@ impl Mirror {
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
             Effect::FenceEngine => self.fence_engine(),
-            Effect::ConnectNow => self.connect_now(),
+            Effect::ConnectNow => self.request_immediate_connection(),
             Effect::RequestPromotion(candidate, is_late) => {
                 self.request_promotion(candidate, is_late, inputs)
             }
@@ -81,7 +87,7 @@ impl Mirror {
             Effect::RecordConsent(next, response) => {
                 match self
                     .disk
-                    .yield_to(next, self.engine.is_some(), self.app.is_running())
+                    .record_consent(next, self.engine.is_some(), self.app.is_running())
                 {
                     Ok(()) => {
                         tracing::info!(
@@ -90,7 +96,7 @@ impl Mirror {
                             "consented to the peer continuing without this node"
                         );
                         inputs.extend([
-                            Input::Stored(self.disk.stored()),
+                            Input::Stored(self.disk.build_stored_state()),
                             Input::ConsentRecorded(response),
                         ]);
                     }
@@ -123,7 +129,7 @@ impl Mirror {
                     self.app.is_running(),
                 ) {
                     Ok(()) => {
-                        inputs.push_back(Input::Stored(self.disk.stored()));
+                        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
                         follow_ups
                             .into_iter()
                             .for_each(|effect| self.perform(effect, inputs));
@@ -137,21 +143,23 @@ impl Mirror {
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
-                self.guard();
+                self.guard_directories_if_idle();
             }
             Effect::OverrideWitness(generation) => self.override_witness(generation),
             Effect::SendLeaseMessage(session, lease_message) => {
                 self.send_lease_message(session, lease_message)
             }
             Effect::QueryQuorum => {
-                if let (Some(poller), Some(set)) = (self.node.quorum_poller(), self.disk.set_id()) {
+                if let (Some(poller), Some(set)) =
+                    (self.node.quorum_poller(), self.disk.replica_set_id())
+                {
                     poller.query_now(set, &self.mailbox);
                 }
             }
             Effect::SendToWitness(request) => self.send_to_witness(request),
             Effect::AddAddresses(context) => {
                 if let Err(cause) = self.acquire_addresses(context.into()) {
-                    self.status_store.note(
+                    self.status_store.log_notice(
                         &self.module.name,
                         &format!("failed to add the virtual address: {cause}"),
                         "address_failed",
@@ -160,24 +168,24 @@ impl Mirror {
                 }
             }
             Effect::RemoveAddresses(context) => self.release_addresses(context.into()),
-            Effect::StartApplication(context) => match self.stale.before_start() {
-                Ok(()) => self.command_application(ApplicationRunner::start, context),
+            Effect::StartApplication(context) => match self.stale.evict_before_start() {
+                Ok(()) => self.send_application_command(ApplicationRunner::start, context),
                 Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
             },
             Effect::StopApplication(context) => {
-                self.command_application(ApplicationRunner::stop, context)
+                self.send_application_command(ApplicationRunner::stop, context)
             }
             Effect::ForceStopApplication(context) => {
-                self.command_application(ApplicationRunner::force_stop, context)
+                self.send_application_command(ApplicationRunner::force_stop, context)
             }
             Effect::KillApplication(context) => {
-                self.command_application(ApplicationRunner::kill, context)
+                self.send_application_command(ApplicationRunner::kill, context)
             }
         }
     }
 
-    /// Resets the application's checks and sends it a command.
-    fn command_application(
+    /// Resets the application's health checks and sends a command to the application.
+    fn send_application_command(
         &self,
         command: fn(&ApplicationRunner, CallContext),
         context: ScriptContext,
@@ -215,16 +223,16 @@ impl Mirror {
             return Err(missing);
         }
         if self.disk.is_replica() {
-            self.stale.before_mount()?;
+            self.stale.evict_before_mount()?;
         } else {
-            self.stale.before_first_mount()?;
+            self.stale.ensure_stopped_before_first_mount()?;
         }
         self.start_engine(|mirror, index| {
             let mut superseded = superseded.clone();
             superseded.extend(
                 mirror
                     .disk
-                    .missed_generations(index)
+                    .list_missed_generations(index)
                     .into_iter()
                     .filter(|missed| *missed != generation),
             );
@@ -250,7 +258,7 @@ impl Mirror {
                 (false, true) => self.release_directories(&engine),
                 (false, false) => engine.terminate(),
             }
-            if !engine.wait(timeout) {
+            if !engine.wait_or_kill(timeout) {
                 tracing::warn!(
                     module = self.module.name,
                     "the engine did not shut down in time and was killed"
@@ -258,12 +266,12 @@ impl Mirror {
             }
         }
         self.view = None;
-        self.read_disk();
+        self.reread_replica();
     }
 
     /// Quiesces the engines. A primary drains and unmounts asynchronously, without a time limit
     /// here. A secondary has closed its session when this returns.
-    fn quiesce(&mut self, inputs: &mut VecDeque<Input>) {
+    fn quiesce_engines(&mut self, inputs: &mut VecDeque<Input>) {
         let Some((_, engine)) = &self.engine else {
             return;
         };
@@ -274,7 +282,7 @@ impl Mirror {
         if self.disk.is_replica() {
             self.stale.evict_on_secondary();
         }
-        if let Err(cause) = engine.call_all(&api::Request::Quiesce {}) {
+        if let Err(cause) = engine.send_to_all_engines(&api::Request::Quiesce {}) {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
@@ -283,14 +291,14 @@ impl Mirror {
             engine.kill();
         }
         self.stop_engine();
-        inputs.push_back(Input::Stored(self.disk.stored()));
+        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
     }
 
     fn fence_engine(&self) {
         let Some((_, engine)) = &self.engine else {
             return;
         };
-        if let Err(cause) = engine.call_all(&api::Request::Fence {}) {
+        if let Err(cause) = engine.send_to_all_engines(&api::Request::Fence {}) {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
@@ -300,8 +308,8 @@ impl Mirror {
         }
     }
 
-    /// Starts a promotion request in a separate thread. The intent is durable before any message is
-    /// sent.
+    /// Starts a promotion request in a separate thread. The intent to start a generation is durable
+    /// before any message is sent.
     fn request_promotion(
         &mut self,
         mut candidate: Candidate,
@@ -314,8 +322,8 @@ impl Mirror {
             .machine()
             .view()
             .policy
-            .adjust_for_comparison(self.disk.replica());
-        let (Some(set), Some(next)) = (self.disk.set_id(), candidate.replica.intent) else {
+            .adjust_for_comparison(self.disk.merged_replica());
+        let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = self
                 .disk
                 .read_error
@@ -335,19 +343,19 @@ impl Mirror {
         });
         let (arbiter, mailbox) = (
             self.node
-                .arbiter(&self.module.name, self.peer)
+                .build_arbiter(&self.module.name, self.peer)
                 .with_fencer(self.fencer.clone()),
             self.mailbox.clone(),
         );
         let loss = PeerLoss {
             is_late,
-            since_contact: self.controller.since_contact(self.node.now()),
+            since_contact: self.controller.time_since_peer_contact(self.node.now()),
         };
         let spawned = std::thread::Builder::new()
             .name("ask".into())
             .spawn(move || {
                 use std::sync::atomic::Ordering::SeqCst;
-                let decision = arbiter.decide(
+                let decision = arbiter.request_new_generation(
                     set,
                     candidate,
                     next,
@@ -369,7 +377,7 @@ impl Mirror {
     }
 
     fn override_witness(&mut self, next: Generation) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set_id()) else {
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.replica_set_id()) else {
             return;
         };
         let current = witness.send_request(set, &WitnessRequest::Query, WITNESS_OVERRIDE_TIMEOUT);
@@ -403,7 +411,10 @@ impl Mirror {
         } else {
             !self.ensure_application_stopped()
         };
-        if let Err(failure) = self.disk.record(change, engine_running, app_running) {
+        if let Err(failure) = self
+            .disk
+            .record_identity_change(change, engine_running, app_running)
+        {
             tracing::error!(
                 module = self.module.name,
                 %failure,
@@ -411,16 +422,16 @@ impl Mirror {
                 "failed to record a change of the replica"
             );
         }
-        self.guard();
-        inputs.push_back(Input::Stored(self.disk.stored()));
+        self.guard_directories_if_idle();
+        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
     }
 
     /// Rereads the replica from disk. This removes the mount left by a dead engine, so the
     /// application must have exited first.
-    pub(super) fn read_disk(&mut self) {
+    pub(super) fn reread_replica(&mut self) {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
-            self.guard();
+            self.guard_directories_if_idle();
         } else {
             tracing::error!(
                 module = self.module.name,
@@ -430,7 +441,7 @@ impl Mirror {
     }
 
     /// Makes the directories read-only if no engine is running or about to start.
-    pub(super) fn guard(&self) {
+    pub(super) fn guard_directories_if_idle(&self) {
         if self.guarded
             && self.engine.is_none()
             && !matches!(
@@ -438,7 +449,7 @@ impl Mirror {
                 Phase::Asking | Phase::Promoting
             )
         {
-            self.disk.guard();
+            self.disk.attach_read_only_guard();
         }
     }
 
@@ -453,10 +464,10 @@ impl Mirror {
     }
 
     /// Feeds the cached quorum response to the controller. A recent response is sufficient while
-    /// the lease is armed.
+    /// the failover lease is armed.
     pub(super) fn poll_quorum(&mut self) {
         let armed = self.controller.lease().is_armed() == Some(true);
-        let Some(set) = self.disk.set_id().filter(|_| armed) else {
+        let Some(set) = self.disk.replica_set_id().filter(|_| armed) else {
             return;
         };
         if let Some((response, age)) = self
@@ -469,7 +480,7 @@ impl Mirror {
     }
 
     fn send_to_witness(&self, request: WitnessRequest) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.set_id()) else {
+        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.replica_set_id()) else {
             return;
         };
         let (mailbox, timeout) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
@@ -488,26 +499,28 @@ impl Mirror {
     /// Acquires the virtual addresses. Those on interfaces are added here, and scripts move the
     /// others.
     pub(super) fn acquire_addresses(&self, context: CallContext) -> Result<(), String> {
-        self.scripted.request(AddressOperation::Add, context);
+        self.scripted
+            .request_operation(AddressOperation::Add, context);
         let wanted: Vec<DesiredAddress> = self
             .module
             .virtual_ips
             .iter()
             .filter(|address| address.script.is_none())
-            .map(desired_address)
+            .map(to_desired_address)
             .collect();
         if wanted.is_empty() {
             return Ok(());
         }
         self.node
             .addresses
-            .acquire(&self.module.name, &wanted)
+            .acquire_addresses(&self.module.name, &wanted)
             .map(drop)
             .map_err(|cause| cause.to_string())
     }
 
     pub(super) fn release_addresses(&self, context: CallContext) {
-        self.scripted.request(AddressOperation::Remove, context);
+        self.scripted
+            .request_operation(AddressOperation::Remove, context);
         if self
             .module
             .virtual_ips
@@ -516,8 +529,8 @@ impl Mirror {
         {
             return;
         }
-        if let Err(cause) = self.node.addresses.release(&self.module.name) {
-            self.status_store.note(
+        if let Err(cause) = self.node.addresses.release_addresses(&self.module.name) {
+            self.status_store.log_notice(
                 &self.module.name,
                 &format!("failed to remove the virtual address: {cause}"),
                 "address_failed",
@@ -527,7 +540,7 @@ impl Mirror {
 }
 
 /// Converts a configured virtual IP for the address manager.
-pub fn desired_address(address: &crate::config::VirtualIp) -> DesiredAddress {
+pub fn to_desired_address(address: &crate::config::VirtualIp) -> DesiredAddress {
     DesiredAddress {
         ip: address.address,
         prefix: address.prefix,

@@ -22,9 +22,9 @@ impl Mirror {
             return Err("the application that used its directory has not exited".into());
         }
         let specs: Vec<EngineSpec> = (0..self.module.replicate.len())
-            .map(|index| self.build_spec(index, role(self, index)))
+            .map(|index| self.build_engine_spec(index, role(self, index)))
             .collect();
-        let (id, on_event) = self.next_event_handler();
+        let (id, on_event) = self.create_event_handler();
         let engine = EngineGroup::start(&self.node.paths, &specs, self.directory_names(), on_event)
             .map_err(|failure| failure.to_string())?;
         self.engine_outdated = false;
@@ -34,7 +34,7 @@ impl Mirror {
         Ok(())
     }
 
-    fn next_event_handler(&mut self) -> (u64, impl Fn(ProcessEvent) + Send + Sync + 'static) {
+    fn create_event_handler(&mut self) -> (u64, impl Fn(ProcessEvent) + Send + Sync + 'static) {
         self.last_id += 1;
         let (id, mailbox) = (self.last_id, self.mailbox.clone());
         (id, move |event| {
@@ -74,7 +74,7 @@ impl Mirror {
             .collect()
     }
 
-    fn build_spec(&self, index: usize, role: RoleSpec) -> EngineSpec {
+    fn build_engine_spec(&self, index: usize, role: RoleSpec) -> EngineSpec {
         let (node, module) = (&self.node, &self.module);
         let replicate = &module.replicate[index];
         EngineSpec {
@@ -85,12 +85,13 @@ impl Mirror {
             write_order: module.replicate.len() > 1,
             cluster: node.cluster.name.clone(),
             me: node.local_id,
-            me_serial: node.cluster.serial_of(node.local_id),
-            me_name: node.cluster.name_of(node.local_id).to_owned(),
+            me_serial: node.cluster.node_serial(node.local_id),
+            me_name: node.cluster.node_name(node.local_id).to_owned(),
             peer: self.peer,
-            peer_name: node.cluster.name_of(self.peer).to_owned(),
-            peer_addresses: node.addresses_of(self.peer, |_| true),
-            replication_addresses: node.addresses_of(self.peer, |network| network.replication),
+            peer_name: node.cluster.node_name(self.peer).to_owned(),
+            peer_addresses: node.control_addresses_of(self.peer, |_| true),
+            replication_addresses: node
+                .control_addresses_of(self.peer, |network| network.replication),
             key_file: node.cluster.key_file.clone(),
             quorum: node.quorum(),
             fence: node.cluster.arbitrating_fence().cloned(),
@@ -117,7 +118,8 @@ impl Mirror {
         }
     }
 
-    /// Writes the current quorum to the specifications, for engines that started before it changed.
+    /// Writes the current quorum configuration to the engines' specification files, for engines
+    /// that started before it changed.
     fn update_engine_quorum(&self) {
         let fence = self.node.cluster.arbitrating_fence();
         for engine in self.module.engine_names() {
@@ -139,14 +141,14 @@ impl Mirror {
     /// none, reads the replica from disk.
     pub(super) fn reattach(&mut self) {
         self.update_engine_quorum();
-        let (id, on_event) = self.next_event_handler();
-        let Some((engine, view)) = EngineGroup::find(
+        let (id, on_event) = self.create_event_handler();
+        let Some((engine, view)) = EngineGroup::reattach(
             &self.node.paths,
             &self.module.engine_names(),
             self.directory_names(),
             on_event,
         ) else {
-            return self.stop_leftovers();
+            return self.stop_leftover_processes();
         };
         self.engine_outdated = engine.pids().into_iter().any(runs_different_binary);
         self.register_engine_pids(engine.pids());
@@ -154,13 +156,13 @@ impl Mirror {
         self.view = Some(view.clone());
         if view.is_retired {
             // The engines were already shutting down, so they cannot be reused.
-            return self.stop_leftovers();
+            return self.stop_leftover_processes();
         }
         self.disk.update_from_view(&view);
-        self.process_input(Input::Stored(self.disk.stored()));
+        self.process_input(Input::Stored(self.disk.build_stored_state()));
         let app_running = view.is_primary() && view.serving && self.app.adopt();
         if app_running {
-            self.stale.adopt();
+            self.stale.trust_running_application();
         }
         self.process_input(Input::FoundRunning(to_engine_report(&view), app_running));
         if self.controller.wants_addresses()
@@ -169,10 +171,10 @@ impl Mirror {
             tracing::error!(module = self.module.name, %cause, "failed to add the virtual address");
         }
         self.checks.set_application_running(app_running);
-        self.track_verify(view.verifying);
+        self.update_verifying_state(view.verifying);
     }
 
-    fn track_verify(&mut self, is_verifying: bool) {
+    fn update_verifying_state(&mut self, is_verifying: bool) {
         if self.controller.machine().view().is_verifying != is_verifying {
             self.process_event(Event::Verifying(is_verifying));
         }
@@ -180,13 +182,13 @@ impl Mirror {
 
     /// Kills an application that has no serving engine, releases the addresses and stops any
     /// remaining engine.
-    fn stop_leftovers(&mut self) {
+    fn stop_leftover_processes(&mut self) {
         if self.app.adopt() {
             self.app.kill(self.controller.script_context().into());
         }
         self.release_addresses(self.controller.script_context().into());
         self.stop_engine();
-        self.process_input(Input::Stored(self.disk.stored()));
+        self.process_input(Input::Stored(self.disk.build_stored_state()));
     }
 
     /// Kills the application if no engine is running, and waits briefly. Returns false if it is
@@ -206,7 +208,7 @@ impl Mirror {
         !self.app.is_running()
     }
 
-    pub(super) fn event(&mut self, id: u64, event: ProcessEvent) {
+    pub(super) fn handle_engine_event(&mut self, id: u64, event: ProcessEvent) {
         if self
             .engine
             .as_ref()
@@ -217,7 +219,7 @@ impl Mirror {
         match event {
             ProcessEvent::Status(view) => {
                 if self.disk.update_from_view(&view) {
-                    self.process_input(Input::Stored(self.disk.stored()));
+                    self.process_input(Input::Stored(self.disk.build_stored_state()));
                 }
                 let report = to_engine_report(&view);
                 let seen_notices = self.view.take().map_or_else(Vec::new, |view| view.notices);
@@ -227,17 +229,17 @@ impl Mirror {
                     .filter(|notice| !seen_notices.contains(notice))
                 {
                     self.status_store
-                        .note(&self.module.name, &notice.text, &notice.code);
+                        .log_notice(&self.module.name, &notice.text, &notice.code);
                 }
                 let is_verifying = view.verifying;
                 self.view = Some(*view);
                 self.process_input(Input::Engine(report));
-                self.track_verify(is_verifying);
+                self.update_verifying_state(is_verifying);
             }
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
-                self.read_disk();
-                self.process_input(Input::Stored(self.disk.stored()));
+                self.reread_replica();
+                self.process_input(Input::Stored(self.disk.build_stored_state()));
                 self.process_input(Input::EngineExited(match exit {
                     EngineExit::Clean => None,
                     EngineExit::Failed(cause, reason) => Some((cause, reason)),
@@ -248,11 +250,11 @@ impl Mirror {
 
     /// Makes the engines connect immediately, because the peer's engine has just started as
     /// secondary.
-    pub(super) fn connect_now(&self) {
+    pub(super) fn request_immediate_connection(&self) {
         let (run, engines) = (self.node.paths.run.clone(), self.module.engine_names());
         self.node.outboxes.spawn_job(move || {
             for engine in engines {
-                if let Err(cause) = crate::engine::call::<Confirmed>(&run, &engine, &Request::ConnectNow {})
+                if let Err(cause) = crate::engine::call_engine::<Confirmed>(&run, &engine, &Request::ConnectNow {})
                 {
                     tracing::debug!(engine, %cause, "failed to request an immediate connection; the engine will retry by \
                          itself");
@@ -262,7 +264,7 @@ impl Mirror {
     }
 
     /// Returns the input for an engine that failed to start, which is treated as an exit.
-    pub(super) fn start_failure(cause: String) -> Input {
+    pub(super) fn build_start_failure_input(cause: String) -> Input {
         Input::EngineExited(Some((Cause::Failed, cause)))
     }
 }

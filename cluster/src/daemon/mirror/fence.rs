@@ -10,10 +10,10 @@ impl Mirror {
         let Some(config) = &self.node.cluster.fence else {
             return Ok(());
         };
-        let peer = self.node.cluster.name_of(self.peer).to_owned();
+        let peer = self.node.cluster.node_name(self.peer).to_owned();
         let result = match &self.fencer {
             Some(fencer) => fencer
-                .fence_now(self.controller.since_contact(self.node.now()))
+                .fence_now(self.controller.time_since_peer_contact(self.node.now()))
                 .map_err(|err| {
                     format!(
                         "{err}; if {peer} is powered off, run `understudy fence confirm {peer}` \
@@ -30,14 +30,14 @@ impl Mirror {
             Err(err) => {
                 let text = format!("{peer} could not be fenced: {err}");
                 self.status_store
-                    .note(&self.module.name, &text, "fence_failed");
+                    .log_notice(&self.module.name, &text, "fence_failed");
                 Err(text)
             }
         }
     }
 
     /// Reports the result of the fencing that this module waits for, whichever process runs it.
-    pub(super) fn watch_fence(&mut self) {
+    pub(super) fn poll_fence_result(&mut self) {
         let Some(fencer) = &self.fencer else {
             return;
         };
@@ -47,8 +47,9 @@ impl Mirror {
             .is_some_and(|view| view.suspension.is_some());
         let is_waiting = is_suspended || self.pending_promotion.is_some();
         let now = self.node.now();
-        // Entering degraded mode counts as a contact, so the start of the wait must be remembered.
-        let latest = now.saturating_sub(self.controller.since_contact(now));
+        // Entering degraded mode counts as a contact with the peer, so the time of the last contact
+        // before the wait for fencing must be remembered.
+        let latest = now.saturating_sub(self.controller.time_since_peer_contact(now));
         let contact = self.fence_contact.unwrap_or(latest);
         let awaited = std::mem::replace(&mut self.fence_contact, is_waiting.then_some(contact));
         let Some(contact) = self.fence_contact.or(awaited) else {
@@ -65,8 +66,8 @@ impl Mirror {
 
     fn log_fenced(&mut self) {
         self.fence_contact = None;
-        let text = format!("{} was fenced", self.node.cluster.name_of(self.peer));
+        let text = format!("{} was fenced", self.node.cluster.node_name(self.peer));
         self.status_store
-            .note(&self.module.name, &text, "peer_fenced");
+            .log_notice(&self.module.name, &text, "peer_fenced");
     }
 }

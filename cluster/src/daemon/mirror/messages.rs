@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering::SeqCst;
 impl Mirror {
     pub(super) fn handle_message(&mut self, message: ModuleMessage) {
         match message {
-            ModuleMessage::Engine(id, engine_event) => self.event(id, engine_event),
+            ModuleMessage::Engine(id, engine_event) => self.handle_engine_event(id, engine_event),
             ModuleMessage::Peer(advertised) => {
                 if self.controller.machine().view().peer.as_ref() != Some(&*advertised) {
                     self.process_event(Event::Peer(*advertised));
@@ -44,7 +44,8 @@ impl Mirror {
                     self.consent_reply = Some(reply);
                     self.process_input(Input::PeerRequest(*request));
                 }
-                // The controller responds synchronously or not at all.
+                // The controller answers a consent request synchronously or not at all, so the
+                // reply channel is no longer needed.
                 self.consent_reply = None;
             }
             ModuleMessage::Lease(generation, session, lease_message) => {
@@ -56,7 +57,8 @@ impl Mirror {
             ModuleMessage::Command(command, reply) => {
                 let result = self.run_command(command);
                 if result.is_ok() {
-                    self.status_store.set_desired(&self.module.name, command);
+                    self.status_store
+                        .persist_command_effect(&self.module.name, command);
                 }
                 let _ = reply.send(result);
             }
@@ -72,11 +74,11 @@ impl Mirror {
             ModuleMessage::ConfigFilesChanged(module) => self.module = module,
             ModuleMessage::Guard(on) => {
                 self.guarded = on;
-                self.guard_units();
+                self.update_unit_guard();
                 if on {
-                    self.guard();
+                    self.guard_directories_if_idle();
                 } else if self.engine.is_none() {
-                    self.disk.unguard();
+                    self.disk.remove_read_only_guard();
                 }
             }
             ModuleMessage::Drain(_) | ModuleMessage::FarmHeartbeat(..) => {}
@@ -99,7 +101,7 @@ impl Mirror {
                 } else {
                     "removed"
                 };
-                self.status_store.note(
+                self.status_store.log_notice(
                     &self.module.name,
                     &format!("the virtual address could not be {verb}: {cause}"),
                     "address_failed",
@@ -138,7 +140,7 @@ impl Mirror {
     /// the new one gets an initial sync.
     fn on_peer_replaced(&mut self) -> Result<(), Failure> {
         if self.disk.is_replica() {
-            self.disk.record(
+            self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
                 self.engine.is_some(),
                 self.app.is_running(),
@@ -165,11 +167,12 @@ impl Mirror {
     }
 
     /// Restores the pre-resync snapshot, through the engine if one is running and directly
-    /// otherwise. The node waits for the operator's `--accept` override meanwhile.
+    /// otherwise. The node is not promoted meanwhile, because that requires the operator's
+    /// `--accept` override.
     fn restore_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
         let name = self.module.name.clone();
         if self.engine.is_some() && self.module.replicate.len() == 1 {
-            return control::call(
+            return control::call_engine(
                 &self.node.paths.run,
                 &name,
                 &Request::KeptRestore { dry_run },
@@ -194,15 +197,15 @@ impl Mirror {
         }
         let result = self.disk.restore_snapshot(dry_run)?;
         if !dry_run {
-            self.status_store.note(
+            self.status_store.log_notice(
                 &name,
                 "restored the snapshot from before the interrupted resync",
                 "put_back",
             );
-            self.process_input(Input::Stored(self.disk.stored()));
+            self.process_input(Input::Stored(self.disk.build_stored_state()));
         }
         if self.guarded {
-            self.guard();
+            self.guard_directories_if_idle();
         }
         Ok(RestoreResponse {
             schema: SCHEMA,
@@ -216,8 +219,8 @@ impl Mirror {
         // stopped.
         let is_stopped = self.controller.machine().phase() == Phase::Stopped;
         if command == Command::Start && is_stopped && self.engine.is_none() {
-            self.read_disk();
-            self.process_input(Input::Stored(self.disk.stored()));
+            self.reread_replica();
+            self.process_input(Input::Stored(self.disk.build_stored_state()));
         }
         self.process_event(Event::Command(command));
         match self.controller.take_refusal() {
@@ -232,11 +235,12 @@ impl Mirror {
             if step.actions.is_empty() {
                 step.reason.clone()
             } else {
-                format!("{} ({})", step.reason, step.consequence())
+                format!("{} ({})", step.reason, step.describe_actions())
             }
         };
         let descriptions: Vec<String> = steps.iter().map(describe).collect();
-        // A start only begins the search for a role, so its outcome is the last step.
+        // `start` only begins to determine this node's role, so its outcome is that of the last
+        // step.
         let deciding_step = if command == Command::Start {
             steps.last()
         } else {
@@ -251,10 +255,10 @@ impl Mirror {
     fn on_application_event(&mut self, event: AppEvent) {
         match &event {
             AppEvent::Started => self.checks.set_application_running(true),
-            AppEvent::StillHeld(who) => {
+            AppEvent::StillHeld(processes) => {
                 tracing::error!(
                     module = self.module.name,
-                    who,
+                    processes,
                     "processes remain after being killed; cutting them off from the directory"
                 );
             }
@@ -271,14 +275,14 @@ impl Mirror {
                 reason: cause,
                 ..
             } => {
-                self.status_store.note(
+                self.status_store.log_notice(
                     &self.module.name,
                     &format!("check {name} fails: {cause}"),
                     "check_failed",
                 );
             }
             CheckEvent::Passed { name } => {
-                self.status_store.note(
+                self.status_store.log_notice(
                     &self.module.name,
                     &format!("check {name} passes"),
                     "check_passed",

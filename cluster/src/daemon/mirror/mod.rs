@@ -23,15 +23,15 @@ mod stale;
 pub use data::LocalReplica;
 
 use super::mailbox::ModuleMessage;
-use super::node::{Node, state_event};
+use super::node::{Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
 use crate::NodeId;
 use crate::api::status::{CanFailOver, ModuleState, Service};
 use crate::config::Module;
-use crate::config::load::module_digest;
+use crate::config::load::compute_module_digest;
 use crate::controller::{Controller, Input, LeaseState};
-use crate::daemon::mailbox::{ModuleSnapshot, check_statuses};
+use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
 use crate::engine::EngineGroup;
 use crate::failover::{Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step};
@@ -87,7 +87,8 @@ pub struct Mirror {
     pending_promotion: Option<PendingPromotion>,
     /// `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
-    /// The last contact with the peer, while a request may depend on fencing.
+    /// The time of the last contact with the peer. Set while an arbitration request may depend on
+    /// fencing.
     fence_contact: Option<crate::Moment>,
     /// The channel for the response to the peer's consent request.
     consent_reply: Option<Sender<Option<ConsentResponse>>>,
@@ -124,30 +125,32 @@ impl Mirror {
             .unwrap_or(node.local_id);
         let machine = Machine::new(
             node.local_id,
-            node.cluster.name_of(peer),
-            build_policy(node, module),
+            node.cluster.node_name(peer),
+            build_failover_policy(node, module),
             node.now(),
         );
         let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
         let app = ApplicationRunner::new(
-            parts::application_spec(node, module, engine_pids.clone()),
-            parts::application_sink(&mailbox),
+            parts::build_application_spec(node, module, engine_pids.clone()),
+            parts::create_application_sink(&mailbox),
         )?;
         let checks = Checks::start(
             module.checks.clone(),
-            parts::check_context(node, module),
-            parts::check_sink(&mailbox),
+            parts::build_check_context(node, module),
+            parts::create_check_sink(&mailbox),
         )?;
         let client_checks = Checks::start(
-            parts::client_view_checks(module),
-            parts::check_context(node, module),
-            parts::check_sink(&mailbox),
+            parts::build_client_view_checks(module),
+            parts::build_check_context(node, module),
+            parts::create_check_sink(&mailbox),
         )?;
         let drift_sender = mailbox.clone();
         let start_drift_check = |script| {
-            DriftCheck::start(script, parts::check_context(node, module), move |lines| {
-                drop(drift_sender.send(ModuleMessage::Drift(lines)))
-            })
+            DriftCheck::start(
+                script,
+                parts::build_check_context(node, module),
+                move |lines| drop(drift_sender.send(ModuleMessage::Drift(lines))),
+            )
         };
         let _drift_check = module
             .drift_check
@@ -175,7 +178,7 @@ impl Mirror {
             last_id: 0,
             pending_promotion: None,
             fencer: node.cluster.arbitrating_fence().map(|fence| {
-                let peer = (peer, node.cluster.name_of(peer));
+                let peer = (peer, node.cluster.node_name(peer));
                 Fencer::new(
                     fence.clone(),
                     &node.paths.run,
@@ -196,7 +199,7 @@ impl Mirror {
             drift_values: DriftValues::new(),
             scripted,
             stale: StaleGuard::new(node, module),
-            guarded: node.status_store.desired(&module.name).guard,
+            guarded: node.status_store.desired_state(&module.name).guard,
             missing_dependency: None,
             last_published: None,
         })
@@ -213,16 +216,16 @@ impl Mirror {
                 Ok(message) => {
                     let is_duplicate = self.is_duplicate_message(&message);
                     self.handle_message(message);
-                    // A change in one of the peer's modules resends the state of all. Skip the
-                    // unchanged ones.
+                    // The peer resends the state of all its modules when one of them changes. Skip
+                    // the tick if this module's state is unchanged.
                     if is_duplicate && self.controller.lease().is_idle() && Instant::now() < due {
                         continue;
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            self.tick();
-            self.publish();
+            self.run_periodic_tasks();
+            self.publish_status();
             due = Instant::now() + self.tick_interval();
         }
     }
@@ -250,23 +253,23 @@ impl Mirror {
         }
     }
 
-    fn tick(&mut self) {
+    fn run_periodic_tasks(&mut self) {
         self.compare_configuration();
         self.poll_quorum();
-        self.watch_fence();
+        self.poll_fence_result();
         self.process_input(Input::Tick);
-        self.guard_units();
+        self.update_unit_guard();
     }
 
     /// Keeps the application's services from starting unless this node is the primary.
-    fn guard_units(&mut self) {
+    fn update_unit_guard(&mut self) {
         if !self.guarded && self.controller.machine().phase() == Phase::Stopped {
             self.stale.set_unit_guard(false);
         } else if self.disk.is_replica() {
             self.stale.set_unit_guard(true);
         }
-        // Otherwise nothing changes. Before the first start, the application runs without
-        // understudy; a replica that cannot be read keeps the drop-ins that it has.
+        // Otherwise leave the systemd drop-ins as they are. Before the first start, the application
+        // runs without understudy, and an unreadable replica must keep its existing drop-ins.
     }
 
     /// Feeds an input to the controller and performs its effects, including any inputs that result
@@ -288,7 +291,7 @@ impl Mirror {
     fn publish_transition(&mut self, step: &Step, serves: bool) {
         // Fail the health check first, so that clients are redirected before anything is stopped.
         if !serves {
-            self.status_store.withdraw(&self.module.name);
+            self.status_store.mark_not_serving(&self.module.name);
         }
         if step.reason_code == "restart" {
             self.status_store.count_restart(&self.module.name);
@@ -300,16 +303,16 @@ impl Mirror {
         self.last_published = Some(current);
         self.node.log_transition(
             &self.module.name,
-            state_event(
+            build_state_event(
                 step.state.as_str(),
                 &step.reason,
                 step.reason_code,
-                step.consequence(),
+                step.describe_actions(),
             ),
         );
     }
 
-    fn publish(&mut self) {
+    fn publish_status(&mut self) {
         let machine = self.controller.machine();
         let serves = machine
             .view()
@@ -328,7 +331,7 @@ impl Mirror {
             .filter(|check| check.ok == Some(false))
             .map(|check| check.output)
             .collect();
-        let mut snapshot = build_snapshot(
+        let mut snapshot = build_module_status(
             &self.controller,
             &self.module,
             &self.disk,
@@ -347,7 +350,7 @@ impl Mirror {
             .and_then(QuorumPoller::failure_reason)
         {
             let quorum_name = self.node.quorum().description();
-            snapshot.can_fail_over = CanFailOver::no(
+            snapshot.can_fail_over = CanFailOver::not_possible(
                 &format!("it cannot query {quorum_name}: {cause}"),
                 CanFailOver::CANNOT_REQUEST,
             );
@@ -355,7 +358,7 @@ impl Mirror {
         snapshot.addressed = self.controller.wants_addresses();
         snapshot.checks_on = self.checks_on;
         snapshot.drift_values = self.drift_values.clone();
-        self.node.publish(
+        self.node.publish_module_status(
             &self.module.name,
             snapshot,
             Some(machine.advertised_state()),
@@ -364,7 +367,7 @@ impl Mirror {
 }
 
 /// Builds the failover policy from the configuration.
-pub fn build_policy(node: &Node, module: &Module) -> Policy {
+pub fn build_failover_policy(node: &Node, module: &Module) -> Policy {
     let kind = node.quorum().kind();
     let mut policy = Policy::new(kind, node.cluster.profile);
     policy.arbitrates_by_fencing = node.cluster.arbitrating_fence().is_some();
@@ -412,7 +415,7 @@ pub const MAILBOX_CAPACITY: usize = 4096;
 /// changed.
 pub const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-fn build_snapshot(
+fn build_module_status(
     controller: &Controller,
     module: &Module,
     disk: &LocalReplica,
@@ -424,7 +427,7 @@ fn build_snapshot(
     let (reason, code) = machine.reason();
     let state = phase.state(machine.view().in_sync);
     // A directory that has never been a replica has no data state.
-    let data = disk.is_replica().then(|| disk.replica().data);
+    let data = disk.is_replica().then(|| disk.merged_replica().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
@@ -435,7 +438,7 @@ fn build_snapshot(
         reason_code: code.into(),
         since: Some(String::new()),
         data: Some(json!(data).as_str().unwrap_or_default().into()),
-        generation: disk.replica().current,
+        generation: disk.merged_replica().current,
         phase: format!("{phase:?}"),
         trouble: machine.view().last_failure.clone(),
         session: Some(machine.view().replication),
@@ -456,13 +459,13 @@ fn build_snapshot(
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
         kept: view.map_or_else(|| disk.conflict_copies().to_vec(), |view| view.kept.clone()),
-        can_fail_over: can_fail_over(machine, controller.lease()),
+        can_fail_over: assess_failover_readiness(machine, controller.lease()),
         failover_on: machine.view().policy.failover,
         checks_on: true,
         checks: if module.checks.is_empty() {
             Vec::new()
         } else {
-            check_statuses(checks)
+            collect_check_statuses(checks)
         },
         config: module.digest.clone(),
         ..ModuleSnapshot::default()
@@ -477,7 +480,7 @@ fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnap
         return status;
     };
     match machine.phase() {
-        Phase::Second if machine.view().is_exhausted() => {
+        Phase::Second if machine.view().has_exhausted_restarts() => {
             status.readiness = Readiness::NotReady;
             status.reason = format!(
                 "in sync, but the application failed too often on this node: {}",
@@ -496,9 +499,9 @@ fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnap
     status
 }
 
-fn can_fail_over(machine: &Machine, lease: &LeaseState) -> CanFailOver {
+fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOver {
     let view = machine.view();
-    let no = CanFailOver::no;
+    let no = CanFailOver::not_possible;
     match machine.phase().state(view.in_sync) {
         State::Prim | State::Second if view.policy.is_async && !view.policy.failover => no(
             "the secondary may lack the latest changes (ack = async), so failover is manual",
@@ -524,9 +527,9 @@ fn can_fail_over(machine: &Machine, lease: &LeaseState) -> CanFailOver {
              secondary cannot be promoted",
             "quorum_away",
         ),
-        State::Prim => CanFailOver::yes("the secondary is in sync", "in_sync"),
+        State::Prim => CanFailOver::possible("the secondary is in sync", "in_sync"),
         State::Second if machine.phase() == Phase::Second => {
-            CanFailOver::yes("this node is in sync", "in_sync")
+            CanFailOver::possible("this node is in sync", "in_sync")
         }
         State::Second => no("this node is not in sync yet", "resync"),
         State::Alone => no("there is no in-sync secondary", "alone"),
@@ -535,7 +538,7 @@ fn can_fail_over(machine: &Machine, lease: &LeaseState) -> CanFailOver {
 }
 
 /// The interval at which the local configuration files are reread while the nodes' configurations
-/// differ, because a push may be in progress.
+/// differ, because a configuration push may be in progress.
 const CONFIG_REREAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The result of the last configuration comparison.
@@ -551,7 +554,7 @@ struct ConfigComparison {
 /// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
 /// may therefore match either the configuration that this node runs (`running`) or its current
 /// files (`files`). `peer` is `None` if the peer's daemon is too old to report it.
-fn is_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
+fn is_peer_config_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
     peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
 
@@ -559,8 +562,10 @@ impl Mirror {
     /// Compares the nodes' configurations. A switchover waits until they match, but a failover
     /// proceeds regardless.
     fn compare_configuration(&mut self) {
-        let peer_digest = self.status_store.config_of(self.peer, &self.module.name);
-        let differs = is_stale(peer_digest.as_deref(), &self.module.digest, None);
+        let peer_digest = self
+            .status_store
+            .remote_config_digest(self.peer, &self.module.name);
+        let differs = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, None);
         let comparison = &mut self.configuration;
         if !differs {
             comparison.files = None;
@@ -569,13 +574,13 @@ impl Mirror {
             .as_ref()
             .is_none_or(|(at, _)| at.elapsed() >= CONFIG_REREAD_INTERVAL)
         {
-            comparison.files = Some((Instant::now(), module_digest(&self.module.dir).ok()));
+            comparison.files = Some((Instant::now(), compute_module_digest(&self.module.dir).ok()));
         }
         let files = comparison
             .files
             .as_ref()
             .and_then(|(_, files)| files.as_deref());
-        let stale = is_stale(peer_digest.as_deref(), &self.module.digest, files);
+        let stale = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, files);
         if std::mem::replace(&mut comparison.stale, stale) != stale {
             self.process_event(Event::PeerStale(stale));
         }
@@ -584,27 +589,27 @@ impl Mirror {
 
 #[cfg(test)]
 mod tests {
-    use super::is_stale;
+    use super::is_peer_config_stale;
 
     /// Regression test: the files were pushed to both nodes but reloaded only on the primary. A
     /// switchover then ran the old files and failed four times.
     #[test]
     fn peer_with_unexpected_configuration_is_stale() {
-        assert!(is_stale(Some("old"), "new", Some("new")));
+        assert!(is_peer_config_stale(Some("old"), "new", Some("new")));
         assert!(
-            !is_stale(Some("new"), "old", Some("new")),
+            !is_peer_config_stale(Some("new"), "old", Some("new")),
             "the secondary reloaded first, and the switchover reloads this node too"
         );
         assert!(
-            !is_stale(Some("old"), "old", Some("new")),
+            !is_peer_config_stale(Some("old"), "old", Some("new")),
             "neither node has reloaded yet"
         );
         assert!(
-            is_stale(Some("own"), "old", Some("old")),
+            is_peer_config_stale(Some("own"), "old", Some("old")),
             "the files were edited only on the peer"
         );
         assert!(
-            !is_stale(None, "old", Some("old")),
+            !is_peer_config_stale(None, "old", Some("old")),
             "an older daemon reports no digest"
         );
     }

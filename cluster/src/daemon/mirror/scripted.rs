@@ -48,7 +48,7 @@ impl ScriptedAddresses {
         let worker = Worker {
             shared: shared.clone(),
             addresses,
-            environment: parts::environment(node, module),
+            environment: parts::build_script_environment(node, module),
             inputs: inputs.clone(),
         };
         std::thread::Builder::new()
@@ -57,8 +57,9 @@ impl ScriptedAddresses {
         Ok(ScriptedAddresses(Some(shared)))
     }
 
-    /// Requests an action, replacing any earlier request that has not started yet.
-    pub(super) fn request(&self, action: AddressOperation, context: CallContext) {
+    /// Requests that the scripts add or remove the addresses, replacing any earlier request that
+    /// has not started yet.
+    pub(super) fn request_operation(&self, action: AddressOperation, context: CallContext) {
         if let Some(shared) = &self.0 {
             shared.state.lock().pending = Some((action, context));
             shared.wakeup.notify_one();
@@ -84,7 +85,7 @@ struct Worker {
 
 impl Worker {
     fn run(self) {
-        while let Some((action, context)) = self.next() {
+        while let Some((action, context)) = self.wait_for_request() {
             for (address, script) in &self.addresses {
                 if let Err(err) = self.run_script(action, &context, address, script) {
                     // The module's thread is gone if the daemon is exiting.
@@ -96,7 +97,7 @@ impl Worker {
         }
     }
 
-    fn next(&self) -> Option<(AddressOperation, CallContext)> {
+    fn wait_for_request(&self) -> Option<(AddressOperation, CallContext)> {
         let mut state = self.shared.state.lock();
         loop {
             if let Some(action) = state.pending.take() {
@@ -117,7 +118,7 @@ impl Worker {
         script: &AddressScript,
     ) -> Result<(), String> {
         let text = format!("{}/{}", address.address, address.prefix);
-        let mut environment = self.environment.values(context, false);
+        let mut environment = self.environment.build_variables(context, false);
         environment.push(("UNDERSTUDY_VIRTUAL_IP".to_owned(), text.clone()));
         let command = vec![
             script.file.clone().into_os_string(),
@@ -135,7 +136,7 @@ impl Worker {
             working_dir: dir,
         };
         spec.run_checked(
-            &format!("{} {}", spec.name(), action.as_str()),
+            &format!("{} {}", spec.program_name(), action.as_str()),
             script.timeout,
         )
     }
@@ -147,7 +148,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
     use std::time::Duration;
 
-    fn worker(
+    fn create_test_worker(
         script: &str,
         timeout: Duration,
     ) -> (
@@ -193,17 +194,17 @@ mod tests {
     #[test]
     fn only_the_latest_request_runs_with_full_environment() {
         let long = Duration::from_secs(60);
-        let (dir, worker, messages) = worker(
+        let (dir, worker, messages) = create_test_worker(
             "#!/bin/sh\n\
              echo \"$1 $2 $UNDERSTUDY_VIRTUAL_IP $UNDERSTUDY_NODE $UNDERSTUDY_ACTION\" >> said\n",
             long,
         );
         let scripted = ScriptedAddresses(Some(worker.shared.clone()));
-        scripted.request(
+        scripted.request_operation(
             AddressOperation::Add,
             CallContext::new("WAIT", "ALONE", "start"),
         );
-        scripted.request(
+        scripted.request_operation(
             AddressOperation::Remove,
             CallContext::new("ALONE", "WAIT", "swap"),
         );
@@ -222,9 +223,10 @@ mod tests {
             ("exec false", Duration::from_secs(60), "move add"),
             ("exec sleep 600", Duration::from_millis(50), "timed out"),
         ] {
-            let (_dir, worker, messages) = worker(&format!("#!/bin/sh\n{script}\n"), limit);
+            let (_dir, worker, messages) =
+                create_test_worker(&format!("#!/bin/sh\n{script}\n"), limit);
             let scripted = ScriptedAddresses(Some(worker.shared.clone()));
-            scripted.request(AddressOperation::Add, CallContext::default());
+            scripted.request_operation(AddressOperation::Add, CallContext::default());
             drop(scripted);
             worker.run();
             match messages.try_recv().unwrap() {

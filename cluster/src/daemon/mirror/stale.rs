@@ -13,11 +13,12 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A promotion that follows an eviction within this time does not repeat it. This only shortens
-/// failovers: the inspection after the mount is never skipped.
-const RECENT: Duration = Duration::from_secs(1);
+/// A promotion within this time after stale application instances were killed does not search for
+/// them again. This only shortens failovers: the inspection after the mount is never skipped.
+const EVICTION_VALIDITY: Duration = Duration::from_secs(1);
 
-/// Evicts stale instances of one module's application and maintains its drop-ins.
+/// Kills instances of one module's application that were started before the mount, and maintains
+/// the systemd drop-ins that prevent such starts.
 pub(super) struct StaleGuard {
     module: Arc<Module>,
     status_store: Arc<StatusStore>,
@@ -26,10 +27,10 @@ pub(super) struct StaleGuard {
     /// `None` if this node must not change the machine's units.
     drop_ins: Option<DropIns>,
     is_system_node: bool,
-    /// Whether the drop-ins should exist; `None` until that is first decided.
+    /// Whether the systemd drop-ins should exist; `None` until that is first decided.
     guards_units: Option<bool>,
-    /// Counts changes of `guards_units`. An installer holds the lock while it writes, and writes
-    /// nothing if the count has changed since it was spawned.
+    /// Counts changes of `guards_units`. A thread that installs drop-ins holds the lock while it
+    /// writes, and writes nothing if the count has changed since it was spawned.
     revision: Arc<Mutex<u64>>,
     evicted_at: Option<Instant>,
     /// True if every running instance was started after the current mount.
@@ -45,9 +46,9 @@ impl StaleGuard {
             inspector: module.application.clone().map(|application| Inspector {
                 application,
                 checks: module.checks.clone(),
-                context: parts::check_context(node, module),
+                context: parts::build_check_context(node, module),
             }),
-            drop_ins: DropIns::of_node(config, &paths.state, &paths.run),
+            drop_ins: DropIns::for_system_node(config, &paths.state, &paths.run),
             is_system_node: is_system_node(config, &paths.state, &paths.run),
             guards_units: None,
             revision: Arc::default(),
@@ -56,27 +57,30 @@ impl StaleGuard {
         }
     }
 
-    /// Evicts instances on a replica that is not the primary. Failures are only logged.
+    /// Kills application instances that run on a node that is not the primary. Failures are only
+    /// logged.
     ///
     /// If several nodes share the machine, an instance might be the primary's, so nothing is done.
     pub(super) fn evict_on_secondary(&mut self) {
         if self.is_system_node {
-            let result = self.evict();
+            let result = self.evict_stale_instances();
             self.evicted_at = result.is_ok().then(Instant::now);
             result.unwrap_or_else(|err| self.log_failure(&err));
         }
     }
 
-    /// Prepares for mounting a replica. An error cancels the promotion.
-    pub(super) fn before_mount(&mut self) -> Result<(), String> {
+    /// Kills stale application instances before a replica is mounted. An error cancels the
+    /// promotion.
+    pub(super) fn evict_before_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let evicted_at = self.evicted_at.take();
-        if evicted_at.is_some_and(|at| at.elapsed() < RECENT) {
+        if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
             return Ok(());
         }
-        match self.evict() {
+        match self.evict_stale_instances() {
             Ok(()) => Ok(()),
-            // `before_start` inspects again, and treats a failure as a failed start.
+            // The inspection is repeated before the application starts, and a failure then fails
+            // the start.
             Err(err @ StaleError::Inspection(_)) => {
                 self.log_failure(&err);
                 Ok(())
@@ -85,10 +89,11 @@ impl StaleGuard {
         }
     }
 
-    /// Prepares for the first mount of directories that are not a replica yet.
+    /// Fails if the application is running before the first mount of directories that are not a
+    /// replica yet.
     ///
     /// A running instance may hold the only copy of recent data in memory, so it is not killed.
-    pub(super) fn before_first_mount(&mut self) -> Result<(), String> {
+    pub(super) fn ensure_stopped_before_first_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let Some(inspector) = &self.inspector else {
             return Ok(());
@@ -103,48 +108,51 @@ impl StaleGuard {
         Ok(())
     }
 
-    /// Evicts any instance that started while the directories were being mounted. An error fails
-    /// the start.
-    pub(super) fn before_start(&mut self) -> Result<(), String> {
+    /// Kills any application instance that started while the directories were being mounted. An
+    /// error fails the application's start.
+    pub(super) fn evict_before_start(&mut self) -> Result<(), String> {
         if !self.is_mount_verified {
-            self.evict().map_err(|err| err.to_string())?;
+            self.evict_stale_instances()
+                .map_err(|err| err.to_string())?;
             self.is_mount_verified = true;
         }
         Ok(())
     }
 
     /// Records that a previous daemon started the application on the current mount.
-    pub(super) fn adopt(&mut self) {
+    pub(super) fn trust_running_application(&mut self) {
         self.is_mount_verified = true;
     }
 
-    fn evict(&self) -> Result<(), StaleError> {
+    fn evict_stale_instances(&self) -> Result<(), StaleError> {
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
-        inspector.evict(|found| {
+        inspector.kill_stale_instances(|found| {
             let text = format!(
                 "the application was started outside understudy ({found}) and may hold stale \
                  data: killing it"
             );
             self.status_store
-                .note(&self.module.name, &text, "stale_instance");
+                .log_notice(&self.module.name, &text, "stale_instance");
         })
     }
 
     fn log_failure(&self, err: &StaleError) {
         self.status_store
-            .note(&self.module.name, &err.to_string(), "stale_check_failed");
+            .log_notice(&self.module.name, &err.to_string(), "stale_check_failed");
     }
 
-    /// Installs or removes the drop-ins if `wanted` differs from the previous call.
+    /// Installs or removes the systemd drop-ins that keep the application from starting on the
+    /// secondary, if `wanted` differs from the previous call.
     pub(super) fn set_unit_guard(&mut self, wanted: bool) {
         if self.guards_units.replace(wanted) != Some(wanted) {
             self.refresh_unit_guard();
         }
     }
 
-    /// Updates the drop-ins. The set of units can change, for example when a package is installed.
+    /// Updates the systemd drop-ins. The set of units can change, for example when a package is
+    /// installed.
     pub(super) fn refresh_unit_guard(&self) {
         let (Some(drop_ins), Some(wanted)) = (&self.drop_ins, self.guards_units) else {
             return;
@@ -155,7 +163,7 @@ impl StaleGuard {
             *current
         };
         let result = match self.inspector.clone().filter(|_| wanted) {
-            Some(inspector) => self.spawn_installer(inspector, drop_ins.clone(), revision),
+            Some(inspector) => self.spawn_drop_in_installer(inspector, drop_ins.clone(), revision),
             None => drop_ins.remove(|module| module == self.module.name),
         };
         if let Err(err) = result {
@@ -163,8 +171,9 @@ impl StaleGuard {
         }
     }
 
-    /// Installs in the background, because this also happens on a primary that serves clients.
-    fn spawn_installer(
+    /// Installs the systemd drop-ins in a background thread, because this also happens on a primary
+    /// that serves clients.
+    fn spawn_drop_in_installer(
         &self,
         inspector: Inspector,
         drop_ins: DropIns,
@@ -172,7 +181,7 @@ impl StaleGuard {
     ) -> std::io::Result<()> {
         let (current, status_store) = (self.revision.clone(), self.status_store.clone());
         let install = move || {
-            if let Err(err) = install(&inspector, &drop_ins, &current, revision) {
+            if let Err(err) = install_drop_ins(&inspector, &drop_ins, &current, revision) {
                 log_drop_in_failure(&status_store, &inspector.context.environment.module, &err);
             }
         };
@@ -182,13 +191,14 @@ impl StaleGuard {
 }
 
 impl Drop for StaleGuard {
-    /// Cancels a pending installer. Existing drop-ins stay, since they must outlive the daemon.
+    /// Cancels a pending installation of systemd drop-ins. Existing drop-ins stay, since they must
+    /// outlive the daemon.
     fn drop(&mut self) {
         *self.revision.lock() += 1;
     }
 }
 
-fn install(
+fn install_drop_ins(
     inspector: &Inspector,
     drop_ins: &DropIns,
     current: &Mutex<u64>,
@@ -204,7 +214,11 @@ fn install(
                 .install(&environment.module, &units, &environment.directories)
                 .map_err(|err| err.to_string())?
     };
-    if changed { drop_ins.reload() } else { Ok(()) }
+    if changed {
+        drop_ins.reload_systemd()
+    } else {
+        Ok(())
+    }
 }
 
 fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
@@ -212,5 +226,5 @@ fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
         "failed to update the systemd drop-ins that refuse a start on the secondary: {err}; \
          correct this and restart the daemon"
     );
-    status_store.note(module, &text, "unit_guard_failed");
+    status_store.log_notice(module, &text, "unit_guard_failed");
 }

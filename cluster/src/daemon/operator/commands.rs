@@ -3,7 +3,7 @@
 use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{first_start, refused, usage};
+use super::{first_start, refusal_failure, usage_failure};
 use crate::NodeId;
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
@@ -12,8 +12,8 @@ use crate::api::{
 use crate::config::ModuleKind;
 use crate::daemon::operator;
 use crate::failover::{Accept, Command};
-use crate::health::preview::{describe_last_outage, predict_steps};
-use crate::health::snapshot::promotion_note;
+use crate::health::preview::{describe_last_outage, predict_command_steps};
+use crate::health::snapshot::build_promotion_warning;
 use crossbeam::channel::bounded;
 use fsrepl::node::api::RestoreResponse;
 use fsrepl::node::control;
@@ -43,16 +43,16 @@ pub fn route_command(
 ) -> Result<CommandResponse, Failure> {
     let handle = operator::find_module(node, &args.module)?;
     let module = &handle.module.name;
-    let operation = || format!("cannot {} {module}", request.verb());
+    let operation = || format!("cannot {} {module}", request.command_name());
     let named = args
         .node
         .as_deref()
         .map(|name| operator::find_node(node, name))
         .transpose()?;
     if let Some(id) = named.filter(|id| !handle.module.nodes.contains(id)) {
-        return Err(usage(
+        return Err(usage_failure(
             operation(),
-            format!("it is not configured on {}", node.cluster.name_of(id)),
+            format!("it is not configured on {}", node.cluster.node_name(id)),
             "specify one of its nodes",
         ));
     }
@@ -63,7 +63,7 @@ pub fn route_command(
             match operator::find_primary(node, module) {
                 Some(id) => Target::One(id),
                 None => {
-                    return Err(refused(
+                    return Err(refusal_failure(
                         operation(),
                         "it is not running on any node",
                         "see `understudy status`",
@@ -72,7 +72,7 @@ pub fn route_command(
             }
         }
         (Request::Drain(_), None) => {
-            return Err(usage(
+            return Err(usage_failure(
                 operation(),
                 "no node was specified",
                 "specify one with --node",
@@ -82,7 +82,7 @@ pub fn route_command(
     };
     let mut response = match target {
         Target::One(id) if args.accept == Some(Accept::First) => {
-            first_start::validate_source(node, &handle, id, args.replace.as_deref())?;
+            first_start::validate_first_start_source(node, &handle, id, args.replace.as_deref())?;
             let mut response = CommandResponse {
                 schema: SCHEMA,
                 nodes: vec![run_on_node(node, id, request)?],
@@ -109,17 +109,17 @@ pub fn route_command(
             .module
             .preferred
             .filter(|_| handle.module.failback)
-            .map(|id| node.cluster.name_of(id));
-        response.chain = predict_steps(&status, request, &response.nodes, failback_node);
+            .map(|id| node.cluster.node_name(id));
+        response.chain = predict_command_steps(&status, request, &response.nodes, failback_node);
         response.last_time = describe_last_outage(&status, &response.nodes);
     }
     Ok(response)
 }
 
 fn run_on_node(node: &Arc<Node>, id: NodeId, request: &Request) -> Result<NodeOutcome, Failure> {
-    let name = node.cluster.name_of(id);
+    let name = node.cluster.node_name(id);
     let outcome: NodeOutcome =
-        control::decode_response(name, operator::handle_on(node, id, request)?)?;
+        control::decode_response(name, operator::handle_on_node(node, id, request)?)?;
     Ok(NodeOutcome {
         node: name.to_owned(),
         ..outcome
@@ -146,15 +146,15 @@ fn start_other_node(node: &Arc<Node>, handle: &ModuleHandle, first: NodeId) -> O
     });
     // Send the command to every node, even if one fails.
     failed.fold(None, |_, (id, err)| {
-        Some(node_failure(node, id, &start, &err))
+        Some(build_node_failure(node, id, &start, &err))
     })
 }
 
-fn node_failure(node: &Node, id: NodeId, request: &Request, err: &Failure) -> NodeFailure {
+fn build_node_failure(node: &Node, id: NodeId, request: &Request, err: &Failure) -> NodeFailure {
     NodeFailure {
-        node: node.cluster.name_of(id).to_owned(),
+        node: node.cluster.node_name(id).to_owned(),
         error: err.to_string(),
-        verb: request.verb(),
+        verb: request.command_name(),
     }
 }
 
@@ -164,7 +164,7 @@ fn run_on_all_nodes(
     request: &Request,
     args: &ModuleCommand,
 ) -> Result<CommandResponse, Failure> {
-    // Each node learns that the other one is also stopping, so neither takes over.
+    // `StopAll` informs each node that the other one is also stopping, so neither takes over.
     let stops_both =
         matches!(request, Request::Stop(_)) && handle.module.kind == ModuleKind::Mirror;
     let request = if stops_both {
@@ -181,9 +181,9 @@ fn run_on_all_nodes(
         match run_on_node(node, id, &request) {
             Ok(outcome) => response.nodes.push(outcome),
             Err(err) => {
-                response.failed = Some(node_failure(node, id, &request, &err));
+                response.failed = Some(build_node_failure(node, id, &request, &err));
                 failure = Some(Failure {
-                    operation: format!("{} ({})", err.operation, node.cluster.name_of(id)),
+                    operation: format!("{} ({})", err.operation, node.cluster.node_name(id)),
                     ..err
                 });
             }
@@ -196,7 +196,7 @@ fn run_on_all_nodes(
 }
 
 /// Executes a module command on this node.
-pub fn run_local(
+pub fn run_local_command(
     node: &Arc<Node>,
     request: &Request,
     args: &ModuleCommand,
@@ -209,16 +209,16 @@ pub fn run_local(
         effect,
         ..NodeOutcome::default()
     };
-    let switch = |mail: ModuleMessage, update: &dyn Fn(&mut DesiredState)| {
+    let switch = |message: ModuleMessage, update: &dyn Fn(&mut DesiredState)| {
         if args.dry_run {
             return Ok(effect(format!(
                 "{} is switched {}",
-                request.verb(),
+                request.command_name(),
                 if on { "on" } else { "off" }
             )));
         }
         node.status_store.update_desired(module, update);
-        let _ = handle.inputs.send(mail);
+        let _ = handle.inputs.send(message);
         Ok(effect(String::new()))
     };
     let command = match request {
@@ -235,7 +235,7 @@ pub fn run_local(
                 .is_some_and(|snapshot_entry| snapshot_entry.state == "STOP");
             if !on && !stopped {
                 let operation = format!("cannot unguard the directories of {module}");
-                return Err(refused(
+                return Err(refusal_failure(
                     operation,
                     "the module is not stopped",
                     "stop it on this node first",
@@ -251,7 +251,13 @@ pub fn run_local(
         Request::Reset(_) => Command::Reset,
         Request::Failover(_) => Command::Failover(on),
         Request::Promote(_) => Command::Promote(args.accept),
-        _ => return Err(usage("invalid request", "it is not a module command", "")),
+        _ => {
+            return Err(usage_failure(
+                "invalid request",
+                "it is not a module command",
+                "",
+            ));
+        }
     };
     let response = if args.dry_run {
         let (sender, receiver) = bounded(1);
@@ -264,7 +270,7 @@ pub fn run_local(
             .recv_timeout(COMMAND_TIMEOUT)
             .map(|response| response.map(|text| (text, "")))
     };
-    let operation = || format!("cannot {} {module}", request.verb());
+    let operation = || format!("cannot {} {module}", request.command_name());
     match response {
         Ok(Ok((text, code))) => Ok(NodeOutcome {
             reason_code: code.to_owned(),
@@ -293,12 +299,14 @@ pub fn run_local(
                 )
             };
             let advice = required.map_or_else(|| "see `understudy status`".to_owned(), accept_hint);
-            let note = kept.as_ref().and_then(|kept| promotion_note(module, kept));
+            let note = kept
+                .as_ref()
+                .and_then(|kept| build_promotion_warning(module, kept));
             let reason = match note {
                 Some(note) => format!("{cause}; {note}"),
                 None => cause,
             };
-            Err(refused(operation(), reason, &advice))
+            Err(refusal_failure(operation(), reason, &advice))
         }
         Err(_) => {
             let cause = "the module's thread is busy";
@@ -323,7 +331,7 @@ pub fn restore_snapshot(
     let handle = operator::find_module(node, module)?;
     let operation = format!("cannot restore the pre-resync snapshot of {module}");
     if handle.module.kind != ModuleKind::Mirror {
-        return Err(refused(
+        return Err(refusal_failure(
             operation,
             "it is not a mirror",
             "specify a mirror module",
@@ -348,7 +356,7 @@ pub fn restore_snapshot(
 
 /// Stops all modules cleanly before the machine shuts down. Other nodes take over, and the desired
 /// state is left unchanged.
-pub fn shutdown(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
+pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
     let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     for handle in &handles {
         let (sender, _) = bounded(1);
@@ -361,7 +369,8 @@ pub fn shutdown(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
             .local_snapshot(&handle.module.name)
             .is_none_or(|snapshot_entry| snapshot_entry.state == "STOP")
     };
-    // The stop is forced after `stop_timeout`, and anything that remains gets one more attempt.
+    // The application's stop is forced after `stop_timeout`, and remaining processes get one more
+    // attempt, so allow twice that time.
     let longest = handles
         .iter()
         .filter_map(|handle| Some(handle.module.application.as_ref()?.stop_timeout))
@@ -393,7 +402,7 @@ pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
     let fingerprint = node.console.fingerprint.lock().clone();
     if fingerprint.is_empty() {
         let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
-        return Err(refused(
+        return Err(refusal_failure(
             "cannot open the console",
             "it is not served on this node",
             advice,
@@ -425,7 +434,7 @@ pub fn find_client_owners(
         .lock()
         .get(module)
         .cloned()
-        .ok_or_else(|| operator::unknown_module(node, module))?;
+        .ok_or_else(|| operator::unknown_module_failure(node, module))?;
     let without_port = || client.parse::<IpAddr>().ok().map(|ip| (ip, None));
     let parsed = client
         .parse::<SocketAddr>()
@@ -433,7 +442,7 @@ pub fn find_client_owners(
         .map(|client| (client.ip(), Some(client.port())))
         .or_else(without_port);
     let (ip, port) = parsed.ok_or_else(|| {
-        usage(
+        usage_failure(
             operation,
             format!("`{client}` is not a valid address"),
             "use IP or IP:PORT",
@@ -441,7 +450,7 @@ pub fn find_client_owners(
     })?;
     let advice = "start it, or run the command on a node where it is running";
     let rules = farm.client_assignments(ip, port).ok_or_else(|| {
-        refused(
+        refusal_failure(
             operation,
             format!("{module} is not running on this node"),
             advice,

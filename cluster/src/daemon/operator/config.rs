@@ -8,7 +8,7 @@
 //! gets a full initial copy and the old data is never used.
 
 use super::super::node::Node;
-use super::refused;
+use super::refusal_failure;
 use crate::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
@@ -27,7 +27,7 @@ use fsrepl::report::{Failure, FailureKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-fn failed(operation: &str, err: impl std::fmt::Display) -> Failure {
+fn config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         operation,
@@ -37,9 +37,9 @@ fn failed(operation: &str, err: impl std::fmt::Display) -> Failure {
 }
 
 /// Returns the transferable files of this node's configuration.
-pub fn pack(node: &Node) -> Result<ConfigFiles, Failure> {
-    let files = config::push::pack(&node.config)
-        .map_err(|err| failed("cannot read the configuration", err))?;
+pub fn pack_config(node: &Node) -> Result<ConfigFiles, Failure> {
+    let files = config::push::pack_config_dir(&node.config)
+        .map_err(|err| config_failure("cannot read the configuration", err))?;
     Ok(ConfigFiles {
         schema: SCHEMA,
         files,
@@ -47,10 +47,10 @@ pub fn pack(node: &Node) -> Result<ConfigFiles, Failure> {
 }
 
 /// Replaces this node's configuration and reloads it.
-pub fn unpack(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
-    config::push::unpack(&node.config, files)
-        .map_err(|err| failed("cannot install the configuration", err))?;
-    reload(node)
+pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
+    config::push::install_config(&node.config, files)
+        .map_err(|err| config_failure("cannot install the configuration", err))?;
+    reload_config(node)
 }
 
 /// Returns all other nodes, or only the named one.
@@ -65,17 +65,21 @@ fn other_nodes<'a>(
 
 /// Pushes the configuration to other nodes. It is reloaded here first, so an invalid configuration
 /// never leaves this node.
-pub fn push(
+pub fn push_config(
     node: &Arc<Node>,
     only: Option<&str>,
     dry_run: bool,
 ) -> Result<ConfigPushResponse, Failure> {
-    let here = if dry_run { None } else { Some(reload(node)?) };
-    let packed = pack(node)?.files;
+    let here = if dry_run {
+        None
+    } else {
+        Some(reload_config(node)?)
+    };
+    let packed = pack_config(node)?.files;
     let mut nodes = Vec::new();
     for member in other_nodes(node, only) {
         let response = if dry_run {
-            PushOutcome::Differs(diff_to(node, member.id, &packed)?)
+            PushOutcome::Differs(diff_config_with_node(node, member.id, &packed)?)
         } else {
             PushOutcome::Changed(operator::call_node(
                 node,
@@ -91,7 +95,7 @@ pub fn push(
         });
     }
     if nodes.is_empty() {
-        return Err(refused(
+        return Err(refusal_failure(
             "cannot push the configuration",
             "there is no other node of that name",
             "see cluster.toml",
@@ -105,10 +109,13 @@ pub fn push(
 }
 
 /// Returns the differences between this node's configuration and that of the others.
-pub fn diff(node: &Arc<Node>, only: Option<&str>) -> Result<ConfigDiffResponse, Failure> {
-    let packed = pack(node)?.files;
+pub fn diff_config_with_nodes(
+    node: &Arc<Node>,
+    only: Option<&str>,
+) -> Result<ConfigDiffResponse, Failure> {
+    let packed = pack_config(node)?.files;
     let one = |member: &config::NodeConfig| {
-        let diff = diff_to(node, member.id, &packed).map_or_else(
+        let diff = diff_config_with_node(node, member.id, &packed).map_or_else(
             |err| Diff::Unknown {
                 error: err.to_string(),
             },
@@ -125,29 +132,35 @@ pub fn diff(node: &Arc<Node>, only: Option<&str>) -> Result<ConfigDiffResponse, 
     })
 }
 
-fn diff_to(node: &Arc<Node>, to: crate::NodeId, packed: &[FileImage]) -> Result<String, Failure> {
+fn diff_config_with_node(
+    node: &Arc<Node>,
+    to: crate::NodeId,
+    packed: &[FileImage],
+) -> Result<String, Failure> {
     let theirs: ConfigFiles = operator::call_node(node, to, &Request::ConfigPack {})?;
-    Ok(config::push::diff(packed, &theirs.files))
+    Ok(config::push::diff_configs(packed, &theirs.files))
 }
 
-/// Returns this node's values of the properties that must match on all nodes.
-pub fn local_facts(node: &Node) -> NodeFacts {
+/// Returns this node's configuration digests, version and accounts, for comparison with other
+/// nodes.
+pub fn gather_local_facts(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
         .read()
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
-    config::compare::gather_facts(&node.cluster, &modules, node.name(), &node.version)
+    config::compare::gather_node_facts(&node.cluster, &modules, node.name(), &node.version)
 }
 
-/// Returns the properties that must match on all nodes but do not.
-pub fn compare(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
-    let local = local_facts(node);
+/// Compares this node's configuration, version and accounts with those of every other node, and
+/// returns the differences.
+pub fn compare_with_other_nodes(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
+    let local = gather_local_facts(node);
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
     for member in other_nodes(node, None) {
         match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
-            Ok(theirs) => findings.extend(config::compare::compare(&local, &theirs)),
+            Ok(theirs) => findings.extend(config::compare::compare_node_facts(&local, &theirs)),
             Err(failure) => unreachable.push(UnreachableNode {
                 node: member.name.clone(),
                 error: failure.to_string(),
@@ -163,7 +176,7 @@ pub fn compare(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
 
 /// Reloads the configuration. New modules are started, and changes that need a restart are
 /// reported.
-pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
+pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
     let invalid = |problems: Vec<config::Problem>| {
         let hint = "correct the configuration; nothing was changed";
         Failure::new(
@@ -178,10 +191,11 @@ pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         file: file.to_owned(),
         change,
     };
-    let mut changes: Vec<ConfigChange> = config::reload::cluster_changes(&node.cluster, &cluster)
-        .iter()
-        .map(|changed| change("cluster.toml", changed.to_string()))
-        .collect();
+    let mut changes: Vec<ConfigChange> =
+        config::reload::list_cluster_changes(&node.cluster, &cluster)
+            .iter()
+            .map(|changed| change("cluster.toml", changed.to_string()))
+            .collect();
     for member in &cluster.nodes {
         if node
             .cluster
@@ -189,11 +203,11 @@ pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             .get(usize::from(member.id.0))
             .is_some_and(|known| known.name == member.name)
         {
-            node.serials.learn(member.id, member.serial);
+            node.serials.raise_serial(member.id, member.serial);
         }
     }
     let names =
-        config::load::module_names(&node.config).map_err(|problem| invalid(vec![problem]))?;
+        config::load::list_module_names(&node.config).map_err(|problem| invalid(vec![problem]))?;
     let mut loaded = Vec::new();
     for name in &names {
         loaded.push((
@@ -210,8 +224,8 @@ pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
                     .map(|text| change(&file, text)),
             );
         } else {
-            registry::start(node, module)
-                .map_err(|err| failed("cannot start a new module", err))?;
+            registry::start_module(node, module)
+                .map_err(|err| config_failure("cannot start a new module", err))?;
             changes.push(change(&file, "new".into()));
         }
     }
@@ -228,11 +242,11 @@ pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             registry::remove_module(node, name).to_string(),
         )
     }));
-    node.console.load(&node.config);
+    node.console.reload_users(&node.config);
     node.console.addresses_changed.notify_one();
     node.notify
-        .configure(&cluster.notify)
-        .map_err(|err| failed("cannot configure notifications", err))?;
+        .configure_channels(&cluster.notify)
+        .map_err(|err| config_failure("cannot configure notifications", err))?;
     node.keys
         .replace(crate::engine::load_key_ring(&node.cluster.key_file)?);
     Ok(ConfigChanges {
@@ -243,7 +257,8 @@ pub fn reload(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
 
 /// The timeout of a ping. A running daemon responds immediately.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for recording a replacement. An engine responds from memory or after one write.
+/// The timeout for recording that a node was replaced. An engine responds from memory or after one
+/// write.
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Implements `understudy node replace`, which can be run on any other node.
@@ -258,14 +273,14 @@ pub fn replace_node(
         ..failure
     })?;
     if target == node.local_id {
-        return Err(refused(
+        return Err(refusal_failure(
             operation,
             "it is this node",
             "run the command on another node of the cluster",
         ));
     }
     if let Some(message) = node.replaced.message() {
-        return Err(refused(
+        return Err(refusal_failure(
             operation,
             message,
             "run the command on a node that has not been replaced",
@@ -286,13 +301,13 @@ pub fn replace_node(
         .collect();
     if let Some(&id) = offline
         .iter()
-        .find(|&&id| shares_a_mirror(node, id, target))
+        .find(|&&id| share_mirror_module(node, id, target))
     {
         let err = format!(
             "{} holds the other replicas of its data and is unreachable",
-            node.cluster.name_of(id)
+            node.cluster.node_name(id)
         );
-        return Err(refused(
+        return Err(refusal_failure(
             operation,
             err,
             "start the daemon there, or check that its addresses are reachable",
@@ -301,7 +316,7 @@ pub fn replace_node(
     let serial = net::next_serial(node.serials.get(target));
     let unreachable = offline
         .iter()
-        .map(|&id| node.cluster.name_of(id).to_owned())
+        .map(|&id| node.cluster.node_name(id).to_owned())
         .collect();
     let mut response = NodeReplaceResponse {
         schema: SCHEMA,
@@ -314,7 +329,9 @@ pub fn replace_node(
     if dry_run {
         return Ok(response);
     }
-    response.nodes.push(record_replacement(node, name, serial)?);
+    response
+        .nodes
+        .push(record_node_replacement(node, name, serial)?);
     let request = Request::NodeReplaced {
         node: name.to_owned(),
         serial,
@@ -340,13 +357,17 @@ fn ensure_unreachable(node: &Node, target: NodeId, operation: &str) -> Result<()
     if is_reachable || responds_to_ping(node, target) {
         let hint = "run `understudy shutdown` there and power it off first; for maintenance, \
              `understudy stop MODULE --node NODE` is enough";
-        return Err(refused(operation, "its daemon is still responding", hint));
+        return Err(refusal_failure(
+            operation,
+            "its daemon is still responding",
+            hint,
+        ));
     }
     Ok(())
 }
 
-fn shares_a_mirror(node: &Node, one: NodeId, other: NodeId) -> bool {
-    let names = config::load::module_names(&node.config).unwrap_or_default();
+fn share_mirror_module(node: &Node, one: NodeId, other: NodeId) -> bool {
+    let names = config::load::list_module_names(&node.config).unwrap_or_default();
     let modules = names
         .iter()
         .filter_map(|name| config::load_module(&node.config, name, &node.cluster).ok());
@@ -355,8 +376,9 @@ fn shares_a_mirror(node: &Node, one: NodeId, other: NodeId) -> bool {
         .any(|module| [one, other].iter().all(|id| module.nodes.contains(id)))
 }
 
-/// Records the replacement on this node and discards all state of the previous server.
-pub fn record_replacement(
+/// Records on this node that the server of node `name` was replaced, and discards all state of the
+/// previous server.
+pub fn record_node_replacement(
     node: &Arc<Node>,
     name: &str,
     serial: u32,
@@ -371,11 +393,11 @@ pub fn record_replacement(
             "fix the cause and repeat the command",
         )
     };
-    // Update the digest only if the file had no other unapplied changes, so that those still show
-    // as a difference.
+    // Update the digest of the applied `cluster.toml` only if the file had no other unapplied
+    // changes, so that those still show as a difference.
     let current =
         config::load_cluster(&node.config).is_ok_and(|file| file.digest == *node.digest.read());
-    let cluster = config::edit::set_serial(&node.config, name, serial)
+    let cluster = config::edit::set_node_serial(&node.config, name, serial)
         .map_err(|err| failed(err.to_string()))?;
     if current {
         node.digest.write().clone_from(&cluster.digest);
@@ -383,11 +405,12 @@ pub fn record_replacement(
             .keys()
             .for_each(|&id| node.outboxes.resend_state(id));
     }
-    node.serials.learn(target, cluster.serial_of(target));
+    node.serials
+        .raise_serial(target, cluster.node_serial(target));
     if let Some(client) = node.clients.get(&target) {
-        client.close_idle();
+        client.close_idle_connections();
     }
-    node.status_store.forget(target);
+    node.status_store.forget_node(target);
     let mirrors: Vec<ModuleHandle> = node
         .modules
         .read()
@@ -408,7 +431,8 @@ pub fn record_replacement(
             "{name} has been replaced: its previous server and that server's data are rejected \
              from now on, and the new server gets a full initial copy"
         );
-        node.status_store.note(module, &message, "peer_replaced");
+        node.status_store
+            .log_notice(module, &message, "peer_replaced");
         modules.push(module.clone());
     }
     Ok(NodeReplaceResult {

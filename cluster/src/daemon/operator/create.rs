@@ -2,12 +2,12 @@
 //! anywhere, because a browser cannot correct a file afterwards.
 
 use super::super::node::Node;
-use super::{config, refused, usage};
+use super::{config, refusal_failure, usage_failure};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
 use crate::config::check::{Severity, check_module};
-use crate::config::compare::{NodeFacts, compare, gather_facts};
-use crate::config::create::{detect_values, validate_name, write_module};
+use crate::config::compare::{NodeFacts, compare_node_facts, gather_node_facts};
+use crate::config::create::{detect_template_values, validate_module_name, write_module};
 use crate::config::load::{MODULE_FILE, MODULES_DIR, load_additional_module, load_module};
 use crate::config::{Module, Problem};
 use crate::daemon::operator;
@@ -25,8 +25,8 @@ const FAILED_OPERATION: &str = "cannot create the module";
 /// The timeout for stopping a service. It is shorter than the calling node's request timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn invalid_input(err: templates::Error) -> Failure {
-    usage(FAILED_OPERATION, err.to_string(), "correct the input")
+fn invalid_input_failure(err: templates::Error) -> Failure {
+    usage_failure(FAILED_OPERATION, err.to_string(), "correct the input")
 }
 
 /// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
@@ -35,20 +35,20 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     // Serialise creations, because two modules that are valid on their own may conflict.
     static CREATE_LOCK: Mutex<()> = Mutex::new(());
     let _guard = CREATE_LOCK.try_lock().ok_or_else(|| {
-        refused(
+        refusal_failure(
             FAILED_OPERATION,
             "another module is being created",
             "try again",
         )
     })?;
-    let template = templates::find(&new.template).map_err(invalid_input)?;
-    detect_values(template, &mut new.values, &node.config)?;
+    let template = templates::find_template(&new.template).map_err(invalid_input_failure)?;
+    detect_template_values(template, &mut new.values, &node.config)?;
     let mut report = ModuleCheckResult {
         schema: SCHEMA,
         values: new.values.clone(),
         ..ModuleCheckResult::default()
     };
-    let files = match templates::render(template, &new.values) {
+    let files = match templates::render_template(template, &new.values) {
         Err(templates::Error::BadValue {
             key,
             expected,
@@ -64,7 +64,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             });
             return Ok(report);
         }
-        files => files.map_err(invalid_input)?,
+        files => files.map_err(invalid_input_failure)?,
     };
     let trial = Request::ModulePrepare(NewModule {
         dry_run: true,
@@ -72,16 +72,18 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     });
     let mut facts = Vec::new();
     for member in &node.cluster.nodes {
-        let node_result: ModuleCheckResult =
-            control::decode_response(&member.name, operator::handle_on(node, member.id, &trial)?)?;
+        let node_result: ModuleCheckResult = control::decode_response(
+            &member.name,
+            operator::handle_on_node(node, member.id, &trial)?,
+        )?;
         report.findings.extend(node_result.findings);
         report.services.extend(node_result.services);
         facts.extend(node_result.facts);
     }
     for pair in facts.windows(2) {
-        let (node, differences) = (&pair[1].node, compare(&pair[0], &pair[1]));
+        let (node, differences) = (&pair[1].node, compare_node_facts(&pair[0], &pair[1]));
         report.findings.extend(differences.iter().map(|one| {
-            field_finding(
+            build_field_finding(
                 node,
                 one.severity,
                 format!("{}; {}", one.text, one.hint),
@@ -89,8 +91,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             )
         }));
     }
-    // A push transfers the whole configuration, so refuse if it would change more than this module.
-    if let Some(other) = config::diff(node, None)?
+    // A configuration push transfers all files, so refuse if it would change more than this module.
+    if let Some(other) = config::diff_config_with_nodes(node, None)?
         .nodes
         .iter()
         .find(|other| other.diff != Diff::Text(String::new()))
@@ -100,7 +102,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             other.node,
             node.name()
         );
-        return Err(refused(
+        return Err(refusal_failure(
             FAILED_OPERATION,
             err,
             "see `understudy config diff`, and run `understudy config push` on the node with the \
@@ -115,7 +117,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         .iter()
         .find(|finding| finding.severity == Severity::Error)
     {
-        return Err(usage(
+        return Err(usage_failure(
             FAILED_OPERATION,
             format!("{}: {}", error.node, error.text),
             "nothing was changed",
@@ -126,7 +128,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         .iter()
         .find(|service| !new.stop.contains(service))
     {
-        return Err(refused(
+        return Err(refusal_failure(
             FAILED_OPERATION,
             format!("{unit} is running on {node}"),
             "repeat the check and confirm that it may be stopped; nothing was changed",
@@ -134,9 +136,9 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     }
     write_module(&node.config.join(MODULES_DIR).join(&new.name), &files)?;
     let applied = if node.cluster.nodes.len() > 1 {
-        config::push(node, None, false).map(drop)
+        config::push_config(node, None, false).map(drop)
     } else {
-        config::reload(node).map(drop)
+        config::reload_config(node).map(drop)
     };
     let advice = format!(
         "nothing was stopped; the module was written on {}, so run `understudy config push` there",
@@ -153,7 +155,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             .cluster
             .nodes
             .iter()
-            .map(|member| threads.spawn(|| operator::handle_on(node, member.id, &stop)))
+            .map(|member| threads.spawn(|| operator::handle_on_node(node, member.id, &stop)))
             .collect();
         workers.into_iter().try_for_each(|workers| {
             workers
@@ -172,28 +174,29 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     Ok(report)
 }
 
-/// See [`Request::ModulePrepare`].
-pub fn prepare(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
-    validate_name(&new.name)?;
-    let template = templates::find(&new.template).map_err(invalid_input)?;
+/// Handles [`Request::ModulePrepare`] on this node. A dry run validates the new module; otherwise
+/// the application's existing services are stopped.
+pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
+    validate_module_name(&new.name)?;
+    let template = templates::find_template(&new.template).map_err(invalid_input_failure)?;
     if !new.dry_run {
         return stop_services(node, template, new);
     }
     if node.config.join(MODULES_DIR).join(&new.name).exists() {
-        return Err(refused(
+        return Err(refusal_failure(
             FAILED_OPERATION,
             format!("{} already has a module {}", node.name(), new.name),
             "choose another name",
         ));
     }
-    let files = templates::render(template, &new.values).map_err(invalid_input)?;
+    let files = templates::render_template(template, &new.values).map_err(invalid_input_failure)?;
     let trial_dir = node
         .paths
         .run
         .join(format!(".trial-{}", uuid::Uuid::new_v4()));
     let module_dir = trial_dir.join(&new.name);
     let checked = write_module(&module_dir, &files).map(|()| {
-        validate(
+        validate_module_on_node(
             node,
             template,
             &new.values,
@@ -210,17 +213,19 @@ fn stop_services(
     template: &Template,
     new: &NewModule,
 ) -> Result<ModuleCheckResult, Failure> {
-    let checked = validate(
+    let checked = validate_module_on_node(
         node,
         template,
         &new.values,
         load_module(&node.config, &new.name, &node.cluster),
     );
-    let failed =
-        |unit: &str, err| refused(format!("cannot stop {unit} on {}", node.name()), err, "");
-    // Only disable it, because on Debian stopping this unit would stop all instances.
-    if let Some(unit) = enabled_unit(template).filter(|_| checked.facts.is_some()) {
-        systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
+    let failed = |unit: &str, err| {
+        refusal_failure(format!("cannot stop {unit} on {}", node.name()), err, "")
+    };
+    // Disable the distribution's main unit without stopping it, because on Debian that would stop
+    // all instances of the application.
+    if let Some(unit) = find_enabled_unit(template).filter(|_| checked.facts.is_some()) {
+        run_systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
     }
     for NodeService { unit, .. } in checked
         .services
@@ -232,15 +237,15 @@ fn stop_services(
             module = new.name,
             "stopping and disabling the unit: the module starts the application from now on"
         );
-        systemctl(&["disable", "--now"], unit).map_err(|err| failed(unit, err))?;
+        run_systemctl(&["disable", "--now"], unit).map_err(|err| failed(unit, err))?;
     }
     Ok(checked)
 }
 
-fn systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
+fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
     let command = Systemd::detect()
         .ok_or("systemd is not running")?
-        .systemctl_command(verb, unit);
+        .build_systemctl_command(verb, unit);
     CommandSpec {
         command,
         working_dir: "/".into(),
@@ -249,24 +254,30 @@ fn systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
     .run_checked("systemctl", STOP_TIMEOUT)
 }
 
-/// Returns the distribution's unit if it is enabled, whether or not it is running.
-fn enabled_unit(template: &Template) -> Option<String> {
+/// Returns the systemd unit that the distribution provides for the application if it is enabled,
+/// whether or not it is running.
+fn find_enabled_unit(template: &Template) -> Option<String> {
     let unit = format!("{}.service", template.service.as_ref()?);
-    systemctl(&["is-enabled", "--quiet"], &unit)
+    run_systemctl(&["is-enabled", "--quiet"], &unit)
         .ok()
         .map(|()| unit)
 }
 
-fn field_finding(node: &str, severity: Severity, text: String, values: &Values) -> FieldFinding {
+fn build_field_finding(
+    node: &str,
+    severity: Severity,
+    text: String,
+    values: &Values,
+) -> FieldFinding {
     FieldFinding {
         severity,
         node: node.to_owned(),
-        key: key_mentioned_in(&text, values),
+        key: find_key_mentioned_in(&text, values),
         text,
     }
 }
 
-fn validate(
+fn validate_module_on_node(
     node: &Node,
     template: &Template,
     values: &Values,
@@ -276,7 +287,7 @@ fn validate(
     let mut add = |severity, text| {
         checked
             .findings
-            .push(field_finding(node.name(), severity, text, values))
+            .push(build_field_finding(node.name(), severity, text, values))
     };
     let module = match loaded {
         Ok(module) if module.nodes.contains(&node.local_id) => module,
@@ -304,7 +315,7 @@ fn validate(
     check_module(&module)
         .iter()
         .for_each(|one| add(one.severity, format!("{}; {}", one.text, one.hint)));
-    if let Some(unit) = enabled_unit(template) {
+    if let Some(unit) = find_enabled_unit(template) {
         add(
             Severity::Warning,
             format!(
@@ -325,7 +336,7 @@ fn validate(
             let unit = template
                 .service
                 .as_ref()
-                .and_then(|service| application_unit(&cgroups, service));
+                .and_then(|service| find_application_unit(&cgroups, service));
             match unit.map(|unit| NodeService {
                 node: node.name().to_owned(),
                 unit: unit.to_owned(),
@@ -347,7 +358,7 @@ fn validate(
         }
     }
     // Omit the file digests, because the requesting node compares the files on disk.
-    let facts = gather_facts(
+    let facts = gather_node_facts(
         &node.cluster,
         &[module],
         node.name(),
@@ -361,9 +372,9 @@ fn validate(
     checked
 }
 
-/// Returns the key with the longest value that `text` contains. It only determines where the
-/// finding is displayed.
-fn key_mentioned_in(text: &str, values: &Values) -> Option<String> {
+/// Returns the template key whose value is the longest one that `text` contains. It only determines
+/// at which form field the finding is displayed.
+fn find_key_mentioned_in(text: &str, values: &Values) -> Option<String> {
     values
         .iter()
         .filter(|(_, value)| value.len() > 2 && text.contains(*value))
@@ -373,7 +384,7 @@ fn key_mentioned_in(text: &str, values: &Values) -> Option<String> {
 
 /// Returns the system unit in `cgroups` if it belongs to the application. A backup job that reads
 /// the files is no reason to disable cron.
-fn application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
+fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
     let path = cgroups.lines().find_map(|line| {
         line.splitn(3, ':')
             .nth(2)?
@@ -395,7 +406,7 @@ fn application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
 mod tests {
     #[test]
     fn only_application_units_are_matched() {
-        let unit = |cgroups| super::application_unit(cgroups, "postgresql");
+        let unit = |cgroups| super::find_application_unit(cgroups, "postgresql");
         assert_eq!(
             unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),
             Some("postgresql@15-main.service")
@@ -405,7 +416,7 @@ mod tests {
             Some("postgresql-16.service")
         );
         assert_eq!(
-            super::application_unit("0::/system.slice/mysqld.service", "mysql"),
+            super::find_application_unit("0::/system.slice/mysqld.service", "mysql"),
             Some("mysqld.service")
         );
         assert_eq!(unit("0::/system.slice/postgresql-backup.service"), None);

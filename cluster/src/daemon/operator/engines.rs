@@ -2,7 +2,7 @@
 //! and merges their responses.
 
 use super::super::node::Node;
-use super::{repair, usage};
+use super::{repair, usage_failure};
 use crate::config::Module;
 use fsrepl::node::api::{
     Confirmed, ConflictCopies, ExportResponse, MergeResponses, Request, Status, SyncResponse,
@@ -49,17 +49,19 @@ pub fn call_engines(
         Request::Status {} => engines.call_and_merge::<Status>(request),
         Request::Sync {} => engines.call_and_merge::<SyncResponse>(request),
         Request::Estimate {} => engines.call_and_merge::<Estimate>(request),
-        Request::Resync { full: true } => engines.verify(VerifyRequest::full_resync()),
+        Request::Resync { full: true } => engines.start_verify(VerifyRequest::full_resync()),
         Request::Resync { .. } => engines.call_and_merge::<Confirmed>(request),
         Request::ListConflictCopies {} => engines.call_and_merge::<ConflictCopies>(request),
         Request::VerifyPoll {} => engines.call_and_merge::<VerifyStatus>(request),
         Request::VerifyStop {} => engines.call_and_merge::<VerifyStopped>(request),
-        Request::Verify(request) => engines.verify(*request),
+        Request::Verify(request) => engines.start_verify(*request),
         Request::KeptWaive { .. } => engines.call_and_merge::<WaiveResponse>(request),
-        Request::KeptRemove { .. } => engines.call_until_found::<Confirmed>(request),
-        Request::KeptExport { .. } => engines.call_until_found::<ExportResponse>(request),
+        Request::KeptRemove { .. } => engines.call_until_conflict_copy_found::<Confirmed>(request),
+        Request::KeptExport { .. } => {
+            engines.call_until_conflict_copy_found::<ExportResponse>(request)
+        }
         // The remaining requests control the engine and are reserved for the daemon.
-        _ => Err(usage(
+        _ => Err(usage_failure(
             "cannot send this request to the engine",
             "it is reserved for the daemon",
             "",
@@ -68,7 +70,7 @@ pub fn call_engines(
 }
 
 /// Returns the merged status of the engines, or `None` if one does not respond.
-pub fn status(node: &Node, module: &Module, timeout: Duration) -> Option<Status> {
+pub fn query_merged_status(node: &Node, module: &Module, timeout: Duration) -> Option<Status> {
     serde_json::from_value(call_engines(node, module, &Request::Status {}, None, timeout).ok()?)
         .ok()
 }
@@ -104,25 +106,25 @@ fn select_engines<'a>(
                 "specify a mirror module".to_owned(),
             ),
         };
-        return Err(usage("cannot query the engine", reason, &advice));
+        return Err(usage_failure("cannot query the engine", reason, &advice));
     }
     Ok(all)
 }
 
 impl Engines<'_> {
-    fn call<A: DeserializeOwned>(
+    fn call_one_engine<A: DeserializeOwned>(
         &self,
         engine: &DirectoryEngine<'_>,
         request: &Request,
     ) -> Result<A, Failure> {
-        match control::call(self.run, &engine.name, request, self.timeout) {
+        match control::call_engine(self.run, &engine.name, request, self.timeout) {
             // Conflict copies can be accessed without a running engine.
             Err(failure) if failure.kind == FailureKind::Unreachable => match request {
                 Request::ListConflictCopies {}
                 | Request::KeptRemove { .. }
                 | Request::KeptExport { .. } => control::decode_response(
                     &engine.name,
-                    conflict_commands::handle_offline(engine.path, request)?,
+                    conflict_commands::handle_offline_request(engine.path, request)?,
                 ),
                 _ => {
                     let advice = format!(
@@ -146,7 +148,7 @@ impl Engines<'_> {
         request: &Request,
     ) -> Result<Value, Failure> {
         if let [engine] = self.all.as_slice() {
-            return Ok(json!(self.call::<A>(engine, request)?));
+            return Ok(json!(self.call_one_engine::<A>(engine, request)?));
         }
         let mut responses = Vec::new();
         for engine in &self.all {
@@ -156,15 +158,15 @@ impl Engines<'_> {
             };
             responses.push((
                 engine.directory.to_owned(),
-                self.call::<A>(engine, request).map_err(named)?,
+                self.call_one_engine::<A>(engine, request).map_err(named)?,
             ));
         }
         Ok(json!(A::merge(responses)))
     }
 
     /// Starts a verify in every directory.
-    fn verify(&self, mut request: VerifyRequest) -> Result<Value, Failure> {
-        // The limit applies to all directories together. 0 means unlimited.
+    fn start_verify(&self, mut request: VerifyRequest) -> Result<Value, Failure> {
+        // The rate limit applies to all directories together. 0 means unlimited.
         if request.max_rate != 0 {
             request.max_rate = (request.max_rate / self.all.len() as u64).max(1);
         }
@@ -175,28 +177,30 @@ impl Engines<'_> {
         let mut repair = repair::Repair::new(self.run);
         let mut responses = Vec::new();
         for engine in &self.all {
-            let status = self.call::<VerifyStatus>(engine, &Request::Verify(request))?;
-            repair.add(&engine.name);
+            let status = self.call_one_engine::<VerifyStatus>(engine, &Request::Verify(request))?;
+            repair.add_engine(&engine.name);
             responses.push((engine.directory.to_owned(), status));
         }
-        repair.coordinate()?;
+        repair.spawn_coordinator()?;
         Ok(json!(VerifyStatus::merge(responses)))
     }
 
     /// Returns the response of the first engine that has the requested conflict copy.
-    fn call_until_found<A: Serialize + DeserializeOwned>(
+    fn call_until_conflict_copy_found<A: Serialize + DeserializeOwned>(
         &self,
         request: &Request,
     ) -> Result<Value, Failure> {
         let mut last = None;
         for engine in &self.all {
-            match self.call::<A>(engine, request) {
+            match self.call_one_engine::<A>(engine, request) {
                 Ok(response) => return Ok(json!(response)),
                 // This directory has no conflict copy of that name.
                 Err(failure) if failure.kind == FailureKind::Failed => last = Some(failure),
                 Err(failure) => return Err(failure),
             }
         }
-        Err(last.unwrap_or_else(|| usage("cannot handle the request", "there is no engine", "")))
+        Err(last.unwrap_or_else(|| {
+            usage_failure("cannot handle the request", "there is no engine", "")
+        }))
     }
 }

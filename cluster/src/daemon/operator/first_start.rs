@@ -6,7 +6,7 @@
 //! `--replace`. In unclear cases the operator's choice is accepted.
 
 use super::super::node::{ModuleHandle, Node};
-use super::{refused, usage};
+use super::{refusal_failure, usage_failure};
 use crate::NodeId;
 use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
 use crate::config::ModuleKind;
@@ -21,9 +21,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The time limit for counting on each node. After that, the counts are lower bounds.
+/// The time limit for counting files on each node. After that, the counts are lower bounds.
 const COUNT_TIME_LIMIT: Duration = Duration::from_secs(3);
-/// The timeout for the other node, which counts for as long and may be slow to respond.
+/// The timeout for the other node's summary. That node counts files for up to [`COUNT_TIME_LIMIT`]
+/// and may be slow to respond.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum difference for one node's data to count as newer. Clocks differ, and servers are set
 /// up one after the other.
@@ -81,7 +82,7 @@ fn compare_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
 }
 
 /// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
-fn check_source(target: &DataSummary, other: &DataSummary) -> Option<SourceProblem> {
+fn find_source_problem(target: &DataSummary, other: &DataSummary) -> Option<SourceProblem> {
     if other.files == 0 {
         return None;
     }
@@ -121,7 +122,9 @@ fn check_source(target: &DataSummary, other: &DataSummary) -> Option<SourceProbl
 }
 
 /// Summarises the files in these directories, omitting the excluded ones.
-fn summarize<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) -> DataSummary {
+fn summarize_directories<'a>(
+    directories: impl Iterator<Item = (&'a Path, &'a [String])>,
+) -> DataSummary {
     let deadline = Instant::now() + COUNT_TIME_LIMIT;
     let mut side = DataSummary {
         complete: true,
@@ -166,7 +169,7 @@ fn summarize<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) ->
                 side.files += 1;
                 side.bytes += if found.is_file() { found.len() } else { 0 };
                 side.used_bytes += found.blocks() * 512;
-                newest.observe(&path, found.len(), found.mtime(), found.mtime_nsec() as u32);
+                newest.record_file(&path, found.len(), found.mtime(), found.mtime_nsec() as u32);
             }
             if !side.complete {
                 break;
@@ -179,23 +182,23 @@ fn summarize<'a>(directories: impl Iterator<Item = (&'a Path, &'a [String])>) ->
 }
 
 /// Summarises this node's data.
-pub fn summarize_local(node: &Node, module: &str) -> Result<DataSummary, Failure> {
+pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Failure> {
     let module = operator::find_module(node, module)?.module;
     if module.kind != ModuleKind::Mirror {
-        return Err(refused(
+        return Err(refusal_failure(
             format!("cannot inspect the directories of {}", module.name),
             "it is not a mirror",
             "specify a mirror module",
         ));
     }
-    Ok(summarize(module.replicate.iter().map(|replicate| {
-        (replicate.directory.as_path(), replicate.exclude.as_slice())
-    })))
+    Ok(summarize_directories(module.replicate.iter().map(
+        |replicate| (replicate.directory.as_path(), replicate.exclude.as_slice()),
+    )))
 }
 
 /// Summarises the data on both nodes, and warns if `target` (by default this node) looks like the
 /// wrong source.
-pub fn inspect(
+pub fn build_first_start_report(
     node: &Arc<Node>,
     module: &str,
     target: Option<&str>,
@@ -203,7 +206,7 @@ pub fn inspect(
     let handle = operator::find_module(node, module)?;
     let target = target.map_or(Ok(node.local_id), |name| operator::find_node(node, name))?;
     let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
-        return Err(usage(
+        return Err(usage_failure(
             "cannot compare the nodes",
             "the module has only one node",
             "",
@@ -214,7 +217,7 @@ pub fn inspect(
     };
     let query = |id: NodeId| {
         if id == node.local_id {
-            summarize_local(node, module)
+            summarize_local_data(node, module)
         } else {
             operator::call_node_with_timeout(node, id, &request, REQUEST_TIMEOUT)
         }
@@ -226,7 +229,7 @@ pub fn inspect(
         (
             source,
             other_thread.join().unwrap_or_else(|_| {
-                Err(refused(
+                Err(refusal_failure(
                     "cannot query the other node",
                     "the query was aborted",
                     "",
@@ -234,12 +237,12 @@ pub fn inspect(
             }),
         )
     });
-    let names = [target, other].map(|id| node.cluster.name_of(id).to_owned());
+    let names = [target, other].map(|id| node.cluster.node_name(id).to_owned());
     let problem = source
         .as_ref()
         .ok()
         .zip(theirs.as_ref().ok())
-        .and_then(|(source, theirs)| check_source(source, theirs));
+        .and_then(|(source, theirs)| find_source_problem(source, theirs));
     let doubt = problem.map(|problem| SourceWarning {
         reason: problem.describe(&names[0], &names[1]),
         reason_code: problem.code().to_owned(),
@@ -267,9 +270,9 @@ pub fn inspect(
     })
 }
 
-/// Refuses a source that looks wrong, unless `replace` names the other node. If replicas exist
-/// already, the module's state machine rejects `--accept first` instead.
-pub fn validate_source(
+/// Refuses a source for the first start that looks wrong, unless `replace` names the other node. If
+/// replicas exist already, the module's state machine rejects `--accept first` instead.
+pub fn validate_first_start_source(
     node: &Arc<Node>,
     handle: &ModuleHandle,
     target: NodeId,
@@ -297,14 +300,14 @@ pub fn validate_source(
     if handle.module.kind != ModuleKind::Mirror || handle.module.nodes.iter().any(has_copy) {
         return Ok(());
     }
-    check_confirmation(
+    check_replace_confirmation(
         module,
-        &inspect(node, module, Some(node.cluster.name_of(target)))?,
+        &build_first_start_report(node, module, Some(node.cluster.node_name(target)))?,
         replace,
     )
 }
 
-fn check_confirmation(
+fn check_replace_confirmation(
     module: &str,
     FirstStartReport {
         target,
@@ -320,7 +323,7 @@ fn check_confirmation(
             let reason = format!(
                 "--replace names {named}, but the files that would be replaced are on {other}"
             );
-            Err(usage(
+            Err(usage_failure(
                 operation,
                 reason,
                 &format!("use `--replace {other}`"),
@@ -332,7 +335,7 @@ fn check_confirmation(
                  {other} --accept first`; if {target} has them after all, run `understudy \
                  promote {module} --node {target} --accept first --replace {other}`"
             );
-            Err(refused(
+            Err(refusal_failure(
                 operation,
                 format!("{}; nothing was changed", doubt.reason),
                 &hint,
@@ -345,15 +348,15 @@ fn check_confirmation(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::mailbox::rfc3339;
+    use crate::daemon::mailbox::format_rfc3339;
     use fsrepl::report::FailureKind;
     use std::time::SystemTime;
 
     const DAY: u64 = 86_400;
 
-    fn side(files: u64, bytes: u64, day: u64) -> DataSummary {
-        let newest =
-            (files > 0).then(|| rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY)));
+    fn sample_summary(files: u64, bytes: u64, day: u64) -> DataSummary {
+        let newest = (files > 0)
+            .then(|| format_rfc3339(SystemTime::UNIX_EPOCH + Duration::from_secs(day * DAY)));
         DataSummary {
             files,
             bytes,
@@ -367,9 +370,9 @@ mod tests {
 
     #[test]
     fn plausible_source_needs_no_confirmation() {
-        let good = side(1000, 1 << 30, 100);
+        let good = sample_summary(1000, 1 << 30, 100);
         for other in [
-            side(0, 0, 0),
+            sample_summary(0, 0, 0),
             DataSummary {
                 complete: true,
                 missing: vec!["/srv".into()],
@@ -377,26 +380,29 @@ mod tests {
             },
             good.clone(),
         ] {
-            assert_eq!(check_source(&good, &other), None, "{other:?}");
+            assert_eq!(find_source_problem(&good, &other), None, "{other:?}");
         }
         assert_eq!(
-            check_source(&side(0, 0, 0), &side(0, 0, 0)),
+            find_source_problem(&sample_summary(0, 0, 0), &sample_summary(0, 0, 0)),
             None,
             "both nodes are empty"
         );
         // A database in long use, compared with one that the distribution has just initialised.
-        assert_eq!(check_source(&good, &side(900, 40 << 20, 101)), None);
+        assert_eq!(
+            find_source_problem(&good, &sample_summary(900, 40 << 20, 101)),
+            None
+        );
         // Two freshly initialised databases, created minutes apart.
         let minutes = |side: DataSummary, minutes: u64| DataSummary {
-            newest: Some(rfc3339(
+            newest: Some(format_rfc3339(
                 SystemTime::UNIX_EPOCH + Duration::from_secs(100 * DAY + minutes * 60),
             )),
             ..side
         };
         assert_eq!(
-            check_source(
-                &minutes(side(900, 40 << 20, 0), 0),
-                &minutes(side(901, 41 << 20, 0), 20)
+            find_source_problem(
+                &minutes(sample_summary(900, 40 << 20, 0), 0),
+                &minutes(sample_summary(901, 41 << 20, 0), 20)
             ),
             None
         );
@@ -404,22 +410,22 @@ mod tests {
 
     #[test]
     fn smaller_or_older_source_needs_confirmation() {
-        let good = side(1000, 1 << 30, 100);
+        let good = sample_summary(1000, 1 << 30, 100);
         assert_eq!(
-            check_source(&side(0, 0, 0), &good),
+            find_source_problem(&sample_summary(0, 0, 0), &good),
             Some(SourceProblem::Empty)
         );
         assert_eq!(
-            check_source(&side(900, 40 << 20, 101), &good),
+            find_source_problem(&sample_summary(900, 40 << 20, 101), &good),
             Some(SourceProblem::Smaller),
             "newer, but not the one in use"
         );
         assert_eq!(
-            check_source(&side(1000, 1 << 30, 98), &good),
+            find_source_problem(&sample_summary(1000, 1 << 30, 98), &good),
             Some(SourceProblem::Older)
         );
         assert_eq!(
-            check_source(&side(2000, 1 << 20, 98), &good),
+            find_source_problem(&sample_summary(2000, 1 << 20, 98), &good),
             Some(SourceProblem::Older),
             "more files, fewer bytes"
         );
@@ -428,30 +434,33 @@ mod tests {
     #[test]
     fn incomplete_count_is_a_lower_bound() {
         let (good, partial) = (
-            side(1000, 1 << 30, 100),
+            sample_summary(1000, 1 << 30, 100),
             DataSummary {
                 complete: false,
-                ..side(10, 10, 90)
+                ..sample_summary(10, 10, 90)
             },
         );
-        assert_eq!(check_source(&partial, &good), None);
+        assert_eq!(find_source_problem(&partial, &good), None);
         assert_eq!(
-            check_source(&side(5, 5, 100), &partial),
+            find_source_problem(&sample_summary(5, 5, 100), &partial),
             Some(SourceProblem::Smaller)
         );
-        assert_eq!(check_source(&good, &partial), None);
+        assert_eq!(find_source_problem(&good, &partial), None);
     }
 
     #[test]
     fn insufficient_free_space_is_reported() {
         let (good, full) = (
-            side(1000, 1 << 30, 100),
+            sample_summary(1000, 1 << 30, 100),
             DataSummary {
                 free_bytes: 1 << 20,
-                ..side(10, 1000, 1)
+                ..sample_summary(10, 1000, 1)
             },
         );
-        assert_eq!(check_source(&good, &full), Some(SourceProblem::NoSpace));
+        assert_eq!(
+            find_source_problem(&good, &full),
+            Some(SourceProblem::NoSpace)
+        );
     }
 
     #[test]
@@ -469,7 +478,7 @@ mod tests {
             fs::write(at(path), "four").unwrap();
         }
         let exclude = ["/cache".to_owned()];
-        let found = summarize(
+        let found = summarize_directories(
             [
                 (temp.path(), &exclude[..]),
                 (Path::new("/nonexistent/x"), &[]),
@@ -488,7 +497,7 @@ mod tests {
                 reason: reason.into(),
                 reason_code: "empty".into(),
             });
-            check_confirmation(
+            check_replace_confirmation(
                 "db",
                 &FirstStartReport {
                     schema: SCHEMA,

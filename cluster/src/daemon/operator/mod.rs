@@ -8,9 +8,9 @@ mod first_start;
 mod repair;
 pub mod status;
 
-pub use status::redact;
+pub use status::redact_secrets;
 
-pub(super) use engines::status as engine_status;
+pub(super) use engines::query_merged_status as engine_status;
 
 use super::node::{ModuleHandle, Node};
 use crate::NodeId;
@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 /// Builds the failure for a request that is refused in the current state.
-pub(super) fn refused(
+pub(super) fn refusal_failure(
     operation: impl Into<String>,
     reason: impl Into<String>,
     hint: &str,
@@ -36,7 +36,7 @@ pub(super) fn refused(
 }
 
 /// Builds the failure for an invalid request.
-pub(super) fn usage(
+pub(super) fn usage_failure(
     operation: impl Into<String>,
     reason: impl Into<String>,
     hint: &str,
@@ -45,26 +45,32 @@ pub(super) fn usage(
 }
 
 /// Handles a request from the local command line, routing it to the affected nodes.
-pub fn dispatch(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
-    wait_loaded(node, &request)?;
+pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
+    wait_until_modules_loaded(node, &request)?;
     if let Some(command) = request.module_command() {
         return to_json(commands::route_command(node, &request, command)?);
     }
-    if let Some(name) = request.node() {
-        return handle_on(node, find_node(node, name)?, &request);
+    if let Some(name) = request.target_node() {
+        return handle_on_node(node, find_node(node, name)?, &request);
     }
     match request {
         Request::Engine(to) => route_engine_request(node, to),
         Request::InspectFirstStart {
             module,
             node: target,
-        } => to_json(first_start::inspect(node, &module, target.as_deref())?),
-        Request::ConfigDiff { node: only } => to_json(config::diff(node, only.as_deref())?),
+        } => to_json(first_start::build_first_start_report(
+            node,
+            &module,
+            target.as_deref(),
+        )?),
+        Request::ConfigDiff { node: only } => {
+            to_json(config::diff_config_with_nodes(node, only.as_deref())?)
+        }
         Request::ConfigPush {
             node: only,
             dry_run,
-        } => to_json(config::push(node, only.as_deref(), dry_run)?),
-        Request::ConfigFacts {} => to_json(config::compare(node)?),
+        } => to_json(config::push_config(node, only.as_deref(), dry_run)?),
+        Request::ConfigFacts {} => to_json(config::compare_with_other_nodes(node)?),
         Request::NodeReplace {
             node: name,
             dry_run,
@@ -75,13 +81,13 @@ pub fn dispatch(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
 
 /// Waits until the modules are loaded, except for a ping. The daemon serves its socket before that,
 /// so that a second daemon finds the socket in use.
-fn wait_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
-    if matches!(request, Request::Ping {}) || node.wait_loaded() {
+fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failure> {
+    if matches!(request, Request::Ping {}) || node.wait_until_modules_loaded() {
         return Ok(());
     }
     let reason = format!("the daemon of {} is still starting", node.name());
-    Err(refused(
-        format!("cannot {}", request.verb()),
+    Err(refusal_failure(
+        format!("cannot {}", request.command_name()),
         reason,
         "try again in a few seconds",
     ))
@@ -93,9 +99,9 @@ fn to_json(response: impl Serialize) -> Result<Value, Failure> {
 
 /// Handles a request on this node, whatever its origin.
 pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
-    wait_loaded(node, &request)?;
+    wait_until_modules_loaded(node, &request)?;
     if let Some(command) = request.module_command() {
-        return to_json(commands::run_local(node, &request, command)?);
+        return to_json(commands::run_local_command(node, &request, command)?);
     }
     match request {
         Request::Status { module } => to_json(status::full_status(node, module.as_deref())),
@@ -104,22 +110,22 @@ pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure
             module, dry_run, ..
         } => to_json(commands::restore_snapshot(node, &module, dry_run)?),
         Request::SummarizeLocalData { module } => {
-            to_json(first_start::summarize_local(node, &module)?)
+            to_json(first_start::summarize_local_data(node, &module)?)
         }
-        Request::ModulePrepare(new) => to_json(create::prepare(node, &new)?),
+        Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(node, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
-        Request::Reload {} => to_json(config::reload(node)?),
-        Request::ConfigPack {} => to_json(config::pack(node)?),
-        Request::ConfigUnpack { files } => to_json(config::unpack(node, &files)?),
-        Request::ConfigFactsHere {} => to_json(config::local_facts(node)),
+        Request::Reload {} => to_json(config::reload_config(node)?),
+        Request::ConfigPack {} => to_json(config::pack_config(node)?),
+        Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
+        Request::ConfigFactsHere {} => to_json(config::gather_local_facts(node)),
         Request::NodeReplaced { node: name, serial } => {
-            to_json(config::record_replacement(node, &name, serial)?)
+            to_json(config::record_node_replacement(node, &name, serial)?)
         }
-        Request::Support { .. } => to_json(status::support_bundle(node)),
+        Request::Support { .. } => to_json(status::collect_support_bundle(node)),
         Request::Whose { module, client } => {
             to_json(commands::find_client_owners(node, &module, client)?)
         }
-        Request::Shutdown {} => to_json(commands::shutdown(node)?),
+        Request::Shutdown {} => to_json(commands::stop_all_modules(node)?),
         Request::Console {} => to_json(commands::create_console_link(node)?),
         Request::Users { text } => {
             receive_users(node, &text)?;
@@ -132,8 +138,8 @@ pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure
             pid: std::process::id(),
             config_digest: node.digest.read().clone(),
         }),
-        other => Err(usage(
-            format!("cannot handle `{}`", other.verb()),
+        other => Err(usage_failure(
+            format!("cannot handle `{}`", other.command_name()),
             "it is accepted only from the local command line",
             "send it to the daemon of the local node",
         )),
@@ -180,12 +186,12 @@ pub fn push_users(node: &Arc<Node>) -> Vec<String> {
 /// Returns a module's events on this node: the last `count`, or those after number `after`, waiting
 /// up to `wait_ms` for them.
 fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failure> {
-    let Some(log) = node.status_store.log(&log_request.module) else {
-        return Err(unknown_module(node, &log_request.module));
+    let Some(log) = node.status_store.event_log(&log_request.module) else {
+        return Err(unknown_module_failure(node, &log_request.module));
     };
     let count = log_request.count.unwrap_or(50).min(1000) as usize;
     let events = match log_request.after {
-        Some(after) => log.follow(
+        Some(after) => log.wait_for_entries_after(
             after,
             count,
             Duration::from_millis(log_request.wait_ms).min(Duration::from_secs(30)),
@@ -201,7 +207,7 @@ fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failur
     };
     Ok(LogResponse {
         schema: SCHEMA,
-        position: log.position(),
+        position: log.last_seq(),
         events,
     })
 }
@@ -210,7 +216,7 @@ fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failur
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the failure for an unknown module.
-pub fn unknown_module(node: &Node, module: &str) -> Failure {
+pub fn unknown_module_failure(node: &Node, module: &str) -> Failure {
     let known: Vec<String> = node.modules.read().keys().cloned().collect();
     let hint = if known.is_empty() {
         "create one with `understudy module create`".to_owned()
@@ -228,7 +234,7 @@ pub fn unknown_module(node: &Node, module: &str) -> Failure {
 /// Returns the handle of a module on this node.
 pub fn find_module(node: &Node, module: &str) -> Result<ModuleHandle, Failure> {
     node.module(module)
-        .ok_or_else(|| unknown_module(node, module))
+        .ok_or_else(|| unknown_module_failure(node, module))
 }
 
 /// Resolves a node name.
@@ -243,7 +249,7 @@ pub fn find_node(node: &Node, name: &str) -> Result<NodeId, Failure> {
                 .iter()
                 .map(|node| node.name.as_str())
                 .collect();
-            usage(
+            usage_failure(
                 "invalid node name",
                 format!("the cluster has no node {name}"),
                 &format!("specify one of: {}", names.join(", ")),
@@ -267,10 +273,10 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     request: &Request,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let name = node.cluster.name_of(to);
+    let name = node.cluster.node_name(to);
     let operation = format!("cannot query {name}");
     let Some(client) = node.clients.get(&to) else {
-        return Err(usage(operation, "it is this node", ""));
+        return Err(usage_failure(operation, "it is this node", ""));
     };
     let encoded = json!(request);
     let message = Message::Operator {
@@ -323,7 +329,7 @@ fn kind_from_exit_code(exit: u8) -> FailureKind {
 }
 
 /// Handles a request on node `to`, which may be this one.
-pub fn handle_on(node: &Arc<Node>, to: NodeId, request: &Request) -> Result<Value, Failure> {
+pub fn handle_on_node(node: &Arc<Node>, to: NodeId, request: &Request) -> Result<Value, Failure> {
     if to == node.local_id {
         handle_local(node, request.clone())
     } else {
@@ -358,7 +364,7 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
         Some(name) => find_node(node, name)?,
         None => find_primary(node, &to.module).unwrap_or(node.local_id),
     };
-    handle_on(node, target, &Request::Engine(to))
+    handle_on_node(node, target, &Request::Engine(to))
 }
 
 /// Sends a request to a module's engines on this node.

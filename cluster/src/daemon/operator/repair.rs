@@ -50,12 +50,12 @@ impl Repair {
     }
 
     /// Adds an engine that has started its verify.
-    pub fn add(&mut self, engine: &str) {
+    pub fn add_engine(&mut self, engine: &str) {
         self.engines.push(engine.to_owned());
     }
 
     /// Starts the thread that releases the engines once all of them are ready.
-    pub fn coordinate(self) -> Result<(), Failure> {
+    pub fn spawn_coordinator(self) -> Result<(), Failure> {
         std::thread::Builder::new()
             .name("repair".into())
             .spawn(move || self.release_when_ready())
@@ -66,28 +66,33 @@ impl Repair {
             })
     }
 
-    /// The loop is bounded because every phase of an engine's verify is.
+    /// Polls the engines, and releases them to repair once all have made their conflict copies. The
+    /// loop is bounded because every phase of an engine's verify is.
     fn release_when_ready(mut self) {
         loop {
-            let phases: Vec<_> = self.engines.iter().map(|name| self.phase(name)).collect();
+            let phases: Vec<_> = self
+                .engines
+                .iter()
+                .map(|name| self.query_verify_phase(name))
+                .collect();
             match next_step(&phases) {
                 Step::Wait => std::thread::sleep(POLL_INTERVAL),
-                Step::Release => return self.finish(&Request::VerifyRelease {}),
+                Step::Release => return self.send_final_request(&Request::VerifyRelease {}),
                 Step::Abort => return,
             }
         }
     }
 
-    fn phase(&self, engine: &str) -> VerifyPhase {
-        control::call(&self.run, engine, &Request::VerifyPoll {}, REQUEST_TIMEOUT)
+    fn query_verify_phase(&self, engine: &str) -> VerifyPhase {
+        control::call_engine(&self.run, engine, &Request::VerifyPoll {}, REQUEST_TIMEOUT)
             .map_or(VerifyPhase::Failed, |status: VerifyStatus| status.phase)
     }
 
     /// Sends `request` to every engine, unless a final request has been sent already.
-    fn finish(&mut self, request: &Request) {
+    fn send_final_request(&mut self, request: &Request) {
         for engine in std::mem::take(&mut self.engines) {
             let response: Result<Confirmed, _> =
-                control::call(&self.run, &engine, request, REQUEST_TIMEOUT);
+                control::call_engine(&self.run, &engine, request, REQUEST_TIMEOUT);
             if let Err(err) = response {
                 tracing::warn!(engine, %err, "failed to release or stop a repair");
             }
@@ -97,7 +102,7 @@ impl Repair {
 
 impl Drop for Repair {
     fn drop(&mut self) {
-        self.finish(&Request::VerifyStop {});
+        self.send_final_request(&Request::VerifyStop {});
     }
 }
 

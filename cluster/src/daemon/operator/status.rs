@@ -8,11 +8,11 @@ use super::super::node::{ModuleHandle, Node};
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
 use crate::api::{EngineRequest, EngineResponse, SCHEMA, SupportBundle, TextFile, status as api};
 use crate::config::ModuleKind;
-use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, rfc3339};
+use crate::daemon::mailbox::{ModuleSnapshot, PeerStatus, format_rfc3339};
 use crate::daemon::node;
 use crate::failover::Readiness;
 use crate::health::incidents::IncidentDebouncer;
-use crate::health::{HealthSummary, evaluate};
+use crate::health::{HealthSummary, evaluate_module_health};
 use crate::heartbeat::Presence;
 use crate::notify::Notification;
 use crate::{NodeId, health};
@@ -34,7 +34,7 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 pub fn cached_status(node: &Node) -> ClusterStatus {
     build_status(node, None, |handle, stored| api::ModuleStatus {
         kept: list_conflict_copies(node, handle, None),
-        ..module_status(node, handle, stored)
+        ..build_module_status(node, handle, stored)
     })
 }
 
@@ -49,11 +49,12 @@ pub struct StatusFingerprint {
     minute: u64,
 }
 
-pub fn fingerprint(node: &Node) -> StatusFingerprint {
+pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
     let farms: Vec<_> = node.farms.lock().values().cloned().collect();
-    let mut nodes = nodes(node);
-    clear_jitter(&mut nodes);
-    // Cap the silence, so that a long one changes the fingerprint only once a minute.
+    let mut nodes = build_node_statuses(node);
+    clear_heartbeat_jitter(&mut nodes);
+    // Cap the time since the last heartbeat, so that a long silence changes the fingerprint only
+    // once a minute.
     nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
@@ -62,13 +63,14 @@ pub fn fingerprint(node: &Node) -> StatusFingerprint {
         changes: node.status_store.change_count(),
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
-        warnings: warnings(node),
+        warnings: collect_local_warnings(node),
         minute: node.now().as_secs() / 60,
     }
 }
 
-/// Zeroes the silence of networks that are up, which varies even when nothing changes.
-pub fn clear_jitter(nodes: &mut [api::NodeStatus]) {
+/// Zeroes the time since the last heartbeat for networks that are up, because it varies even when
+/// nothing changes.
+pub fn clear_heartbeat_jitter(nodes: &mut [api::NodeStatus]) {
     let up = nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
@@ -76,10 +78,10 @@ pub fn clear_jitter(nodes: &mut [api::NodeStatus]) {
     up.for_each(|network| network.silence_seconds = 0.0);
 }
 
-fn warnings(node: &Node) -> Vec<api::Warning> {
+fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
     [
-        node::outdated_daemon_warnings(&node.paths.program),
-        node::free_space_warnings(&node.paths.state, &node.paths.run),
+        node::collect_outdated_daemon_warnings(&node.paths.program),
+        node::collect_free_space_warnings(&node.paths.state, &node.paths.run),
     ]
     .concat()
 }
@@ -90,13 +92,13 @@ pub fn full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
         let engine = query_conflict_copies(node, handle);
         let copies = list_conflict_copies(node, handle, engine.as_ref());
         let local = engine.unwrap_or_else(|| read_offline_copies(handle));
-        let module = module_status(node, handle, stored);
+        let module = build_module_status(node, handle, stored);
         api::ModuleStatus {
             kept: copies,
             consistent: local.consistent,
-            peer_consistent: peer_snapshot(node, &module),
+            peer_consistent: query_peer_resync_snapshot(node, &module),
             crash_consistent: local.crash_consistent,
-            lag: lag(node, handle, stored),
+            lag: query_local_lag(node, handle, stored),
             ..module
         }
     })
@@ -125,14 +127,18 @@ fn build_status(
                     .map(|shown| module(handle, shown))
             })
             .collect(),
-        nodes: nodes(node),
-        quorum: quorum(node),
-        warnings: warnings(node),
+        nodes: build_node_statuses(node),
+        quorum: build_quorum_status(node),
+        warnings: collect_local_warnings(node),
         findings: None,
     };
-    status.findings = Some(health::findings(&status));
+    status.findings = Some(health::collect_findings(&status));
     for module in &mut status.modules {
-        module.verdict = Some(evaluate(module, &status.quorum, SystemTime::now()));
+        module.verdict = Some(evaluate_module_health(
+            module,
+            &status.quorum,
+            SystemTime::now(),
+        ));
     }
     status
 }
@@ -140,7 +146,7 @@ fn build_status(
 /// Returns a module's status and health summary from memory.
 pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, HealthSummary)> {
     let handle = node.module(name)?;
-    let module = module_status(
+    let module = build_module_status(
         node,
         &handle,
         &PeerStatus {
@@ -148,11 +154,11 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
             snapshot: node.status_store.local_snapshot(name)?,
         },
     );
-    let summary = evaluate(&module, &quorum(node), SystemTime::now());
+    let summary = evaluate_module_health(&module, &build_quorum_status(node), SystemTime::now());
     Some((module, summary))
 }
 
-fn quorum(node: &Node) -> api::QuorumStatus {
+fn build_quorum_status(node: &Node) -> api::QuorumStatus {
     let quorum = node.quorum();
     api::QuorumStatus {
         kind: quorum.name().into(),
@@ -181,7 +187,7 @@ fn is_reachable(node: &Node, id: NodeId) -> bool {
     }
 }
 
-fn nodes(node: &Node) -> Vec<api::NodeStatus> {
+fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
     let one = |id: NodeId, name: &str| {
         let is_local = id == node.local_id;
         let beats = node.heartbeats.get();
@@ -219,7 +225,11 @@ fn nodes(node: &Node) -> Vec<api::NodeStatus> {
 }
 
 /// Builds a module's status from the status store.
-fn module_status(node: &Node, handle: &ModuleHandle, stored: &PeerStatus) -> api::ModuleStatus {
+fn build_module_status(
+    node: &Node,
+    handle: &ModuleHandle,
+    stored: &PeerStatus,
+) -> api::ModuleStatus {
     let module = &handle.module;
     let snapshot = &stored.snapshot;
     let mut value = api::ModuleStatus {
@@ -230,12 +240,15 @@ fn module_status(node: &Node, handle: &ModuleHandle, stored: &PeerStatus) -> api
         nodes: module
             .nodes
             .iter()
-            .map(|&id| module_on_node(node, id, &module.name, stored))
+            .map(|&id| build_module_state_on_node(node, id, &module.name, stored))
             .collect(),
         resync: snapshot.resync.clone(),
-        can_fail_over: can_fail_over(node, handle, stored),
-        virtual_ips: addresses(node, handle, stored),
-        served_until: node.status_store.served_until(&module.name).map(rfc3339),
+        can_fail_over: assess_failover(node, handle, stored),
+        virtual_ips: list_virtual_ips(node, handle, stored),
+        served_until: node
+            .status_store
+            .served_until(&module.name)
+            .map(format_rfc3339),
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
         checks_on: snapshot.checks_on,
@@ -248,7 +261,7 @@ fn module_status(node: &Node, handle: &ModuleHandle, stored: &PeerStatus) -> api
         farm: node.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
-    if let Some(remote) = remote_checks(node, &value) {
+    if let Some(remote) = checks_of_remote_primary(node, &value) {
         // Include failing local checks, because they may prevent this node from taking over.
         value.checks = remote
             .into_iter()
@@ -271,12 +284,15 @@ fn module_status(node: &Node, handle: &ModuleHandle, stored: &PeerStatus) -> api
 }
 
 /// Returns the checks of the serving node, or `None` if that is this node or there is none.
-fn remote_checks(node: &Node, module: &api::ModuleStatus) -> Option<Vec<api::CheckStatus>> {
+fn checks_of_remote_primary(
+    node: &Node,
+    module: &api::ModuleStatus,
+) -> Option<Vec<api::CheckStatus>> {
     let name = &module
         .primary()
         .filter(|_| {
             !module
-                .on_node(node.name())
+                .state_on_node(node.name())
                 .is_some_and(ModuleOnNode::is_primary)
         })?
         .node;
@@ -303,7 +319,12 @@ fn kind_name(kind: ModuleKind) -> &'static str {
     }
 }
 
-fn module_on_node(node: &Node, id: NodeId, module: &str, local: &PeerStatus) -> ModuleOnNode {
+fn build_module_state_on_node(
+    node: &Node,
+    id: NodeId,
+    module: &str,
+    local: &PeerStatus,
+) -> ModuleOnNode {
     let other = node.status_store.remote_status(id);
     let reachable = is_reachable(node, id);
     let snapshot = if id == node.local_id {
@@ -336,10 +357,10 @@ fn module_on_node(node: &Node, id: NodeId, module: &str, local: &PeerStatus) -> 
             .map_or_else(String::new, |handle| handle.module.digest.clone())
     };
     ModuleOnNode {
-        node: node.cluster.name_of(id).to_owned(),
+        node: node.cluster.node_name(id).to_owned(),
         last_reported,
         reachable,
-        silent_since: node.status_store.unreachable_since(id).map(rfc3339),
+        silent_since: node.status_store.unreachable_since(id).map(format_rfc3339),
         version: if id == node.local_id {
             Some(node.version.clone())
         } else {
@@ -360,9 +381,9 @@ fn module_on_node(node: &Node, id: NodeId, module: &str, local: &PeerStatus) -> 
     }
 }
 
-/// Returns the serving node's assessment, unless the other node reports that it could not obtain a
-/// grant.
-fn can_fail_over(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> api::CanFailOver {
+/// Returns the serving node's assessment of whether a failover is possible, unless the other node
+/// reports that it could not obtain permission to take over.
+fn assess_failover(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> api::CanFailOver {
     let is_primary = |shown: &ModuleSnapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
     let peer = handle
         .peer_of(node.local_id)
@@ -385,7 +406,7 @@ fn can_fail_over(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> api:
     veto.unwrap_or(one.can_fail_over)
 }
 
-fn addresses(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Vec<Address> {
+fn list_virtual_ips(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Vec<Address> {
     let addressed = |other: &super::super::status_store::RemoteStatus| {
         other
             .modules
@@ -407,16 +428,17 @@ fn addresses(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Vec<Addr
         address: format!("{}/{}", address.address, address.prefix),
         interface: address.interface.clone(),
         script: address.script.is_some(),
-        node: holder.map(|id| node.cluster.name_of(id).to_owned()),
+        node: holder.map(|id| node.cluster.node_name(id).to_owned()),
     };
     handle.module.virtual_ips.iter().map(one).collect()
 }
 
-fn lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
+fn query_local_lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
     if !matches!(handle.module.ack, Ack::Fsync | Ack::Async) || local.snapshot.state != "PRIM" {
         return None;
     }
-    let counters = super::engines::status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
+    let counters =
+        super::engines::query_merged_status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
     Some(Lag {
         bytes: *counters.get("on_way_bytes")?,
         seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
@@ -424,7 +446,7 @@ fn lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Option<Lag> {
 }
 
 /// Returns the replication lag of the module's primary, querying that node if it is remote.
-pub fn primary_lag(node: &Node, name: &str) -> Option<Lag> {
+pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
     let primary = node
         .cluster
         .node(&module_health(node, name)?.0.primary()?.node)?
@@ -480,7 +502,7 @@ fn list_conflict_copies(
         } else {
             reported()
         };
-        let name = node.cluster.name_of(id).to_owned();
+        let name = node.cluster.node_name(id).to_owned();
         // Omit file names. They are application data, and the status reaches monitoring systems and
         // support bundles.
         copies
@@ -495,7 +517,8 @@ fn list_conflict_copies(
     handle.module.nodes.iter().flat_map(on).collect()
 }
 
-/// Reads the snapshot state from the module's first directory, for when no engine runs.
+/// Reads the state of the pre-resync snapshot from the module's first directory, for when no engine
+/// runs.
 fn read_offline_copies(handle: &ModuleHandle) -> ConflictCopies {
     let first = handle.module.replicate.first();
     first
@@ -503,17 +526,21 @@ fn read_offline_copies(handle: &ModuleHandle) -> ConflictCopies {
         .unwrap_or_default()
 }
 
-/// Returns the snapshot state of this node, whether or not an engine runs.
+/// Returns the conflict copies and the pre-resync snapshot state of this node, whether or not an
+/// engine runs.
 pub(super) fn local_conflict_copies(node: &Node, handle: &ModuleHandle) -> ConflictCopies {
     query_conflict_copies(node, handle).unwrap_or_else(|| read_offline_copies(handle))
 }
 
-/// Queries the snapshot of a peer that this node is resynchronising. Operators usually check the
-/// primary, and must learn there that losing it would leave no usable copy.
-fn peer_snapshot(node: &Node, module: &api::ModuleStatus) -> Option<snapshot::SnapshotStatus> {
+/// Queries the pre-resync snapshot of a peer that this node is resynchronising. Operators usually
+/// check the primary, and must learn there that losing it would leave no usable copy.
+fn query_peer_resync_snapshot(
+    node: &Node,
+    module: &api::ModuleStatus,
+) -> Option<snapshot::SnapshotStatus> {
     let peer = module.other_node(node.name())?;
     let is_inconsistent = peer.data.as_deref() == Some("inconsistent");
-    if !(peer.reachable && is_inconsistent && module.on_node(node.name())?.is_serving()) {
+    if !(peer.reachable && is_inconsistent && module.state_on_node(node.name())?.is_serving()) {
         return None;
     }
     let request = crate::api::Request::Engine(EngineRequest {
@@ -542,13 +569,13 @@ const SYSTEM_FILES: [&str; 4] = [
 ];
 
 /// Collects this node's support bundle.
-pub fn support_bundle(node: &Node) -> SupportBundle {
-    let mut files = vec![file(
+pub fn collect_support_bundle(node: &Node) -> SupportBundle {
+    let mut files = vec![make_text_file(
         "status.json",
         &serde_json::to_string_pretty(&full_status(node, None)).unwrap_or_default(),
     )];
     if let Ok(text) = std::fs::read_to_string(node.config.join("cluster.toml")) {
-        files.push(file("cluster.toml", &redact(&text)));
+        files.push(make_text_file("cluster.toml", &redact_secrets(&text)));
     }
     let modules = node.modules.read();
     let max_bytes =
@@ -556,9 +583,12 @@ pub fn support_bundle(node: &Node) -> SupportBundle {
     for handle in modules.values() {
         let name = &handle.module.name;
         if let Ok(text) = std::fs::read_to_string(handle.module.dir.join("module.toml")) {
-            files.push(file(&format!("modules/{name}/module.toml"), &redact(&text)));
+            files.push(make_text_file(
+                &format!("modules/{name}/module.toml"),
+                &redact_secrets(&text),
+            ));
         }
-        files.push(tail(
+        files.push(read_file_tail(
             &format!("log/{name}.log"),
             &node.status_store.log_file(name),
             max_bytes,
@@ -569,7 +599,7 @@ pub fn support_bundle(node: &Node) -> SupportBundle {
         }
         let share = max_bytes / engines.len();
         for engine in engines {
-            files.push(tail(
+            files.push(read_file_tail(
                 &format!("engine/{engine}.log"),
                 &node.paths.log_file(&engine),
                 share,
@@ -577,7 +607,7 @@ pub fn support_bundle(node: &Node) -> SupportBundle {
         }
     }
     for name in SYSTEM_FILES {
-        files.push(tail(
+        files.push(read_file_tail(
             name.trim_start_matches('/'),
             Path::new(name),
             max_bytes,
@@ -590,22 +620,22 @@ pub fn support_bundle(node: &Node) -> SupportBundle {
     }
 }
 
-fn file(name: &str, text: &str) -> TextFile {
+fn make_text_file(name: &str, text: &str) -> TextFile {
     TextFile {
         name: name.to_owned(),
         text: text.to_owned(),
     }
 }
 
-fn tail(name: &str, path: &Path, max_bytes: usize) -> TextFile {
+fn read_file_tail(name: &str, path: &Path, max_bytes: usize) -> TextFile {
     let bytes = std::fs::read(path).unwrap_or_default();
     let from = bytes.len().saturating_sub(max_bytes);
-    file(name, &String::from_utf8_lossy(&bytes[from..]))
+    make_text_file(name, &String::from_utf8_lossy(&bytes[from..]))
 }
 
 /// Removes values that may be secret: module variables, keys whose names suggest a secret, and URLs
 /// that may contain credentials.
-pub fn redact(text: &str) -> String {
+pub fn redact_secrets(text: &str) -> String {
     let mut variables = false;
     let line = |line: &str| {
         let trimmed = line.trim_start();
@@ -636,7 +666,7 @@ pub fn spawn_notifier(node: &Arc<Node>) -> io::Result<()> {
         let mut debouncers = BTreeMap::new();
         while let Some(node) = node.upgrade() {
             if node.notify.is_configured() {
-                notify_changes(&node, &mut debouncers);
+                notify_health_changes(&node, &mut debouncers);
             }
             drop(node);
             thread::sleep(NOTIFY_POLL_INTERVAL);
@@ -648,7 +678,7 @@ pub fn spawn_notifier(node: &Arc<Node>) -> io::Result<()> {
         .map(drop)
 }
 
-fn notify_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebouncer>) {
+fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebouncer>) {
     let names: Vec<String> = node.modules.read().keys().cloned().collect();
     debouncers.retain(|name, _| names.contains(name));
     for name in names {
@@ -682,7 +712,7 @@ fn notify_changes(node: &Node, debouncers: &mut BTreeMap<String, IncidentDebounc
                 .map(|on| on.node.as_str())
         });
         if sender == Some(node.name()) {
-            node.notify.notify(&Notification {
+            node.notify.queue_notification(&Notification {
                 cluster: node.cluster.name.clone(),
                 node: node.name().to_owned(),
                 module: name,
@@ -706,7 +736,7 @@ mod tests {
              [notify]\n\
              webhook = \"http://u:p@h\"\n\
              command = [\"c\"]";
-        let redacted = redact(text);
+        let redacted = redact_secrets(text);
         assert!(!redacted.contains("5432") && !redacted.contains("u:p"));
         assert!(redacted.contains("start = \"start\"") && redacted.contains("command"));
     }

@@ -5,8 +5,8 @@
 
 mod table;
 
-use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, check_statuses};
-use super::node::{LocalFarm, Node, state_event};
+use super::mailbox::{ModuleMessage, ModuleSnapshot, Refusal, collect_check_statuses};
+use super::node::{LocalFarm, Node, build_state_event};
 use super::parts;
 use super::status_store::StatusStore;
 use crate::NodeId;
@@ -52,14 +52,14 @@ impl Standalone {
     ) -> Result<Standalone, String> {
         let to_text = |err: std::io::Error| err.to_string();
         let app = ApplicationRunner::new(
-            parts::application_spec(node, module, Arc::default()),
-            parts::application_sink(&inputs),
+            parts::build_application_spec(node, module, Arc::default()),
+            parts::create_application_sink(&inputs),
         )
         .map_err(to_text)?;
         let checks = Checks::start(
             module.checks.clone(),
-            parts::check_context(node, module),
-            parts::check_sink(&inputs),
+            parts::build_check_context(node, module),
+            parts::create_check_sink(&inputs),
         )
         .map_err(to_text)?;
         let farm = FarmMembership::new(node, module);
@@ -83,7 +83,7 @@ impl Standalone {
     pub fn run(mut self, inputs: &Receiver<ModuleMessage>) {
         if self.app.adopt() {
             self.checks.set_application_running(true);
-            self.feed(ServiceEvent::Adopted);
+            self.handle_service_event(ServiceEvent::Adopted);
         }
         loop {
             match inputs.recv_timeout(TICK) {
@@ -91,14 +91,14 @@ impl Standalone {
                 Ok(input) => self.handle_input(input),
                 Err(RecvTimeoutError::Timeout) => {}
             }
-            self.feed(ServiceEvent::Tick);
+            self.handle_service_event(ServiceEvent::Tick);
             if let Some(farm) = &self.farm {
                 farm.tick(
                     self.machine.is_active() && self.replaced.is_none(),
                     self.machine.is_serving(),
                 );
             }
-            self.publish();
+            self.publish_snapshot();
         }
         if let Some(farm) = &self.farm {
             farm.leave();
@@ -109,25 +109,28 @@ impl Standalone {
         match input {
             ModuleMessage::App(AppEvent::Started) => {
                 self.checks.set_application_running(true);
-                self.feed(ServiceEvent::AppStarted);
+                self.handle_service_event(ServiceEvent::AppStarted);
             }
             ModuleMessage::App(AppEvent::Failed(reason)) => {
-                self.feed(ServiceEvent::AppFailed(reason))
+                self.handle_service_event(ServiceEvent::AppFailed(reason))
             }
-            ModuleMessage::App(AppEvent::Stopped) => self.feed(ServiceEvent::AppStopped),
+            ModuleMessage::App(AppEvent::Stopped) => {
+                self.handle_service_event(ServiceEvent::AppStopped)
+            }
             ModuleMessage::App(AppEvent::StillHeld(survivors)) => {
-                self.status_store.note(
+                self.status_store.log_notice(
                     &self.module.name,
                     &format!("cannot be killed: {survivors}"),
                     "still_held",
                 );
-                self.feed(ServiceEvent::AppStopped);
+                self.handle_service_event(ServiceEvent::AppStopped);
             }
             ModuleMessage::Check(event) => self.handle_check_event(event),
             ModuleMessage::Command(command, reply) => {
                 let done = self.run_command(command);
                 if done.is_ok() {
-                    self.status_store.set_desired(&self.module.name, command);
+                    self.status_store
+                        .persist_command_effect(&self.module.name, command);
                 }
                 let _ = reply.send(done);
             }
@@ -152,11 +155,11 @@ impl Standalone {
                         ))
                     });
                 self.missing_dependency = missing_dependency;
-                self.feed(event);
+                self.handle_service_event(event);
             }
             ModuleMessage::Drain(drained) => {
                 if let Some(farm) = &self.farm {
-                    farm.drain(drained);
+                    farm.set_drained(drained);
                 }
             }
             ModuleMessage::FarmHeartbeat(from, bytes) => {
@@ -166,9 +169,11 @@ impl Standalone {
             }
             ModuleMessage::Replaced(message) => {
                 self.replaced = Some(message.clone());
-                self.feed(ServiceEvent::Wait(message));
+                self.handle_service_event(ServiceEvent::Wait(message));
             }
-            ModuleMessage::AddressLost(reason) => self.feed(ServiceEvent::AppFailed(reason)),
+            ModuleMessage::AddressLost(reason) => {
+                self.handle_service_event(ServiceEvent::AppFailed(reason))
+            }
             _ => {}
         }
     }
@@ -180,7 +185,7 @@ impl Standalone {
                 on_failure,
                 reason,
             } => {
-                self.status_store.note(
+                self.status_store.log_notice(
                     &self.module.name,
                     &format!("check {name} is failing: {reason}"),
                     "check_failed",
@@ -188,42 +193,42 @@ impl Standalone {
                 match on_failure {
                     // There is no node to fail over to. The other servers of a farm are serving
                     // anyway.
-                    FailurePolicy::Restart | FailurePolicy::Failover => {
-                        self.feed(ServiceEvent::AppFailed(format!("check {name}: {reason}")))
-                    }
-                    FailurePolicy::Stop => self.feed(ServiceEvent::GiveUp(format!(
-                        "check {name} is failing: {reason}"
-                    ))),
-                    FailurePolicy::Wait => self.feed(ServiceEvent::Wait(format!(
+                    FailurePolicy::Restart | FailurePolicy::Failover => self.handle_service_event(
+                        ServiceEvent::AppFailed(format!("check {name}: {reason}")),
+                    ),
+                    FailurePolicy::Stop => self.handle_service_event(ServiceEvent::GiveUp(
+                        format!("check {name} is failing: {reason}"),
+                    )),
+                    FailurePolicy::Wait => self.handle_service_event(ServiceEvent::Wait(format!(
                         "check {name} is failing: {reason}"
                     ))),
                     FailurePolicy::Log => {}
                 }
             }
-            CheckEvent::Passed { name } => self.status_store.note(
+            CheckEvent::Passed { name } => self.status_store.log_notice(
                 &self.module.name,
                 &format!("check {name} passes"),
                 "check_passed",
             ),
-            CheckEvent::WaitCleared => self.feed(ServiceEvent::WaitCleared),
+            CheckEvent::WaitCleared => self.handle_service_event(ServiceEvent::WaitCleared),
         }
     }
 
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
-        let event = command_event(command)?;
-        self.feed(event);
+        let event = command_to_event(command)?;
+        self.handle_service_event(event);
         Ok(self.machine.reason().0.to_owned())
     }
 
     fn dry_run(&self, command: Command) -> Result<String, Refusal> {
         let mut machine = self.machine.clone();
-        let steps = machine.handle(self.node.now(), command_event(command)?);
+        let steps = machine.handle(self.node.now(), command_to_event(command)?);
         Ok(steps
             .first()
             .map_or_else(|| "nothing changes".to_owned(), |step| step.reason.clone()))
     }
 
-    fn feed(&mut self, event: ServiceEvent) {
+    fn handle_service_event(&mut self, event: ServiceEvent) {
         // A replaced server must never resume.
         if self.replaced.is_some() && event == ServiceEvent::WaitCleared {
             return;
@@ -236,7 +241,7 @@ impl Standalone {
     fn execute_step(&mut self, step: &ServiceStep) {
         // Redirect clients before anything is stopped.
         if !self.machine.is_serving() {
-            self.status_store.withdraw(&self.module.name);
+            self.status_store.mark_not_serving(&self.module.name);
         }
         if step.code == "restart" && step.actions.contains(&ServiceAction::Start) {
             self.status_store.count_restart(&self.module.name);
@@ -264,11 +269,11 @@ impl Standalone {
         self.last_logged = Some(now);
         self.node.log_transition(
             &self.module.name,
-            state_event(step.state, &step.reason, step.code, String::new()),
+            build_state_event(step.state, &step.reason, step.code, String::new()),
         );
     }
 
-    fn publish(&mut self) {
+    fn publish_snapshot(&mut self) {
         let kind = if self.farm.is_some() {
             "farm"
         } else {
@@ -296,15 +301,16 @@ impl Standalone {
         snapshot.checks = if self.module.checks.is_empty() {
             Vec::new()
         } else {
-            check_statuses(&self.checks)
+            collect_check_statuses(&self.checks)
         };
         snapshot.checks_on = self.checks_on;
         snapshot.addressed = self.farm.as_ref().is_some_and(|farm| farm.answers_arp());
-        self.node.publish(&self.module.name, snapshot, None);
+        self.node
+            .publish_module_status(&self.module.name, snapshot, None);
     }
 }
 
-fn command_event(command: Command) -> Result<ServiceEvent, Refusal> {
+fn command_to_event(command: Command) -> Result<ServiceEvent, Refusal> {
     match command {
         Command::Start => Ok(ServiceEvent::Start),
         Command::Stop | Command::StopAll => Ok(ServiceEvent::Stop),
@@ -334,8 +340,8 @@ struct FarmMembership {
 impl FarmMembership {
     /// Creates and registers the membership. Returns `None` if `module` is not a farm.
     pub fn new(node: &Arc<Node>, module: &Arc<Module>) -> Option<Arc<FarmMembership>> {
-        let settings = module.farm_settings(&node.cluster)?;
-        let drained = Mutex::new(node.status_store.desired(&module.name).drained);
+        let settings = module.build_farm_settings(&node.cluster)?;
+        let drained = Mutex::new(node.status_store.desired_state(&module.name).drained);
         let (node, module) = (node.clone(), module.clone());
         let membership = Arc::new(FarmMembership {
             node,
@@ -373,9 +379,11 @@ impl FarmMembership {
         notices.iter().for_each(|notice| {
             self.node
                 .status_store
-                .note(&self.module.name, notice, "farm_changed")
+                .log_notice(&self.module.name, notice, "farm_changed")
         });
-        beats.iter().for_each(|bytes| self.send(bytes));
+        beats
+            .iter()
+            .for_each(|bytes| self.send_farm_heartbeat(bytes));
     }
 
     fn start_farm(&self) -> Option<Farm> {
@@ -384,7 +392,7 @@ impl FarmMembership {
             Ok(mut farm) => {
                 *self.last_error.lock() = None;
                 if *self.drained.lock() {
-                    let _ = farm.drain(self.node.name(), true, self.node.now());
+                    let _ = farm.set_server_drained(self.node.name(), true, self.node.now());
                 }
                 Some(farm)
             }
@@ -392,7 +400,7 @@ impl FarmMembership {
                 let message = err.to_string();
                 let mut last_error = self.last_error.lock();
                 if last_error.as_ref() != Some(&message) {
-                    self.node.status_store.note(
+                    self.node.status_store.log_notice(
                         &self.module.name,
                         &format!("failed to start the farm on this node: {message}"),
                         "farm_failed",
@@ -405,10 +413,10 @@ impl FarmMembership {
     }
 
     fn stop_farm(&self, mut farm: Farm) {
-        let last = farm.leave(self.node.now());
-        self.send(&last);
+        let last = farm.build_leave_heartbeat(self.node.now());
+        self.send_farm_heartbeat(&last);
         if let Err(err) = farm.stop() {
-            self.node.status_store.note(
+            self.node.status_store.log_notice(
                 &self.module.name,
                 &format!("failed to remove the farm's rules: {err}"),
                 "farm_failed",
@@ -424,7 +432,7 @@ impl FarmMembership {
         }
     }
 
-    fn send(&self, bytes: &[u8]) {
+    fn send_farm_heartbeat(&self, bytes: &[u8]) {
         let name = self.module.name.as_bytes();
         let mut packet = vec![name.len() as u8];
         packet.extend_from_slice(name);
@@ -438,7 +446,7 @@ impl FarmMembership {
             .iter()
             .filter(|&&id| id != self.node.local_id)
         {
-            if let Err(err) = beats.send_farm(id, &packet) {
+            if let Err(err) = beats.send_farm_datagram(id, &packet) {
                 tracing::debug!(module = self.module.name, %err, "failed to send a farm heartbeat");
             }
         }
@@ -448,17 +456,18 @@ impl FarmMembership {
     pub fn handle_heartbeat(&self, from: NodeId, bytes: &[u8]) {
         let mut slot = self.farm.lock();
         let Some(farm) = slot.as_mut() else { return };
-        if let Err(err) = farm.on_heartbeat(self.node.cluster.name_of(from), bytes, self.node.now())
+        if let Err(err) =
+            farm.handle_heartbeat(self.node.cluster.node_name(from), bytes, self.node.now())
         {
             tracing::debug!(module = self.module.name, %err, "rejected a farm heartbeat");
         }
     }
 
     /// Starts or stops draining. A drained server accepts no new clients.
-    pub fn drain(&self, drained: bool) {
+    pub fn set_drained(&self, drained: bool) {
         *self.drained.lock() = drained;
         if let Some(farm) = self.farm.lock().as_mut()
-            && let Err(err) = farm.drain(self.node.name(), drained, self.node.now())
+            && let Err(err) = farm.set_server_drained(self.node.name(), drained, self.node.now())
         {
             tracing::warn!(module = self.module.name, %err, "failed to change the drain state");
         }
@@ -515,7 +524,7 @@ impl LocalFarm for FarmMembership {
         self.farm
             .lock()
             .as_ref()
-            .map(|farm| farm.assignments_for(client, port))
+            .map(|farm| farm.find_client_assignments(client, port))
     }
 }
 

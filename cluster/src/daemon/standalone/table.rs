@@ -329,34 +329,37 @@ impl ServiceMachine {
 mod tests {
     use super::*;
 
-    fn at(seconds: u64) -> Moment {
+    fn moment_at_seconds(seconds: u64) -> Moment {
         Duration::from_secs(seconds)
     }
 
-    fn up() -> ServiceMachine {
-        let mut machine = ServiceMachine::new(None, at(0));
+    fn create_serving_machine() -> ServiceMachine {
+        let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
         assert_eq!(
-            machine.handle(at(0), ServiceEvent::Start)[0].actions,
+            machine.handle(moment_at_seconds(0), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
-        machine.handle(at(1), ServiceEvent::AppStarted);
+        machine.handle(moment_at_seconds(1), ServiceEvent::AppStarted);
         assert!(machine.is_serving());
         machine
     }
 
     #[test]
     fn failures_restart_until_the_budget_is_exhausted() {
-        let mut machine = up();
+        let mut machine = create_serving_machine();
         for (round, pause) in [0, 2, 4].into_iter().enumerate() {
             let now = 10 + round as u64 * 10;
             let step = machine
-                .handle(at(now), ServiceEvent::AppFailed("died".into()))
+                .handle(
+                    moment_at_seconds(now),
+                    ServiceEvent::AppFailed("died".into()),
+                )
                 .remove(0);
             assert_eq!(
                 (step.code, step.actions),
                 ("restart", vec![ServiceAction::Stop])
             );
-            let stopped = machine.handle(at(now), ServiceEvent::AppStopped);
+            let stopped = machine.handle(moment_at_seconds(now), ServiceEvent::AppStopped);
             assert_eq!(
                 (machine.state(), stopped.len()),
                 ("WAIT", if pause == 0 { 2 } else { 1 }),
@@ -374,58 +377,63 @@ mod tests {
             assert!(
                 pause == 0
                     || machine
-                        .handle(at(now + pause - 1), ServiceEvent::Tick)
+                        .handle(moment_at_seconds(now + pause - 1), ServiceEvent::Tick)
                         .is_empty()
             );
             assert!(
                 pause == 0
-                    || machine.handle(at(now + pause), ServiceEvent::Tick)[0].actions
+                    || machine.handle(moment_at_seconds(now + pause), ServiceEvent::Tick)[0]
+                        .actions
                         == [ServiceAction::Start]
             );
-            machine.handle(at(now + 5), ServiceEvent::AppStarted);
+            machine.handle(moment_at_seconds(now + 5), ServiceEvent::AppStarted);
         }
         assert_eq!(
-            machine.handle(at(50), ServiceEvent::AppFailed("died".into()))[0].code,
+            machine.handle(
+                moment_at_seconds(50),
+                ServiceEvent::AppFailed("died".into())
+            )[0]
+            .code,
             "exhausted"
         );
-        machine.handle(at(51), ServiceEvent::AppStopped);
+        machine.handle(moment_at_seconds(51), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().1), ("STOP", "exhausted"));
-        machine.handle(at(52), ServiceEvent::Reset);
+        machine.handle(moment_at_seconds(52), ServiceEvent::Reset);
         assert_eq!(
-            machine.handle(at(53), ServiceEvent::Start)[0].actions,
+            machine.handle(moment_at_seconds(53), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
     }
 
     #[test]
     fn stop_timeout_escalates_to_force_then_kill() {
-        let mut machine = up();
-        machine.handle(at(10), ServiceEvent::Stop);
+        let mut machine = create_serving_machine();
+        machine.handle(moment_at_seconds(10), ServiceEvent::Stop);
         assert_eq!(
-            machine.handle(at(4000), ServiceEvent::Tick)[0].actions,
+            machine.handle(moment_at_seconds(4000), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Force]
         );
         assert_eq!(
-            machine.handle(at(4011), ServiceEvent::Tick)[0].actions,
+            machine.handle(moment_at_seconds(4011), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Kill]
         );
-        machine.handle(at(4012), ServiceEvent::AppStopped);
+        machine.handle(moment_at_seconds(4012), ServiceEvent::AppStopped);
         assert_eq!(machine.state(), "STOP");
     }
 
     #[test]
     fn wait_suspends_the_service_and_blocks_a_start() {
-        let mut machine = up();
-        machine.handle(at(10), ServiceEvent::Wait("no disk".into()));
-        machine.handle(at(11), ServiceEvent::AppStopped);
+        let mut machine = create_serving_machine();
+        machine.handle(moment_at_seconds(10), ServiceEvent::Wait("no disk".into()));
+        machine.handle(moment_at_seconds(11), ServiceEvent::AppStopped);
         assert_eq!((machine.state(), machine.reason().0), ("WAIT", "no disk"));
         assert_eq!(
-            machine.handle(at(12), ServiceEvent::WaitCleared)[0].actions,
+            machine.handle(moment_at_seconds(12), ServiceEvent::WaitCleared)[0].actions,
             [ServiceAction::Start]
         );
-        let mut machine = ServiceMachine::new(None, at(0));
-        machine.handle(at(0), ServiceEvent::Wait("no disk".into()));
-        machine.handle(at(1), ServiceEvent::Start);
+        let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
+        machine.handle(moment_at_seconds(0), ServiceEvent::Wait("no disk".into()));
+        machine.handle(moment_at_seconds(1), ServiceEvent::Start);
         assert_eq!(machine.state(), "WAIT");
     }
 }

@@ -9,7 +9,7 @@ use super::{ActorMessage, AppEvent, ApplicationSink, ApplicationSpec, StartRecor
 use crate::config::Launch;
 use crate::module::output::{OutputReader, log_message};
 use crate::module::process::{
-    CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, session_members,
+    CommandSpec, Process, ProcessExit, ProcessIdentity, describe_spawn_error, list_session_members,
     signal_session,
 };
 use crate::module::systemd::UnitState;
@@ -50,7 +50,7 @@ enum ProcessPurpose {
 }
 
 impl ProcessPurpose {
-    fn action(self) -> &'static str {
+    fn action_name(self) -> &'static str {
         match self {
             ProcessPurpose::Main | ProcessPurpose::Start => "start",
             ProcessPurpose::Stop => "stop",
@@ -86,8 +86,8 @@ pub(super) struct Actor {
     stop_issued: bool,
     sweeping: bool,
     unit_query_pending: bool,
-    /// Whether to query systemd after the sweep, because only systemd knows if the unit has
-    /// stopped.
+    /// Whether to query systemd after the remaining processes have been killed, because only
+    /// systemd knows if the unit has stopped.
     verify_unit_after_sweep: bool,
     wake_at: Option<Instant>,
     poll_interval: Duration,
@@ -101,7 +101,7 @@ impl Actor {
         receiver: Receiver<ActorMessage>,
         running: Arc<AtomicBool>,
     ) -> io::Result<Actor> {
-        let output = OutputReader::open(&spec.file("out"), spec.log.clone())?;
+        let output = OutputReader::open(&spec.run_file_path("out"), spec.log.clone())?;
         Ok(Actor {
             spec,
             report,
@@ -134,7 +134,7 @@ impl Actor {
             };
             match message {
                 Ok(ActorMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
-                Ok(message) => self.handle(message),
+                Ok(message) => self.handle_message(message),
                 Err(RecvTimeoutError::Timeout) => {
                     self.wake_at = None;
                     self.tick();
@@ -143,23 +143,23 @@ impl Actor {
         }
     }
 
-    fn handle(&mut self, message: ActorMessage) {
+    fn handle_message(&mut self, message: ActorMessage) {
         match message {
-            ActorMessage::Start(context) => self.start(&context),
-            ActorMessage::Stop(context) => self.stop(&context),
-            ActorMessage::Force(context) => self.force(&context),
-            ActorMessage::Kill(context) => self.kill(&context),
+            ActorMessage::Start(context) => self.start_application(&context),
+            ActorMessage::Stop(context) => self.stop_gracefully(&context),
+            ActorMessage::Force(context) => self.stop_with_force(&context),
+            ActorMessage::Kill(context) => self.kill_application(&context),
             ActorMessage::Adopt(reply) => {
-                let found = self.adopt();
+                let found = self.discover_running_application();
                 let exists = !matches!(found, Discovered::Nothing);
                 if exists {
                     // `is_running` must be true as soon as the caller gets the reply. The actual
                     // stage is set next.
-                    self.enter(ApplicationStage::Starting);
+                    self.enter_stage(ApplicationStage::Starting);
                 }
                 // The caller may have stopped waiting.
                 let _ = reply.send(exists);
-                self.resume(found);
+                self.resume_discovered_application(found);
             }
             ActorMessage::ProcessExited(token, end) => self.on_process_exit(token, end),
             ActorMessage::UnitPolled(state) => self.on_unit_state(state),
@@ -168,7 +168,7 @@ impl Actor {
         }
     }
 
-    fn launch(&self) -> Option<Launch> {
+    fn launch_method(&self) -> Option<Launch> {
         self.spec
             .application
             .as_ref()
@@ -179,7 +179,7 @@ impl Actor {
         log_message(&self.spec.log, text);
     }
 
-    fn start(&mut self, context: &CallContext) {
+    fn start_application(&mut self, context: &CallContext) {
         match self.stage {
             ApplicationStage::Up => return (self.report)(AppEvent::Started),
             ApplicationStage::Starting => return,
@@ -188,7 +188,7 @@ impl Actor {
                     "the application is still stopping".to_owned(),
                 ));
             }
-            ApplicationStage::Broken if self.is_alive() => {
+            ApplicationStage::Broken if self.has_running_processes() => {
                 return (self.report)(AppEvent::Failed(
                     "processes from the previous start are still running".to_owned(),
                 ));
@@ -196,25 +196,33 @@ impl Actor {
             ApplicationStage::Broken | ApplicationStage::Down => {}
         }
         if self.watched.is_empty() {
-            self.output.reset();
+            self.output.drain_and_truncate();
         }
         (self.forced, self.stop_issued, self.leader) = (false, false, None);
-        self.enter(ApplicationStage::Starting);
-        let spawned = match self.launch() {
+        self.enter_stage(ApplicationStage::Starting);
+        let spawned = match self.launch_method() {
             None => return self.on_started(),
             Some(Launch::Run(command)) => {
                 let command = command.into_iter().map(OsString::from).collect();
                 self.wake_at = Some(Instant::now() + limits::STARTUP_SETTLE_TIME);
-                self.spawn_process(ProcessPurpose::Main, self.scoped(command), context)
+                self.spawn_process(
+                    ProcessPurpose::Main,
+                    self.wrap_in_systemd_scope(command),
+                    context,
+                )
             }
             Some(Launch::Scripts { start, .. }) => {
                 let command = vec![self.spec.module_dir.join(start).into_os_string()];
-                self.spawn_process(ProcessPurpose::Start, self.scoped(command), context)
+                self.spawn_process(
+                    ProcessPurpose::Start,
+                    self.wrap_in_systemd_scope(command),
+                    context,
+                )
             }
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
                 Some(systemd) => self.spawn_process(
                     ProcessPurpose::Start,
-                    systemd.systemctl_command(&["start"], &unit),
+                    systemd.build_systemctl_command(&["start"], &unit),
                     context,
                 ),
                 None => Err(format!(
@@ -226,19 +234,19 @@ impl Actor {
         match spawned {
             Ok(identity) => {
                 self.leader = (!self.is_unit()).then_some(identity);
-                self.write_record(false);
+                self.write_start_record(false);
             }
             Err(reason) => self.on_failed(reason),
         }
     }
 
     fn is_unit(&self) -> bool {
-        matches!(self.launch(), Some(Launch::Unit(_)))
+        matches!(self.launch_method(), Some(Launch::Unit(_)))
     }
 
-    fn scoped(&self, command: Vec<OsString>) -> Vec<OsString> {
+    fn wrap_in_systemd_scope(&self, command: Vec<OsString>) -> Vec<OsString> {
         match &self.spec.systemd {
-            Some(systemd) => systemd.scoped_command(self.spec.module(), command),
+            Some(systemd) => systemd.wrap_command_in_scope(self.spec.module(), command),
             None => command,
         }
     }
@@ -249,9 +257,9 @@ impl Actor {
         command: Vec<OsString>,
         context: &CallContext,
     ) -> Result<ProcessIdentity, String> {
-        let name = match (purpose, self.launch()) {
+        let name = match (purpose, self.launch_method()) {
             (ProcessPurpose::Main, _) => "the application".to_owned(),
-            (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action()),
+            (_, Some(Launch::Unit(unit))) => format!("systemctl {} {unit}", purpose.action_name()),
             (_, _) => format!(
                 "the {} script",
                 if purpose == ProcessPurpose::Start {
@@ -264,7 +272,7 @@ impl Actor {
         let environment = self
             .spec
             .environment
-            .values(context, purpose == ProcessPurpose::Force);
+            .build_variables(context, purpose == ProcessPurpose::Force);
         let plan = CommandSpec {
             command,
             environment,
@@ -274,14 +282,14 @@ impl Actor {
         let process = started.map_err(|error| {
             format!(
                 "{name} ({}) cannot be started: {}",
-                plan.name(),
+                plan.program_name(),
                 describe_spawn_error(&error)
             )
         })?;
-        self.monitor(process, purpose, name)
+        self.monitor_process(process, purpose, name)
     }
 
-    fn monitor(
+    fn monitor_process(
         &mut self,
         mut process: Process,
         purpose: ProcessPurpose,
@@ -313,8 +321,8 @@ impl Actor {
     }
 
     fn on_started(&mut self) {
-        self.enter(ApplicationStage::Up);
-        self.write_record(true);
+        self.enter_stage(ApplicationStage::Up);
+        self.write_start_record(true);
         self.wake_at = self
             .is_unit()
             .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
@@ -322,25 +330,25 @@ impl Actor {
     }
 
     fn on_failed(&mut self, reason: String) {
-        self.enter(ApplicationStage::Broken);
+        self.enter_stage(ApplicationStage::Broken);
         self.wake_at = None;
         (self.report)(AppEvent::Failed(reason));
     }
 
-    fn enter(&mut self, stage: ApplicationStage) {
+    fn enter_stage(&mut self, stage: ApplicationStage) {
         self.stage = stage;
         self.running
             .store(stage != ApplicationStage::Down, Ordering::Release);
     }
 
-    fn write_record(&self, started: bool) {
-        let launch = match self.launch() {
+    fn write_start_record(&self, started: bool) {
+        let launch = match self.launch_method() {
             None => return,
             Some(Launch::Scripts { .. }) => "scripts",
             Some(Launch::Run(_)) => "run",
             Some(Launch::Unit(_)) => "unit",
         };
-        let path = self.spec.file("app.json");
+        let path = self.spec.run_file_path("app.json");
         if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
             self.log(format!(
                 "failed to write the start record {} ({error}); a restarted daemon will not find \
@@ -390,7 +398,7 @@ impl Actor {
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
                 if !self.sweeping && self.has_no_stop_script() =>
             {
-                self.begin_sweep(true)
+                self.start_killing_remaining_processes(true)
             }
             _ => {}
         }
@@ -412,21 +420,21 @@ impl Actor {
             ApplicationStage::Starting if self.find_process(ProcessPurpose::Main).is_some() => {
                 self.on_started()
             }
-            ApplicationStage::Up if self.is_unit() => self.query_unit(),
+            ApplicationStage::Up if self.is_unit() => self.spawn_unit_state_query(),
             ApplicationStage::Stopping => self.poll_stopped(),
             ApplicationStage::Killing if !self.sweeping => {
                 self.kill_scripts();
-                self.begin_sweep(true);
+                self.start_killing_remaining_processes(true);
             }
             _ => {}
         }
     }
 
-    fn is_alive(&self) -> bool {
+    fn has_running_processes(&self) -> bool {
         !self.watched.is_empty()
             || self
                 .leader
-                .is_some_and(|leader| !session_members(leader).is_empty())
+                .is_some_and(|leader| !list_session_members(leader).is_empty())
     }
 
     /// Checks whether the application has exited, once all stop steps are done.
@@ -434,11 +442,11 @@ impl Actor {
         if !self.stop_issued {
             return;
         }
-        if !self.is_alive() {
+        if !self.has_running_processes() {
             // Processes that left the session are still in the systemd scope.
             let scoped = self.spec.systemd.is_some() && !self.is_unit();
             return if scoped {
-                self.begin_sweep(false)
+                self.start_killing_remaining_processes(false)
             } else {
                 self.on_stopped()
             };
@@ -448,7 +456,7 @@ impl Actor {
         if poll_interval == limits::PROCESS_POLL_MAX && self.poll_interval != poll_interval {
             let remaining: Vec<String> = self
                 .leader
-                .map(session_members)
+                .map(list_session_members)
                 .unwrap_or_default()
                 .iter()
                 .map(|s| format!("{} (pid {})", s.name, s.pid))
@@ -465,9 +473,9 @@ impl Actor {
         self.poll_interval = poll_interval;
     }
 
-    fn query_unit(&mut self) {
+    fn spawn_unit_state_query(&mut self) {
         let (Some(Launch::Unit(unit)), Some(systemd), false) = (
-            self.launch(),
+            self.launch_method(),
             self.spec.systemd.clone(),
             self.unit_query_pending,
         ) else {
@@ -475,7 +483,7 @@ impl Actor {
         };
         let sender = self.sender.clone();
         let query = move || {
-            let state = systemd.unit_state(&unit, limits::SYSTEMD_TIMEOUT);
+            let state = systemd.query_unit_state(&unit, limits::SYSTEMD_TIMEOUT);
             // At system shutdown, systemd stops the unit and the daemon at the same time. That is
             // not a failure.
             let is_system_shutdown =
@@ -506,7 +514,7 @@ impl Actor {
         }
         match state {
             Ok(state) if state.is_stopped() => {
-                let Some(Launch::Unit(unit)) = self.launch() else {
+                let Some(Launch::Unit(unit)) = self.launch_method() else {
                     return;
                 };
                 return self.on_failed(format!("unit {unit} {}", state.describe()));
@@ -528,8 +536,8 @@ enum Discovered {
 }
 
 impl Actor {
-    fn adopt(&mut self) -> Discovered {
-        let path = self.spec.file("app.json");
+    fn discover_running_application(&mut self) -> Discovered {
+        let path = self.spec.run_file_path("app.json");
         let record = match StartRecord::read(&path) {
             Ok(Some(record)) if self.stage == ApplicationStage::Down => record,
             Ok(_) => return Discovered::Nothing,
@@ -542,7 +550,7 @@ impl Actor {
         };
         self.leader = record.leader;
         let process = record.leader.and_then(Process::adopt);
-        match (self.launch(), process) {
+        match (self.launch_method(), process) {
             (Some(Launch::Run(_)), Some(process)) => {
                 Discovered::Process(process, ProcessPurpose::Main, "the application")
             }
@@ -560,21 +568,21 @@ impl Actor {
         }
     }
 
-    fn resume(&mut self, found: Discovered) {
+    fn resume_discovered_application(&mut self, found: Discovered) {
         match found {
             Discovered::Nothing => {}
             Discovered::Broken(reason) => self.on_failed(reason),
             Discovered::Up => {
-                self.enter(ApplicationStage::Up);
+                self.enter_stage(ApplicationStage::Up);
                 self.wake_at = self.is_unit().then(Instant::now);
             }
             Discovered::Process(process, purpose, name) => {
-                self.enter(if purpose == ProcessPurpose::Main {
+                self.enter_stage(if purpose == ProcessPurpose::Main {
                     ApplicationStage::Up
                 } else {
                     ApplicationStage::Starting
                 });
-                if let Err(reason) = self.monitor(process, purpose, name.to_owned()) {
+                if let Err(reason) = self.monitor_process(process, purpose, name.to_owned()) {
                     self.on_failed(reason);
                 }
             }

@@ -20,7 +20,7 @@ use crate::config;
 use crate::module::limits;
 use crate::module::output::log_message;
 use crate::module::process::{
-    ProcessIdentity, ProcessStat, session_members, signal_process, signal_session,
+    ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
 };
 use crossbeam::channel::{Sender, bounded, unbounded};
 use fsrepl::node::holders::{HeldBy, Holder, find_holders};
@@ -62,7 +62,7 @@ impl ApplicationSpec {
         &self.environment.module
     }
 
-    fn file(&self, suffix: &str) -> PathBuf {
+    fn run_file_path(&self, suffix: &str) -> PathBuf {
         self.run.join(format!("{}.{suffix}", self.module()))
     }
 }
@@ -183,7 +183,7 @@ pub struct StartRecord {
     pub schema: u32,
     /// The boot ID at the start. PIDs are meaningless in another boot.
     pub boot: String,
-    /// `scripts`, `run` or `unit`
+    /// The launch method: `scripts`, `run` or `unit`.
     pub launch: String,
     /// The session leader, whose PID is also the process group ID. It is `None` for a unit.
     pub leader: Option<ProcessIdentity>,
@@ -258,7 +258,7 @@ fn current_boot_id() -> String {
 ///
 /// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
 /// [`limits::KILL_ROUNDS`] rounds.
-pub fn sweep(
+pub fn kill_sessions_and_holders(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -268,7 +268,7 @@ pub fn sweep(
     let mut logged = Vec::new();
     let mut remaining = Vec::new();
     for _ in 0..limits::KILL_ROUNDS {
-        remaining = kill_round(leaders, directories, spared, log, &mut logged);
+        remaining = run_kill_round(leaders, directories, spared, log, &mut logged);
         if remaining.is_empty() {
             break;
         }
@@ -278,7 +278,7 @@ pub fn sweep(
     remaining
 }
 
-fn kill_round(
+fn run_kill_round(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -288,7 +288,11 @@ fn kill_round(
     let spared = spared();
     let mut found = Vec::new();
     for &leader in leaders {
-        found.extend(session_members(leader).into_iter().map(holder_from_stat));
+        found.extend(
+            list_session_members(leader)
+                .into_iter()
+                .map(holder_from_stat),
+        );
         signal_session(leader, Signal::KILL);
     }
     let is_killable = |holder: &Holder| {

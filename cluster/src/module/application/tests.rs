@@ -5,7 +5,7 @@ use super::*;
 use crate::config::Launch;
 use crate::module::CallContext;
 use crate::module::output::OutputLine;
-use crate::module::process::{ProcessIdentity, ProcessStat, session_members, signal_process};
+use crate::module::process::{ProcessIdentity, ProcessStat, list_session_members, signal_process};
 use crossbeam::channel::Receiver;
 use parking_lot::Mutex;
 use rustix::process::Signal;
@@ -44,10 +44,10 @@ impl Fixture {
         }
     }
 
-    fn scripts(start: &str, stop: &str) -> Fixture {
+    fn with_scripts(start: &str, stop: &str) -> Fixture {
         let mut fixture = Fixture::new();
-        fixture.script("start", start);
-        fixture.script("stop", stop);
+        fixture.write_script("start", start);
+        fixture.write_script("stop", stop);
         fixture.launch = Some(Launch::Scripts {
             start: "start".into(),
             stop: "stop".into(),
@@ -55,13 +55,13 @@ impl Fixture {
         fixture
     }
 
-    fn command(script: &str) -> Fixture {
+    fn with_command(script: &str) -> Fixture {
         let mut fixture = Fixture::new();
         fixture.launch = Some(Launch::Run(["sh", "-c", script].map(str::to_owned).into()));
         fixture
     }
 
-    fn script(&self, name: &str, text: &str) -> PathBuf {
+    fn write_script(&self, name: &str, text: &str) -> PathBuf {
         let path = self.path("module").join(name);
         fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
@@ -72,7 +72,7 @@ impl Fixture {
         self.temp.path().canonicalize().unwrap().join(name)
     }
 
-    fn start(&self) -> Running {
+    fn create_runner(&self) -> Running {
         let (sender, events) = crossbeam::channel::unbounded();
         let lines = self.lines.clone();
         let spared = self.spared.clone();
@@ -136,23 +136,23 @@ impl Drop for Fixture {
 }
 
 impl Running {
-    fn next(&self) -> AppEvent {
+    fn next_event(&self) -> AppEvent {
         self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
     fn start_and_expect_started(&self) {
         self.app.start(CallContext::new("ALONE", "ALONE", "start"));
-        assert_eq!(self.next(), AppEvent::Started);
+        assert_eq!(self.next_event(), AppEvent::Started);
         assert!(self.app.is_running());
     }
 
     fn expect_stopped(&self) {
-        assert_eq!(self.next(), AppEvent::Stopped);
+        assert_eq!(self.next_event(), AppEvent::Stopped);
         assert!(!self.app.is_running());
     }
 }
 
-fn stop() -> CallContext {
+fn stop_context() -> CallContext {
     CallContext::new("PRIM", "STOP", "stop")
 }
 
@@ -169,23 +169,23 @@ fn has_exited(pid: u32) -> bool {
 }
 
 #[test]
-fn nothing_to_run_starts_and_stops_at_once() {
+fn module_without_application_starts_and_stops_immediately() {
     let fixture = Fixture::new();
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
 }
 
 #[test]
 fn scripts_receive_the_documented_environment() {
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "pwd; env | grep -e UNDERSTUDY -e PORT | sort",
         "echo stops $UNDERSTUDY_STATE $UNDERSTUDY_NEXT $UNDERSTUDY_ACTION",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     for line in [
         "UNDERSTUDY_MODULE=db",
@@ -202,36 +202,36 @@ fn scripts_receive_the_documented_environment() {
     )));
     assert!(fixture.has_logged("UNDERSTUDY_VIRTUAL_IPS=10.0.0.100"));
     assert!(fixture.has_logged(fixture.path("module").to_str().unwrap()));
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     assert!(fixture.has_logged("stops PRIM STOP stop"));
 }
 
 #[test]
 fn failed_start_reports_status_and_output() {
-    let fixture = Fixture::scripts("echo no such table >&2; exit 7", "true");
-    let running = fixture.start();
+    let fixture = Fixture::with_scripts("echo no such table >&2; exit 7", "true");
+    let running = fixture.create_runner();
     running.app.start(CallContext::default());
     assert_eq!(
-        running.next(),
+        running.next_event(),
         AppEvent::Failed("the start script exited with status 7".into())
     );
     assert!(fixture.has_logged("no such table") && running.app.is_running());
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
 }
 
 #[test]
 fn non_executable_script_is_reported() {
-    let fixture = Fixture::scripts("true", "true");
+    let fixture = Fixture::with_scripts("true", "true");
     fs::set_permissions(
         fixture.path("module/start"),
         fs::Permissions::from_mode(0o644),
     )
     .unwrap();
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.app.start(CallContext::default());
-    let AppEvent::Failed(reason) = running.next() else {
+    let AppEvent::Failed(reason) = running.next_event() else {
         panic!("the start should have failed")
     };
     assert!(
@@ -242,32 +242,32 @@ fn non_executable_script_is_reported() {
 
 #[test]
 fn unexpected_exit_of_a_program_is_reported() {
-    let fixture = Fixture::command("echo here; echo $$ > ../data/pid; exec sleep 1000");
-    let running = fixture.start();
+    let fixture = Fixture::with_command("echo here; echo $$ > ../data/pid; exec sleep 1000");
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
-        running.next(),
+        running.next_event(),
         AppEvent::Failed("the application was killed by signal 9 (SIGKILL)".into())
     );
     assert!(fixture.has_logged("here"));
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     running.start_and_expect_started();
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
 }
 
 #[test]
 fn program_that_exits_immediately_fails() {
-    let fixture = Fixture::command("exit 4");
-    let running = fixture.start();
+    let fixture = Fixture::with_command("exit 4");
+    let running = fixture.create_runner();
     running.app.start(CallContext::default());
     // On a busy machine, even this process may outlive the settle time.
-    let outcome = Some(running.next())
+    let outcome = Some(running.next_event())
         .filter(|event| *event != AppEvent::Started)
-        .unwrap_or_else(|| running.next());
+        .unwrap_or_else(|| running.next_event());
     assert_eq!(
         outcome,
         AppEvent::Failed("the application exited with status 4".into())
@@ -276,13 +276,13 @@ fn program_that_exits_immediately_fails() {
 
 #[test]
 fn children_are_terminated_after_the_main_process() {
-    let fixture = Fixture::command(
+    let fixture = Fixture::with_command(
         "sleep 1000 & echo $! > ../data/child; trap 'exit 0' TERM; while :; do sleep 0.05; done",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let child = fixture.read_pid("data/child");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     assert!(has_exited(child));
 }
@@ -290,11 +290,11 @@ fn children_are_terminated_after_the_main_process() {
 #[test]
 fn force_stop_kills_process_that_ignores_sigterm() {
     let fixture =
-        Fixture::command("trap '' TERM; echo $$ > ../data/pid; while :; do sleep 1000; done");
-    let running = fixture.start();
+        Fixture::with_command("trap '' TERM; echo $$ > ../data/pid; while :; do sleep 1000; done");
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     wait_for("the wait for the process to be logged", || {
         let lines = fixture.lines.lock();
         lines
@@ -302,7 +302,7 @@ fn force_stop_kills_process_that_ignores_sigterm() {
             .any(|line| line.contains("waiting for ") && line.contains(" to exit"))
     });
     assert!(!has_exited(pid) && running.events.is_empty());
-    running.app.force_stop(stop());
+    running.app.force_stop(stop_context());
     running.expect_stopped();
     assert!(has_exited(pid));
 }
@@ -310,15 +310,15 @@ fn force_stop_kills_process_that_ignores_sigterm() {
 #[test]
 fn stopped_is_reported_only_after_all_processes_exit() {
     // The stop script only sends a signal. The application exits when the test allows it.
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "sh -c 'trap \"while [ ! -e ../data/go ]; do sleep 0.05; done; exit\" TERM; echo $$ > \
          ../data/pid; while :; do sleep 0.05; done' &",
         "kill -TERM $(cat ../data/pid)",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     fixture.wait_for_log("waiting for sh");
     assert!(!has_exited(pid) && running.events.is_empty());
     fs::write(fixture.path("data/go"), "").unwrap();
@@ -328,17 +328,17 @@ fn stopped_is_reported_only_after_all_processes_exit() {
 
 #[test]
 fn a_stop_script_that_hangs_is_called_again_with_force() {
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "echo called with $UNDERSTUDY_FORCE\n\
          [ $UNDERSTUDY_FORCE = 1 ] || sleep 1000\n\
          kill $(cat ../data/pid)",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     fixture.wait_for_log("called with 0");
-    running.app.force_stop(stop());
+    running.app.force_stop(stop_context());
     running.expect_stopped();
     assert!(
         fixture.has_logged("called with 1")
@@ -348,14 +348,14 @@ fn a_stop_script_that_hangs_is_called_again_with_force() {
 
 #[test]
 fn failing_stop_script_escalates_to_force_and_kill() {
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "echo force $UNDERSTUDY_FORCE; exit 1",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     assert!(
         has_exited(pid)
@@ -366,28 +366,28 @@ fn failing_stop_script_escalates_to_force_and_kill() {
 
 #[test]
 fn a_start_script_that_hangs_is_killed_with_its_grandchildren() {
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "trap '' TERM; (trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > ../data/pid; while :; do \
          sleep 1000; done' & wait) & while :; do sleep 1000; done",
         "echo stop $UNDERSTUDY_FORCE",
     );
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.app.start(CallContext::default());
     let grandchild = fixture.read_pid("data/pid");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     fixture.wait_for_log("the start script is still running; sending SIGTERM");
     fixture.wait_for_log("stop 0");
-    running.app.kill(stop());
+    running.app.kill(stop_context());
     running.expect_stopped();
     assert!(has_exited(grandchild) && fixture.has_logged("stop 1"));
 }
 
 /// A process in its own session whose working directory is the data directory. It is killed on
 /// drop.
-struct Outsider(ProcessIdentity);
+struct ExternalHolder(ProcessIdentity);
 
-impl Outsider {
-    fn new(fixture: &Fixture, file: &str) -> Outsider {
+impl ExternalHolder {
+    fn new(fixture: &Fixture, file: &str) -> ExternalHolder {
         let script = format!(
             "trap '' TERM; sleep 1000 & echo $$ > {}; wait",
             fixture.path(file).display()
@@ -399,18 +399,18 @@ impl Outsider {
             .spawn()
             .unwrap();
         child.wait().unwrap();
-        Outsider(ProcessIdentity::from_pid(fixture.read_pid(file)).unwrap())
+        ExternalHolder(ProcessIdentity::from_pid(fixture.read_pid(file)).unwrap())
     }
 
-    fn members(&self) -> Vec<u32> {
-        session_members(self.0)
+    fn session_pids(&self) -> Vec<u32> {
+        list_session_members(self.0)
             .iter()
             .map(|member| member.pid)
             .collect()
     }
 }
 
-impl Drop for Outsider {
+impl Drop for ExternalHolder {
     fn drop(&mut self) {
         crate::module::process::signal_session(self.0, Signal::KILL);
     }
@@ -418,18 +418,18 @@ impl Drop for Outsider {
 
 #[test]
 fn directory_holders_are_logged_and_killed_unless_spared() {
-    let fixture = Fixture::command("exec sleep 1000");
-    let running = fixture.start();
+    let fixture = Fixture::with_command("exec sleep 1000");
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     let (intruder, engine) = (
-        Outsider::new(&fixture, "intruder"),
-        Outsider::new(&fixture, "engine"),
+        ExternalHolder::new(&fixture, "intruder"),
+        ExternalHolder::new(&fixture, "engine"),
     );
-    assert_eq!(engine.members().len(), 2);
-    *fixture.spared.lock() = engine.members();
-    running.app.kill(stop());
+    assert_eq!(engine.session_pids().len(), 2);
+    *fixture.spared.lock() = engine.session_pids();
+    running.app.kill(stop_context());
     running.expect_stopped();
-    assert!(!intruder.0.is_alive() && engine.members().len() == 2);
+    assert!(!intruder.0.is_alive() && engine.session_pids().len() == 2);
     assert!(fixture.has_logged(&format!(
         "killing sh (pid {}: working directory {}",
         intruder.0.pid,
@@ -440,66 +440,66 @@ fn directory_holders_are_logged_and_killed_unless_spared() {
 #[test]
 fn killing_works_without_an_application() {
     let fixture = Fixture::new();
-    let running = fixture.start();
-    let intruder = Outsider::new(&fixture, "intruder");
-    running.app.kill(stop());
+    let running = fixture.create_runner();
+    let intruder = ExternalHolder::new(&fixture, "intruder");
+    running.app.kill(stop_context());
     running.expect_stopped();
     assert!(!intruder.0.is_alive());
 }
 
 #[test]
 fn restarted_daemon_adopts_application_and_output() {
-    let fixture = Fixture::command(
+    let fixture = Fixture::with_command(
         "echo $$ > ../data/pid; while [ ! -e ../data/go ]; do sleep 0.05; done; echo still here; \
          exec sleep 1000",
     );
-    let first = fixture.start();
+    let first = fixture.create_runner();
     first.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
     drop(first.app);
-    let second = fixture.start();
+    let second = fixture.create_runner();
     assert!(second.app.adopt() && second.app.is_running());
     fs::write(fixture.path("data/go"), "").unwrap();
     fixture.wait_for_log("still here");
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     assert_eq!(
-        second.next(),
+        second.next_event(),
         AppEvent::Failed("the application exited".into())
     );
-    second.app.stop(stop());
+    second.app.stop(stop_context());
     second.expect_stopped();
-    assert!(!fixture.start().app.adopt());
+    assert!(!fixture.create_runner().app.adopt());
 }
 
 #[test]
 fn exit_without_daemon_is_reported_on_adoption() {
-    let fixture = Fixture::command("echo $$ > ../data/pid; exec sleep 1000");
-    let first = fixture.start();
+    let fixture = Fixture::with_command("echo $$ > ../data/pid; exec sleep 1000");
+    let first = fixture.create_runner();
     first.start_and_expect_started();
     let pid = fixture.read_pid("data/pid");
     drop(first.app);
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     wait_for("the application to exit", || has_exited(pid));
-    let second = fixture.start();
+    let second = fixture.create_runner();
     assert!(second.app.adopt());
     assert!(
-        matches!(second.next(), AppEvent::Failed(reason) if reason.contains("while the daemon was not running"))
+        matches!(second.next_event(), AppEvent::Failed(reason) if reason.contains("while the daemon was not running"))
     );
 }
 
 #[test]
 fn application_started_by_scripts_is_adopted() {
-    let fixture = Fixture::scripts(
+    let fixture = Fixture::with_scripts(
         "sleep 1000 & echo $! > ../data/pid",
         "kill $(cat ../data/pid)",
     );
-    let first = fixture.start();
+    let first = fixture.create_runner();
     first.start_and_expect_started();
     drop(first.app);
-    let second = fixture.start();
+    let second = fixture.create_runner();
     assert!(second.app.adopt() && second.app.is_running());
     let pid = fixture.read_pid("data/pid");
-    second.app.stop(stop());
+    second.app.stop(stop_context());
     second.expect_stopped();
     assert!(has_exited(pid));
 }
@@ -508,17 +508,19 @@ fn application_started_by_scripts_is_adopted() {
 fn unit_without_systemd_fails_with_a_reason() {
     let mut fixture = Fixture::new();
     fixture.launch = Some(Launch::Unit("db.service".into()));
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.app.start(CallContext::default());
-    assert!(matches!(running.next(), AppEvent::Failed(reason) if reason.contains("needs systemd")));
-    running.app.stop(stop());
+    assert!(
+        matches!(running.next_event(), AppEvent::Failed(reason) if reason.contains("needs systemd"))
+    );
+    running.app.stop(stop_context());
     running.expect_stopped();
 }
 
 /// Creates fake `systemctl` and `systemd-run` programs that simulate a unit's state.
-fn fake_systemd(fixture: &Fixture) -> Systemd {
+fn create_fake_systemd(fixture: &Fixture) -> Systemd {
     let state = fixture.path("data/state");
-    let systemctl = fixture.script(
+    let systemctl = fixture.write_script(
         "systemctl",
         &format!(
             "state={}; [ \"$1\" = is-system-running ] && {{ cat $state.system; exit; }}; echo \
@@ -529,7 +531,7 @@ fn fake_systemd(fixture: &Fixture) -> Systemd {
             state.display()
         ),
     );
-    let systemd_run = fixture.script(
+    let systemd_run = fixture.write_script(
         "systemd-run",
         "echo \"scope: $@\"; while [ \"$1\" != -- ]; do shift; done; shift; exec \"$@\"",
     );
@@ -543,19 +545,19 @@ fn fake_systemd(fixture: &Fixture) -> Systemd {
 #[test]
 fn a_unit_is_started_watched_and_stopped() {
     let mut fixture = Fixture::new();
-    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.systemd = Some(create_fake_systemd(&fixture));
     fixture.launch = Some(Launch::Unit("db.service".into()));
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state"), "failed\n").unwrap();
     assert_eq!(
-        running.next(),
+        running.next_event(),
         AppEvent::Failed("unit db.service is failed (x, exit-code)".into())
     );
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     running.start_and_expect_started();
-    running.app.kill(stop());
+    running.app.kill(stop_context());
     running.expect_stopped();
     assert!(fixture.has_logged("kill --signal=SIGKILL -- db.service"));
     assert_eq!(
@@ -569,22 +571,22 @@ fn a_unit_is_started_watched_and_stopped() {
 #[test]
 fn a_unit_that_stops_with_the_system_has_not_failed() {
     let mut fixture = Fixture::new();
-    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.systemd = Some(create_fake_systemd(&fixture));
     fixture.launch = Some(Launch::Unit("db.service".into()));
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state.system"), "stopping\n").unwrap();
     fs::write(fixture.path("data/state"), "inactive\n").unwrap();
     fixture.wait_for_log("unit db.service is stopping because the system is shutting down");
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
 }
 
 #[test]
 fn under_systemd_the_application_has_a_scope_of_its_own() {
-    let mut fixture = Fixture::command("echo $$ > ../data/pid; exec sleep 1000");
-    fixture.systemd = Some(fake_systemd(&fixture));
-    let running = fixture.start();
+    let mut fixture = Fixture::with_command("echo $$ > ../data/pid; exec sleep 1000");
+    fixture.systemd = Some(create_fake_systemd(&fixture));
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     fixture.wait_for_log("--unit=understudy-db.scope -- sh -c");
     let pid = fixture.read_pid("data/pid");
@@ -592,7 +594,7 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
         .unwrap()
         .unwrap();
     assert_eq!((record.leader.unwrap().pid, record.started), (pid, true));
-    running.app.stop(stop());
+    running.app.stop(stop_context());
     running.expect_stopped();
     // Processes that left the session are killed through the scope.
     assert!(
@@ -606,19 +608,19 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
 #[test]
 fn unkillable_unit_is_not_reported_as_stopped() {
     let mut fixture = Fixture::new();
-    fixture.systemd = Some(fake_systemd(&fixture));
+    fixture.systemd = Some(create_fake_systemd(&fixture));
     fixture.launch = Some(Launch::Unit("db.service".into()));
-    let running = fixture.start();
+    let running = fixture.create_runner();
     running.start_and_expect_started();
     fs::write(fixture.path("data/state.stuck"), "").unwrap();
-    running.app.kill(stop());
+    running.app.kill(stop_context());
     assert_eq!(
-        running.next(),
+        running.next_event(),
         AppEvent::StillHeld("unit db.service is active (x, exit-code)".into())
     );
     assert!(running.app.is_running());
     fs::remove_file(fixture.path("data/state.stuck")).unwrap();
-    running.app.kill(stop());
+    running.app.kill(stop_context());
     running.expect_stopped();
 }
 

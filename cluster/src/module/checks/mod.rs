@@ -52,7 +52,7 @@ impl CheckContext {
     /// Runs one of the module's scripts with the module's environment.
     pub(super) fn run_script(&self, script: &Path, timeout: Duration) -> Result<RunOutput, String> {
         let command = vec![self.directory.join(script).into_os_string()];
-        let environment = self.environment.values(&(self.context)(), false);
+        let environment = self.environment.build_variables(&(self.context)(), false);
         CommandSpec {
             command,
             environment,
@@ -208,8 +208,9 @@ impl DriftCheck {
                     .run_script(&script, limits::DRIFT_CHECK_TIMEOUT)
                     .ok()
                     .filter(|result| result.exit.as_ref().is_some_and(|exit| exit.success()));
-                let lines =
-                    successful_run.map_or_else(DriftValues::new, |result| parse(&result.output));
+                let lines = successful_run.map_or_else(DriftValues::new, |result| {
+                    parse_drift_values(&result.output)
+                });
                 if lines != reported {
                     reported.clone_from(&lines);
                     on_change(lines);
@@ -228,7 +229,7 @@ impl DriftCheck {
     }
 }
 
-fn parse(text: &str) -> DriftValues {
+fn parse_drift_values(text: &str) -> DriftValues {
     let pairs = text.lines().filter_map(|line| line.split_once(" = "));
     pairs
         .map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()))

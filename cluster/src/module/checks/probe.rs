@@ -5,7 +5,7 @@ use super::CheckContext;
 use crate::config::CheckKind;
 use crate::module::limits;
 use crate::module::process::{RunOutput, all_processes, summarize_output};
-use crate::ping::{open_socket, send_echo};
+use crate::ping::{open_icmp_socket, send_echo};
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 pub type ProbeResult = Result<String, String>;
 
 /// Runs one probe.
-pub fn probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) -> ProbeResult {
+pub fn run_probe(kind: &CheckKind, timeout: Duration, context: &CheckContext) -> ProbeResult {
     match kind {
         CheckKind::Tcp { addresses } => {
             let found: Result<Vec<String>, String> = addresses
@@ -158,7 +158,7 @@ fn probe_unit(unit: &str, timeout: Duration, context: &CheckContext) -> ProbeRes
              of check"
         ));
     };
-    let state = systemd.unit_state(unit, timeout)?;
+    let state = systemd.query_unit_state(unit, timeout)?;
     let description = format!("{unit} {}", state.describe());
     if state.is_running() {
         Ok(description)
@@ -202,7 +202,7 @@ pub fn ping(address: IpAddr, timeout: Duration) -> Result<Duration, String> {
         }
         _ => format!("{address} is unreachable: {error}"),
     };
-    let socket = open_socket(address).map_err(|error| fail(&error))?;
+    let socket = open_icmp_socket(address).map_err(|error| fail(&error))?;
     let mut last_error = None;
     loop {
         let remaining = timeout.saturating_sub(started_at.elapsed());
@@ -300,7 +300,7 @@ mod tests {
     }
 
     /// Starts a server that responds to one request with `text`, and returns its URL.
-    fn serve(text: &'static str) -> String {
+    fn serve_one_response(text: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}/page", listener.local_addr().unwrap());
         std::thread::spawn(move || {
@@ -321,20 +321,20 @@ mod tests {
 
     #[test]
     fn http_probe_checks_status_and_body() {
-        assert!(probe_http(&serve(PAGE), None, None, LONG).is_ok());
-        assert!(probe_http(&serve(PAGE), Some(200), Some("well"), LONG).is_ok());
+        assert!(probe_http(&serve_one_response(PAGE), None, None, LONG).is_ok());
+        assert!(probe_http(&serve_one_response(PAGE), Some(200), Some("well"), LONG).is_ok());
         assert!(
-            probe_http(&serve(PAGE), None, Some("ill"), LONG)
+            probe_http(&serve_one_response(PAGE), None, Some("ill"), LONG)
                 .unwrap_err()
                 .contains("without \"ill\"")
         );
         assert!(
-            probe_http(&serve(BROKEN), None, None, LONG)
+            probe_http(&serve_one_response(BROKEN), None, None, LONG)
                 .unwrap_err()
                 .contains("returned 503")
         );
-        assert!(probe_http(&serve(BROKEN), Some(503), None, LONG).is_ok());
-        assert!(probe_http(&serve(MOVED), Some(302), None, LONG).is_ok());
+        assert!(probe_http(&serve_one_response(BROKEN), Some(503), None, LONG).is_ok());
+        assert!(probe_http(&serve_one_response(MOVED), Some(302), None, LONG).is_ok());
     }
 
     #[test]

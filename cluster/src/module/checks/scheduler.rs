@@ -1,7 +1,7 @@
 //! Schedules the probes and counts consecutive successes and failures to decide when a check passes
 //! or fails.
 
-use super::probe::{ProbeResult, probe};
+use super::probe::{ProbeResult, run_probe};
 use super::{CheckContext, CheckEvent, CheckSink, CheckStatus, SchedulerMessage};
 use crate::Moment;
 use crate::config::{Check, CheckTiming, FailurePolicy};
@@ -80,7 +80,7 @@ impl Scheduler {
 
     pub(super) fn run(mut self) {
         loop {
-            let message = match self.next_wakeup() {
+            let message = match self.time_until_next_wakeup() {
                 Some(wait) => self.receiver.recv_timeout(wait),
                 None => self
                     .receiver
@@ -109,7 +109,7 @@ impl Scheduler {
     }
 
     /// Returns the time until the next deadline, or `None` if only a message can create work.
-    fn next_wakeup(&self) -> Option<Duration> {
+    fn time_until_next_wakeup(&self) -> Option<Duration> {
         let full = self.running_probes >= limits::MAX_CONCURRENT_PROBES;
         let deadlines = self
             .entries
@@ -150,7 +150,7 @@ impl Scheduler {
         }
         self.enabled = enabled;
         self.reset_checks(|_| true);
-        self.report_if_wait_cleared();
+        self.report_if_wait_checks_cleared();
     }
 
     /// Starts the probes that are due, up to the concurrency limit.
@@ -178,7 +178,7 @@ impl Scheduler {
         let (kind, timing) = (entry.check.kind.clone(), entry.check.timing);
         entry.due = Some(now + timing.interval);
         let work = move || {
-            let outcome = probe(&kind, timing.timeout, &context);
+            let outcome = run_probe(&kind, timing.timeout, &context);
             // The scheduler may have exited.
             let _ = sender.send(SchedulerMessage::ProbeFinished(probe_id, outcome));
         };
@@ -229,7 +229,7 @@ impl Scheduler {
         entry.pending_probe = None;
         let change = entry
             .streaks
-            .record(&entry.check.timing, now, outcome.is_ok());
+            .record_probe_result(&entry.check.timing, now, outcome.is_ok());
         let (name, on_failure) = (entry.check.name.clone(), entry.check.on_failure);
         let (Ok(output) | Err(output)) = outcome;
         let reason = summarize_output(&output, limits::OUTPUT_SUMMARY_BYTES);
@@ -237,7 +237,7 @@ impl Scheduler {
         match change {
             Some(CheckChange::Passed) => {
                 (self.report)(CheckEvent::Passed { name });
-                self.report_if_wait_cleared();
+                self.report_if_wait_checks_cleared();
             }
             Some(CheckChange::Failed) => {
                 self.wait_reported |= on_failure == FailurePolicy::Wait;
@@ -251,9 +251,10 @@ impl Scheduler {
         }
     }
 
-    fn report_if_wait_cleared(&mut self) {
+    fn report_if_wait_checks_cleared(&mut self) {
         let fails = |entry: &ScheduledCheck| {
-            entry.check.on_failure == FailurePolicy::Wait && entry.streaks.passes() == Some(false)
+            entry.check.on_failure == FailurePolicy::Wait
+                && entry.streaks.is_passing() == Some(false)
         };
         if self.wait_reported && !self.entries.iter().any(fails) {
             self.wait_reported = false;
@@ -263,7 +264,7 @@ impl Scheduler {
 
     /// Publishes the status of a check.
     fn publish_status(&self, index: usize, output: Option<&str>) {
-        let ok = self.entries[index].streaks.passes();
+        let ok = self.entries[index].streaks.is_passing();
         let mut status = self.status.lock();
         let published = &mut status[index];
         if published.ok != ok {
@@ -300,7 +301,7 @@ impl StreakCounter {
     }
 
     /// Returns whether the check is passing, or `None` if that is not known yet.
-    pub fn passes(&self) -> Option<bool> {
+    pub fn is_passing(&self) -> Option<bool> {
         self.passes
     }
 
@@ -309,7 +310,12 @@ impl StreakCounter {
     ///
     /// A failure within the grace period ends a streak of successes, but does not begin a streak of
     /// failures.
-    pub fn record(&mut self, timing: &CheckTiming, now: Moment, ok: bool) -> Option<CheckChange> {
+    pub fn record_probe_result(
+        &mut self,
+        timing: &CheckTiming,
+        now: Moment,
+        ok: bool,
+    ) -> Option<CheckChange> {
         if ok {
             self.failures = 0;
             self.successes = self.successes.saturating_add(1);
@@ -344,7 +350,7 @@ mod tests {
     use proptest::prelude::*;
     use std::time::Duration;
 
-    fn timing(rise: u32, fall: u32) -> CheckTiming {
+    fn build_timing(rise: u32, fall: u32) -> CheckTiming {
         let second = Duration::from_secs(1);
         CheckTiming {
             interval: second,
@@ -355,10 +361,10 @@ mod tests {
         }
     }
 
-    fn changes(rise: u32, fall: u32, outcomes: &str) -> String {
+    fn render_state_changes(rise: u32, fall: u32, outcomes: &str) -> String {
         let mut streaks = StreakCounter::new(Duration::ZERO);
-        let to_symbol = |outcome: char| match streaks.record(
-            &timing(rise, fall),
+        let to_symbol = |outcome: char| match streaks.record_probe_result(
+            &build_timing(rise, fall),
             Duration::from_secs(1),
             outcome == '+',
         ) {
@@ -370,31 +376,34 @@ mod tests {
     }
 
     #[test]
-    fn streaks_must_reach_rise_and_fall() {
-        assert_eq!(changes(1, 2, "+-+--++-"), "P...FP..");
-        assert_eq!(changes(3, 1, "-++-+++"), "F.....P");
-        assert_eq!(changes(1, 3, "--+---"), "..P..F");
+    fn check_state_changes_only_at_rise_or_fall_threshold() {
+        assert_eq!(render_state_changes(1, 2, "+-+--++-"), "P...FP..");
+        assert_eq!(render_state_changes(3, 1, "-++-+++"), "F.....P");
+        assert_eq!(render_state_changes(1, 3, "--+---"), "..P..F");
     }
 
     #[test]
     fn failures_in_grace_period_are_ignored() {
         let mut streaks = StreakCounter::new(Duration::from_secs(10));
-        let fall = timing(2, 2);
+        let fall = build_timing(2, 2);
         for second in 0..10 {
             assert_eq!(
-                streaks.record(&fall, Duration::from_secs(second), false),
+                streaks.record_probe_result(&fall, Duration::from_secs(second), false),
                 None
             );
         }
-        assert_eq!(streaks.record(&fall, Duration::from_secs(10), false), None);
         assert_eq!(
-            streaks.record(&fall, Duration::from_secs(11), false),
+            streaks.record_probe_result(&fall, Duration::from_secs(10), false),
+            None
+        );
+        assert_eq!(
+            streaks.record_probe_result(&fall, Duration::from_secs(11), false),
             Some(CheckChange::Failed)
         );
     }
 
     /// A reference implementation that evaluates the whole history each time.
-    fn reference_state(
+    fn compute_reference_state(
         history: &[(u64, bool)],
         rise: usize,
         fall: usize,
@@ -432,9 +441,9 @@ mod tests {
             for (step, ok) in outcomes {
                 at += step;
                 history.push((at, ok));
-                let change = streaks.record(&timing(rise, fall), Duration::from_secs(at), ok);
-                let expected = reference_state(&history, rise as usize, fall as usize, grace);
-                prop_assert_eq!(streaks.passes(), expected);
+                let change = streaks.record_probe_result(&build_timing(rise, fall), Duration::from_secs(at), ok);
+                let expected = compute_reference_state(&history, rise as usize, fall as usize, grace);
+                prop_assert_eq!(streaks.is_passing(), expected);
                 // A change is reported exactly when the state differs from the last reported one.
                 let new = expected.filter(|expected| reported != Some(*expected)).map(|ok| if ok { CheckChange::Passed } else { CheckChange::Failed });
                 prop_assert_eq!(change, new);

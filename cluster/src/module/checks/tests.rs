@@ -69,7 +69,7 @@ impl Fixture {
         };
     }
 
-    fn start(&self) -> (Checks, Receiver<CheckEvent>) {
+    fn start_checks(&self) -> (Checks, Receiver<CheckEvent>) {
         let (sender, events) = unbounded();
         let context = CheckContext {
             environment: Environment {
@@ -97,7 +97,7 @@ impl Fixture {
     }
 }
 
-fn passed(name: &str) -> CheckEvent {
+fn passed_event(name: &str) -> CheckEvent {
     CheckEvent::Passed { name: name.into() }
 }
 
@@ -131,9 +131,9 @@ fn wait_for(description: &str, condition: impl Fn() -> bool) {
 fn check_passes_fails_and_recovers() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("sql", FailurePolicy::Restart);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     checks.set_application_running(true);
-    assert_eq!(next_event(&events), passed("sql"));
+    assert_eq!(next_event(&events), passed_event("sql"));
     wait_for("status", || {
         checks.status()[0].ok == Some(true) && checks.status()[0].output == "looked"
     });
@@ -143,7 +143,7 @@ fn check_passes_fails_and_recovers() {
     assert!(reason.contains("exited with status 1: looked"), "{reason}");
     assert_eq!(checks.status()[0].ok, Some(false));
     fixture.set_passing("sql", true);
-    assert_eq!(next_event(&events), passed("sql"));
+    assert_eq!(next_event(&events), passed_event("sql"));
 }
 
 #[test]
@@ -153,11 +153,11 @@ fn only_wait_checks_run_without_the_application() {
     fixture.add_file_check("router", FailurePolicy::Wait);
     fixture.set_passing("sql", false);
     fixture.set_passing("router", false);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     assert_eq!(expect_failure(&events, "router").0, FailurePolicy::Wait);
     assert_eq!(checks.status()[0].ok, None);
     fixture.set_passing("router", true);
-    assert_eq!(next_event(&events), passed("router"));
+    assert_eq!(next_event(&events), passed_event("router"));
     assert_eq!(next_event(&events), CheckEvent::WaitCleared);
     checks.set_application_running(true);
     expect_failure(&events, "sql");
@@ -170,7 +170,7 @@ fn application_start_resets_counters() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("sql", FailurePolicy::Failover);
     fixture.set_passing("sql", false);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     for _ in 0..3 {
         checks.set_application_running(true);
         assert_eq!(expect_failure(&events, "sql").0, FailurePolicy::Failover);
@@ -184,7 +184,7 @@ fn failures_in_grace_period_are_not_reported() {
     fixture.add_file_check("quick", FailurePolicy::Log);
     fixture.set_passing("slow", false);
     fixture.set_passing("quick", false);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     checks.set_application_running(true);
     expect_failure(&events, "quick");
     wait_for("a probe result", || {
@@ -205,9 +205,9 @@ fn hung_check_fails_without_delaying_others() {
     let timing = fixture.add_script_check("hang", &hang, FailurePolicy::Restart);
     (timing.timeout, timing.fall) = (Duration::from_secs(4), 1);
     fixture.add_file_check("sql", FailurePolicy::Restart);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     checks.set_application_running(true);
-    assert_eq!(next_event(&events), passed("sql"));
+    assert_eq!(next_event(&events), passed_event("sql"));
     let (_, reason) = expect_failure(&events, "hang");
     assert!(
         reason.contains("timed out after 4s and was killed"),
@@ -225,7 +225,7 @@ fn disabling_checks_clears_failures() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("router", FailurePolicy::Wait);
     fixture.set_passing("router", false);
-    let (checks, events) = fixture.start();
+    let (checks, events) = fixture.start_checks();
     expect_failure(&events, "router");
     checks.set_enabled(false);
     assert_eq!(next_event(&events), CheckEvent::WaitCleared);
@@ -256,15 +256,15 @@ fn module_and_unit_checks_report_status() {
             module: "base".into(),
         },
     ));
-    let (_checks, events) = fixture.start();
-    assert_eq!(next_event(&events), passed("base"));
+    let (_checks, events) = fixture.start_checks();
+    assert_eq!(next_event(&events), passed_event("base"));
     fixture.checks = vec![check(
         "other",
         CheckKind::Module {
             module: "other".into(),
         },
     )];
-    let (_others, events) = fixture.start();
+    let (_others, events) = fixture.start_checks();
     assert_eq!(expect_failure(&events, "other").1, "other does not serve");
     fixture.checks = vec![check(
         "unit",
@@ -272,7 +272,7 @@ fn module_and_unit_checks_report_status() {
             unit: "db.service".into(),
         },
     )];
-    let (_units, events) = fixture.start();
+    let (_units, events) = fixture.start_checks();
     assert!(
         expect_failure(&events, "unit")
             .1
@@ -282,7 +282,7 @@ fn module_and_unit_checks_report_status() {
 
 #[test]
 fn no_checks_produce_no_events() {
-    let (checks, events) = Fixture::new().start();
+    let (checks, events) = Fixture::new().start_checks();
     checks.set_application_running(true);
     checks.set_enabled(false);
     assert!(checks.status().is_empty() && events.is_empty());

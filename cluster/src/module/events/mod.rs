@@ -102,7 +102,8 @@ pub struct Entry {
     pub consequence: String,
 }
 
-/// The event log of one module on one node. It has a single writer; [`read`] works without one.
+/// The event log of one module on one node. It has a single writer; [`read_log_tail`] works without
+/// one.
 pub struct EventLog {
     node: String,
     module: String,
@@ -136,7 +137,7 @@ impl EventLog {
             max_bytes.max(limits::MIN_LOG_BYTES),
             max_rotated.min(limits::MAX_ROTATED_LOGS),
         )?;
-        let recent: VecDeque<Entry> = last_entries(path, limits::RECENT_EVENTS)?.into();
+        let recent: VecDeque<Entry> = read_last_entries(path, limits::RECENT_EVENTS)?.into();
         let last_seq = recent.back().map_or(0, |entry| entry.seq);
         let state = Mutex::new(LogState {
             writer,
@@ -158,7 +159,8 @@ impl EventLog {
     /// The event could not be written to the file.
     pub fn append(&self, event: LogEvent) -> io::Result<u64> {
         let mut state = self.state.lock();
-        // The initial number came from the file, which may be corrupt, so avoid an overflow.
+        // The initial sequence number came from the file, which may be corrupt, so avoid an
+        // overflow.
         state.last_seq = state.last_seq.saturating_add(1);
         let entry = Entry {
             schema: 1,
@@ -194,13 +196,18 @@ impl EventLog {
             let skip = state.recent.len().saturating_sub(count);
             return Ok(state.recent.iter().skip(skip).cloned().collect());
         }
-        last_entries(state.writer.path(), count)
+        read_last_entries(state.writer.path(), count)
     }
 
     /// Returns up to `max_entries` events after sequence number `after`, oldest first, waiting up
     /// to `timeout` for the first one. A gap between `after` and the first number means that those
     /// events are no longer retained.
-    pub fn follow(&self, after: u64, max_entries: usize, timeout: Duration) -> Vec<Entry> {
+    pub fn wait_for_entries_after(
+        &self,
+        after: u64,
+        max_entries: usize,
+        timeout: Duration,
+    ) -> Vec<Entry> {
         let deadline = Instant::now() + timeout;
         let mut state = self.state.lock();
         while state.last_seq <= after {
@@ -220,7 +227,7 @@ impl EventLog {
         }
         // The reader is too far behind for the in-memory buffer, so read from disk. The lock
         // remains held, because a concurrent rotation could cause a file to be missed.
-        let found = entries_after(state.writer.path(), after, max_entries).unwrap_or_default();
+        let found = read_entries_after(state.writer.path(), after, max_entries).unwrap_or_default();
         if found.is_empty() {
             state.recent.iter().take(max_entries).cloned().collect()
         } else {
@@ -230,7 +237,7 @@ impl EventLog {
 
     /// Returns the sequence number of the last event, which is the starting point for following the
     /// log.
-    pub fn position(&self) -> u64 {
+    pub fn last_seq(&self) -> u64 {
         self.state.lock().last_seq
     }
 }
@@ -239,8 +246,8 @@ impl EventLog {
 ///
 /// # Errors
 /// A file cannot be read.
-pub fn read(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
-    last_entries(path, count)
+pub fn read_log_tail(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
+    read_last_entries(path, count)
 }
 
 fn truncate_text(mut text: String) -> String {
@@ -348,7 +355,7 @@ fn rename_if_exists(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns the paths of the existing log files, newest first.
-fn files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
+fn list_files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
     let older = (1..=limits::MAX_ROTATED_LOGS)
         .map(|number| rotated_path(path, number))
         .take_while(|path| path.exists());
@@ -357,7 +364,7 @@ fn files_newest_first(path: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// Calls `visit` for every event in one file, oldest first. Memory use is bounded whatever the file
 /// contains.
-fn scan(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
+fn for_each_entry(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
     let file = match File::open(path) {
         // The file was rotated or removed since it was listed.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -383,15 +390,15 @@ fn scan(path: &Path, mut visit: impl FnMut(Entry)) -> io::Result<()> {
 }
 
 /// Reads the last `count` events, oldest first.
-fn last_entries(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
+fn read_last_entries(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
     let mut found: VecDeque<Entry> = VecDeque::new();
-    for file in files_newest_first(path) {
+    for file in list_files_newest_first(path) {
         let needed = count - found.len();
         if needed == 0 {
             break;
         }
         let mut from_file = VecDeque::new();
-        scan(&file, |entry| {
+        for_each_entry(&file, |entry| {
             if from_file.len() == needed {
                 from_file.pop_front();
             }
@@ -404,19 +411,19 @@ fn last_entries(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
 }
 
 /// Reads up to `max_entries` events after sequence number `after`, oldest first.
-fn entries_after(path: &Path, after: u64, max_entries: usize) -> io::Result<Vec<Entry>> {
+fn read_entries_after(path: &Path, after: u64, max_entries: usize) -> io::Result<Vec<Entry>> {
     let mut relevant_files = Vec::new();
-    for file in files_newest_first(path) {
+    for file in list_files_newest_first(path) {
         relevant_files.push(file.clone());
         let mut first = None;
-        scan(&file, |entry| first = first.or(Some(entry.seq)))?;
+        for_each_entry(&file, |entry| first = first.or(Some(entry.seq)))?;
         if first.is_some_and(|first| first <= after + 1) {
             break;
         }
     }
     let mut found: Vec<Entry> = Vec::new();
     for file in relevant_files.iter().rev() {
-        scan(file, |entry| {
+        for_each_entry(file, |entry| {
             // A file that was rotated in the meantime may be read twice.
             let last_seen = found.last().map_or(after, |last| last.seq);
             if entry.seq > last_seen && found.len() < max_entries {

@@ -3,7 +3,7 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::sync::Arc;
 
-fn event(text: &str) -> LogEvent {
+fn build_state_event(text: &str) -> LogEvent {
     let (state, consequence) = ("PRIM".into(), "replies are held".into());
     LogEvent {
         kind: EventKind::State,
@@ -14,11 +14,11 @@ fn event(text: &str) -> LogEvent {
     }
 }
 
-fn reasons(entries: &[Entry]) -> Vec<&str> {
+fn collect_reasons(entries: &[Entry]) -> Vec<&str> {
     entries.iter().map(|entry| entry.reason.as_str()).collect()
 }
 
-fn open(path: &Path) -> EventLog {
+fn open_log(path: &Path) -> EventLog {
     EventLog::open(path, "node1", "db", 0, 2).unwrap()
 }
 
@@ -26,7 +26,9 @@ fn open(path: &Path) -> EventLog {
 fn entry_records_time_node_cause_and_consequence() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    open(&path).append(event("node2 is lost")).unwrap();
+    open_log(&path)
+        .append(build_state_event("node2 is lost"))
+        .unwrap();
     let line: serde_json::Value =
         serde_json::from_str(&fs::read_to_string(&path).unwrap()).unwrap();
     assert_eq!(
@@ -57,34 +59,37 @@ fn entry_records_time_node_cause_and_consequence() {
 fn sequence_continues_after_torn_line() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    open(&path).append(event("one")).unwrap();
+    open_log(&path).append(build_state_event("one")).unwrap();
     OpenOptions::new()
         .append(true)
         .open(&path)
         .unwrap()
         .write_all(b"{\"schema\":1,\"seq\":2,\"ti")
         .unwrap();
-    let log = open(&path);
-    assert_eq!(reasons(&log.tail(10).unwrap()), ["one"]);
-    assert_eq!(log.append(event("two")).unwrap(), 2);
-    assert_eq!(reasons(&read(&path, 10).unwrap()), ["one", "two"]);
-    assert_eq!(reasons(&open(&path).tail(1).unwrap()), ["two"]);
+    let log = open_log(&path);
+    assert_eq!(collect_reasons(&log.tail(10).unwrap()), ["one"]);
+    assert_eq!(log.append(build_state_event("two")).unwrap(), 2);
+    assert_eq!(
+        collect_reasons(&read_log_tail(&path, 10).unwrap()),
+        ["one", "two"]
+    );
+    assert_eq!(collect_reasons(&open_log(&path).tail(1).unwrap()), ["two"]);
 }
 
 #[test]
 fn log_opens_after_truncation_at_any_byte() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    let log = open(&path);
-    log.append(event("one")).unwrap();
-    log.append(event("two")).unwrap();
+    let log = open_log(&path);
+    log.append(build_state_event("one")).unwrap();
+    log.append(build_state_event("two")).unwrap();
     let content = fs::read(&path).unwrap();
     for length in 0..=content.len() {
         fs::write(&path, &content[..length]).unwrap();
-        let log = open(&path);
+        let log = open_log(&path);
         let before = log.tail(10).unwrap().len();
-        log.append(event("next")).unwrap();
-        let entries = read(&path, 10).unwrap();
+        log.append(build_state_event("next")).unwrap();
+        let entries = read_log_tail(&path, 10).unwrap();
         assert_eq!(
             (entries.len(), entries.last().unwrap().seq),
             (before + 1, before as u64 + 1),
@@ -97,10 +102,10 @@ fn log_opens_after_truncation_at_any_byte() {
 fn rotation_retains_limited_number_of_files() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    let log = open(&path);
+    let log = open_log(&path);
     let text = "x".repeat(1000);
     for _ in 0..300 {
-        log.append(event(&text)).unwrap();
+        log.append(build_state_event(&text)).unwrap();
     }
     let mut names: Vec<String> = fs::read_dir(temp.path())
         .unwrap()
@@ -111,7 +116,7 @@ fn rotation_retains_limited_number_of_files() {
     for name in names {
         assert!(fs::metadata(temp.path().join(name)).unwrap().len() <= limits::MIN_LOG_BYTES);
     }
-    let retained = read(&path, 1000).unwrap();
+    let retained = read_log_tail(&path, 1000).unwrap();
     assert!(
         retained.len() < 300
             && retained
@@ -119,11 +124,11 @@ fn rotation_retains_limited_number_of_files() {
                 .all(|pair| pair[0].seq + 1 == pair[1].seq)
     );
     assert_eq!(retained.last().unwrap().seq, 300);
-    assert_eq!(open(&path).position(), 300);
+    assert_eq!(open_log(&path).last_seq(), 300);
     // A reader that is far behind starts at the oldest retained event.
-    let far = entries_after(&path, 5, 10).unwrap();
+    let far = read_entries_after(&path, 5, 10).unwrap();
     assert_eq!((far.len(), far[0].seq), (10, retained[0].seq));
-    let near = entries_after(&path, 290, 100).unwrap();
+    let near = read_entries_after(&path, 290, 100).unwrap();
     assert_eq!(
         near.iter().map(|entry| entry.seq).collect::<Vec<_>>(),
         (291..=300).collect::<Vec<_>>()
@@ -131,7 +136,7 @@ fn rotation_retains_limited_number_of_files() {
 }
 
 #[test]
-fn follower_misses_no_events() {
+fn log_reader_misses_no_events_across_rotations() {
     let temp = tempfile::tempdir().unwrap();
     // Use small files, so that they rotate during the test, and retain enough of them to lose no
     // event.
@@ -139,30 +144,35 @@ fn follower_misses_no_events() {
     let writer = log.clone();
     let writer_thread = std::thread::spawn(move || {
         for number in 0..3000 {
-            writer.append(event(&number.to_string())).unwrap();
+            writer
+                .append(build_state_event(&number.to_string()))
+                .unwrap();
         }
     });
     let (mut position, mut seen) = (0, Vec::new());
     while position < 3000 {
-        for entry in log.follow(position, 7, Duration::from_secs(60)) {
+        for entry in log.wait_for_entries_after(position, 7, Duration::from_secs(60)) {
             position = entry.seq;
             seen.push(entry.seq);
         }
     }
     writer_thread.join().unwrap();
     assert!(seen.iter().copied().eq(1..=3000));
-    assert!(log.follow(position, 7, Duration::from_millis(1)).is_empty());
+    assert!(
+        log.wait_for_entries_after(position, 7, Duration::from_millis(1))
+            .is_empty()
+    );
 }
 
 #[test]
 fn long_texts_are_truncated() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
-    let log = open(&path);
-    log.append(event(&"\u{1}ä".repeat(limits::MAX_EVENT_BYTES)))
+    let log = open_log(&path);
+    log.append(build_state_event(&"\u{1}ä".repeat(limits::MAX_EVENT_BYTES)))
         .unwrap();
     assert!(fs::metadata(&path).unwrap().len() < limits::MAX_EVENT_BYTES as u64 * 4);
-    assert_eq!(read(&path, 1).unwrap().len(), 1);
+    assert_eq!(read_log_tail(&path, 1).unwrap().len(), 1);
 }
 
 #[test]

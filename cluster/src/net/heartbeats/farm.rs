@@ -113,7 +113,8 @@ pub struct SerialTracker {
 pub enum SenderKind {
     /// The current server.
     Same,
-    /// A new server that replaces the previous one, whose counters no longer apply.
+    /// A new server that replaces the previous one, whose heartbeat epoch and sequence numbers no
+    /// longer apply.
     Successor,
     /// A server that has been replaced.
     Stale,
@@ -123,7 +124,7 @@ impl SerialTracker {
     /// Creates the tracker. The local serial number is the one that the configuration gives for
     /// `me`.
     pub fn new(cluster: &Cluster, me: NodeId, serials: Serials) -> SerialTracker {
-        let local_serial = cluster.serial_of(me);
+        let local_serial = cluster.node_serial(me);
         SerialTracker {
             serials,
             local_serial,
@@ -144,7 +145,7 @@ impl SerialTracker {
 
     /// Processes the serial numbers in a heartbeat from `from` and appends any resulting events to
     /// `events`.
-    pub fn observe(
+    pub fn classify_sender(
         &mut self,
         from: NodeId,
         serials: Option<ServerSerials>,
@@ -158,7 +159,7 @@ impl SerialTracker {
             }
             return SenderKind::Stale;
         }
-        self.serials.learn(from, serials.sender);
+        self.serials.raise_serial(from, serials.sender);
         self.stale.remove(&from);
         if serials.expected > self.replaced {
             self.replaced = serials.expected;

@@ -43,7 +43,7 @@ pub enum HeartbeatEvent {
     /// The state of a peer has changed.
     Change {
         node: NodeId,
-        /// The change.
+        /// The change of the peer's state.
         change: PeerChange,
     },
     /// A peer has become steady, that is, reachable for long enough for non-urgent actions, or has
@@ -57,7 +57,7 @@ pub enum HeartbeatEvent {
     Stall(Stall),
     /// This server has been replaced, and its peers expect a higher serial number.
     Replaced {
-        /// The node that reported it.
+        /// The node that reported the replacement.
         by: NodeId,
         /// The serial number of the current server.
         serial: u32,
@@ -71,7 +71,7 @@ pub enum HeartbeatEvent {
     /// A farm datagram from another node. Duplicates are filtered out.
     Farm {
         from: NodeId,
-        /// The bytes passed to [`HeartbeatService::send_farm`] on that node.
+        /// The bytes passed to [`HeartbeatService::send_farm_datagram`] on that node.
         bytes: Vec<u8>,
     },
 }
@@ -116,9 +116,9 @@ struct HeartbeatShared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub me: NodeId,
-    /// The result of [`next_epoch`], which must be durable before the first heartbeat.
+    /// The result of [`allocate_epoch`], which must be durable before the first heartbeat.
     pub epoch: u64,
-    /// The result of [`boot_id`].
+    /// The result of [`read_boot_id`].
     pub boot: Uuid,
 }
 
@@ -200,7 +200,7 @@ impl HeartbeatService {
     /// # Errors
     /// Fails if there are more than [`limits::MAX_FARM_DATAGRAM`] bytes, if the node is unknown, or
     /// if sending fails on every network.
-    pub fn send_farm(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
+    pub fn send_farm_datagram(&self, to: NodeId, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() > limits::MAX_FARM_DATAGRAM {
             let message = format!(
                 "the datagram is too long: {} bytes, limit {}",
@@ -249,7 +249,7 @@ struct HeartbeatRoute {
     to: SocketAddr,
 }
 
-/// The heartbeat sockets and their shared sealer.
+/// The heartbeat sockets and the shared state that encrypts their datagrams.
 struct HeartbeatSockets {
     me: NodeId,
     sockets: Vec<UdpSocket>,
@@ -354,14 +354,14 @@ const EPOCH_FILE: &str = "epoch";
 ///
 /// # Errors
 /// Fails if the state directory cannot be written for a reason other than a full disk.
-pub fn next_epoch(state: &Path) -> io::Result<u64> {
+pub fn allocate_epoch(state: &Path) -> io::Result<u64> {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
-    next_epoch_at(state, clock)
+    allocate_epoch_at(state, clock)
 }
 
-fn next_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
+fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
     let path = state.join(EPOCH_FILE);
     let with_context =
         |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
@@ -398,7 +398,7 @@ fn next_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
 ///
 /// # Errors
 /// Fails if `/proc` is not available.
-pub fn boot_id() -> io::Result<Uuid> {
+pub fn read_boot_id() -> io::Result<Uuid> {
     let path = "/proc/sys/kernel/random/boot_id";
     let with_context = |reason: String| io::Error::other(format!("{path}: {reason}"));
     let text = std::fs::read_to_string(path).map_err(|error| with_context(error.to_string()))?;
@@ -495,7 +495,7 @@ impl HeartbeatThread {
             if now >= due {
                 // Process datagrams that arrived while this thread was not running before
                 // evaluating any timeout.
-                self.receive_all();
+                self.receive_pending_datagrams();
                 self.tick();
                 due = if now >= due + self.profile.heartbeat_interval {
                     now
@@ -503,8 +503,8 @@ impl HeartbeatThread {
                     due
                 } + self.profile.heartbeat_interval;
             } else {
-                self.wait(woken, due - now);
-                self.receive_all();
+                self.wait_for_datagrams(woken, due - now);
+                self.receive_pending_datagrams();
             }
             self.flush_events();
         }
@@ -514,7 +514,7 @@ impl HeartbeatThread {
         self.start.elapsed()
     }
 
-    fn wait(&self, woken: &UnixStream, max_wait: Duration) {
+    fn wait_for_datagrams(&self, woken: &UnixStream, max_wait: Duration) {
         let mut fds: Vec<PollFd<'_>> = self
             .shared
             .links
@@ -531,13 +531,13 @@ impl HeartbeatThread {
         let _ = poll(&mut fds, Some(&timeout));
     }
 
-    fn receive_all(&mut self) {
+    fn receive_pending_datagrams(&mut self) {
         let mut buffer = [0; BUFFER_LEN];
         for socket in 0..self.shared.links.sockets.len() {
             for _ in 0..limits::DATAGRAM_BATCH {
                 match self.shared.links.sockets[socket].recv_from(&mut buffer) {
                     Ok((length, from)) => {
-                        if let Err(err) = self.receive(socket, &mut buffer[..length])
+                        if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
                             && let Some(suppressed) = self.invalid_log.try_log()
                         {
                             tracing::warn!(%from, suppressed, "dropped a datagram: {err}");
@@ -550,12 +550,13 @@ impl HeartbeatThread {
         }
     }
 
-    fn receive(&mut self, socket: usize, datagram: &mut [u8]) -> Result<(), DatagramError> {
+    fn handle_datagram(&mut self, socket: usize, datagram: &mut [u8]) -> Result<(), DatagramError> {
         let (kind, plain) = self.opener.open(self.me.0, datagram)?;
         match kind {
             KIND_HEARTBEAT => {
-                let beat = Heartbeat::decode(plain).map_err(|_| DatagramError::UnknownProtocol)?;
-                self.handle_heartbeat(socket, &beat);
+                let heartbeat =
+                    Heartbeat::decode(plain).map_err(|_| DatagramError::UnknownProtocol)?;
+                self.handle_heartbeat(socket, &heartbeat);
             }
             KIND_FARM => {
                 let packet = Packet::decode(plain).ok_or(DatagramError::UnknownProtocol)?;
@@ -584,18 +585,23 @@ impl HeartbeatThread {
 
     /// Handles a heartbeat. It must arrive on the socket of the network that it names, so that one
     /// network cannot make another appear to be up.
-    fn handle_heartbeat(&mut self, socket: usize, beat: &Heartbeat) {
+    fn handle_heartbeat(&mut self, socket: usize, heartbeat: &Heartbeat) {
         let is_right_socket = self
             .shared
             .links
-            .route(beat.from, usize::from(beat.network))
+            .route(heartbeat.from, usize::from(heartbeat.network))
             .is_some_and(|route| route.socket == socket);
         let now = self.now();
-        if let Some(other) = self.peers.get_mut(&beat.from).filter(|_| is_right_socket) {
-            match self
-                .servers
-                .observe(beat.from, beat.servers, &mut self.pending_events)
-            {
+        if let Some(other) = self
+            .peers
+            .get_mut(&heartbeat.from)
+            .filter(|_| is_right_socket)
+        {
+            match self.servers.classify_sender(
+                heartbeat.from,
+                heartbeat.servers,
+                &mut self.pending_events,
+            ) {
                 SenderKind::Stale => return,
                 SenderKind::Successor => {
                     other.peer.reset_peer_identity();
@@ -603,12 +609,12 @@ impl HeartbeatThread {
                 }
                 SenderKind::Same => {}
             }
-            let changes = other.peer.receive(beat, now);
+            let changes = other.peer.handle_heartbeat(heartbeat, now);
             if changes.contains(&PeerChange::Restarted) {
                 other.window = ReplayWindow::default();
             }
             for change in changes {
-                self.queue_change(beat.from, change);
+                self.queue_change(heartbeat.from, change);
             }
         }
     }
@@ -647,7 +653,7 @@ impl HeartbeatThread {
             }
             let links = other
                 .peer
-                .links()
+                .link_statuses()
                 .map(|(network, state, silence)| LinkView {
                     network,
                     state,
@@ -680,17 +686,18 @@ impl HeartbeatThread {
                 let Some(route) = links.route(node, network) else {
                     continue;
                 };
-                let Some(beat) = other
-                    .peer
-                    .next_heartbeat(self.me, network as u8, state_version)
+                let Some(heartbeat) =
+                    other
+                        .peer
+                        .next_heartbeat(self.me, network as u8, state_version)
                 else {
                     continue;
                 };
-                let beat = Heartbeat {
+                let heartbeat = Heartbeat {
                     servers: self.servers.serials_for(node),
-                    ..beat
+                    ..heartbeat
                 };
-                if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &beat.encode())
+                if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &heartbeat.encode())
                     && let Some(suppressed) = self.send_failure_log.try_log()
                 {
                     tracing::warn!(%error, suppressed, "failed to send a heartbeat to {}", route.to);
@@ -708,7 +715,7 @@ impl HeartbeatThread {
         match DatagramSealer::new(&ring) {
             Ok(sealer) => {
                 *self.shared.links.sealer.write() = Arc::new(sealer);
-                self.opener.replace(ring.clone());
+                self.opener.replace_keys(ring.clone());
                 self.ring = ring;
             }
             Err(error) => {

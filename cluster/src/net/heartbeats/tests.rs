@@ -10,7 +10,7 @@ use std::time::Instant;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NETWORKS: u8 = 2;
 
-fn keys(numbers: &[u8]) -> SharedKeys {
+fn build_keys(numbers: &[u8]) -> SharedKeys {
     KeyRing::new(
         numbers
             .iter()
@@ -21,17 +21,17 @@ fn keys(numbers: &[u8]) -> SharedKeys {
     .into()
 }
 
-fn address(test: u8, node: u16, network: u8) -> IpAddr {
+fn loopback_address(test: u8, node: u16, network: u8) -> IpAddr {
     IpAddr::from([127, test, 10 + node as u8, 1 + network])
 }
 
 /// Returns a cluster of two nodes on two networks. Each test uses its own addresses.
-fn cluster(test: u8) -> Cluster {
-    let probe = UdpSocket::bind((address(test, 0, 0), 0)).unwrap();
+fn build_cluster(test: u8) -> Cluster {
+    let probe = UdpSocket::bind((loopback_address(test, 0, 0), 0)).unwrap();
     let heartbeat = probe.local_addr().unwrap().port();
     let node = |id: u16| {
         let network = |at| {
-            let address = address(test, id, at);
+            let address = loopback_address(test, id, at);
             Network {
                 bind: address,
                 advertise: address,
@@ -68,7 +68,7 @@ fn cluster(test: u8) -> Cluster {
     }
 }
 
-fn start(
+fn start_heartbeat_service(
     cluster: &Cluster,
     node: u16,
     epoch: u64,
@@ -92,7 +92,7 @@ fn start(
     )
 }
 
-fn wait_for(
+fn wait_for_event(
     events: &Receiver<HeartbeatEvent>,
     wanted: impl Fn(&HeartbeatEvent) -> bool,
 ) -> HeartbeatEvent {
@@ -107,7 +107,7 @@ fn wait_for(
     }
 }
 
-fn change(node: u16, change: PeerChange) -> HeartbeatEvent {
+fn build_change_event(node: u16, change: PeerChange) -> HeartbeatEvent {
     HeartbeatEvent::Change {
         node: NodeId(node),
         change,
@@ -124,11 +124,11 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
 
 #[test]
 fn peers_detect_presence_loss_and_restart() {
-    let cluster = cluster(101);
-    let (a, of_a) = start(&cluster, 0, 1, keys(&[1]));
-    let (b, _of_b) = start(&cluster, 1, 1, keys(&[1]));
-    wait_for(&of_a, |event| {
-        *event == change(1, PeerChange::Presence(Presence::Reachable))
+    let cluster = build_cluster(101);
+    let (a, of_a) = start_heartbeat_service(&cluster, 0, 1, build_keys(&[1]));
+    let (b, _of_b) = start_heartbeat_service(&cluster, 1, 1, build_keys(&[1]));
+    wait_for_event(&of_a, |event| {
+        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
     let all_up = |beats: &HeartbeatService, of| {
         let links = beats.links(NodeId(of));
@@ -139,29 +139,31 @@ fn peers_detect_presence_loss_and_restart() {
     });
     assert_eq!(a.presence(NodeId(7)), Presence::Unknown);
     b.set_state_version(42);
-    wait_for(&of_a, |event| {
-        *event == change(1, PeerChange::StateVersion(42))
+    wait_for_event(&of_a, |event| {
+        *event == build_change_event(1, PeerChange::StateVersion(42))
     });
     drop(b);
-    wait_for(&of_a, |event| {
-        *event == change(1, PeerChange::Presence(Presence::Lost))
+    wait_for_event(&of_a, |event| {
+        *event == build_change_event(1, PeerChange::Presence(Presence::Lost))
     });
     wait_until("lost", || a.presence(NodeId(1)) == Presence::Lost);
-    let (_b, _) = start(&cluster, 1, 2, keys(&[1]));
-    wait_for(&of_a, |event| *event == change(1, PeerChange::Restarted));
+    let (_b, _) = start_heartbeat_service(&cluster, 1, 2, build_keys(&[1]));
+    wait_for_event(&of_a, |event| {
+        *event == build_change_event(1, PeerChange::Restarted)
+    });
 }
 
 #[test]
 fn datagrams_of_farms_arrive_once_over_any_network() {
-    let cluster = cluster(102);
-    let (a, _of_a) = start(&cluster, 0, 5, keys(&[1]));
-    let (_b, of_b) = start(&cluster, 1, 5, keys(&[1]));
-    wait_for(&of_b, |event| {
-        *event == change(0, PeerChange::Presence(Presence::Reachable))
+    let cluster = build_cluster(102);
+    let (a, _of_a) = start_heartbeat_service(&cluster, 0, 5, build_keys(&[1]));
+    let (_b, of_b) = start_heartbeat_service(&cluster, 1, 5, build_keys(&[1]));
+    wait_for_event(&of_b, |event| {
+        *event == build_change_event(0, PeerChange::Presence(Presence::Reachable))
     });
     for text in ["one", "two"] {
-        a.send_farm(NodeId(1), text.as_bytes()).unwrap();
-        let event = wait_for(&of_b, |event| matches!(event, HeartbeatEvent::Farm { .. }));
+        a.send_farm_datagram(NodeId(1), text.as_bytes()).unwrap();
+        let event = wait_for_event(&of_b, |event| matches!(event, HeartbeatEvent::Farm { .. }));
         assert_eq!(
             event,
             HeartbeatEvent::Farm {
@@ -171,32 +173,32 @@ fn datagrams_of_farms_arrive_once_over_any_network() {
             "a duplicate of the previous datagram must not be delivered"
         );
     }
-    a.send_farm(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM])
+    a.send_farm_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM])
         .unwrap();
-    wait_for(
+    wait_for_event(
         &of_b,
         |event| matches!(event, HeartbeatEvent::Farm { bytes, .. } if bytes.len() == limits::MAX_FARM_DATAGRAM),
     );
     assert!(
-        a.send_farm(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM + 1])
+        a.send_farm_datagram(NodeId(1), &vec![1; limits::MAX_FARM_DATAGRAM + 1])
             .is_err()
     );
-    assert!(a.send_farm(NodeId(9), b"x").is_err());
+    assert!(a.send_farm_datagram(NodeId(9), b"x").is_err());
 }
 
 #[test]
 fn heartbeats_continue_during_key_rotation() {
-    let cluster = cluster(103);
-    let (of_a, of_b) = (keys(&[1]), keys(&[1]));
-    let (a, _events) = start(&cluster, 0, 1, of_a.clone());
-    let (_b, events) = start(&cluster, 1, 1, of_b.clone());
+    let cluster = build_cluster(103);
+    let (of_a, of_b) = (build_keys(&[1]), build_keys(&[1]));
+    let (a, _events) = start_heartbeat_service(&cluster, 0, 1, of_a.clone());
+    let (_b, events) = start_heartbeat_service(&cluster, 1, 1, of_b.clone());
     for (version, ring) in [&[1][..], &[1, 2], &[2, 1], &[2]].into_iter().enumerate() {
-        of_b.replace(keys(ring).ring());
-        of_a.replace(keys(ring).ring());
+        of_b.replace(build_keys(ring).ring());
+        of_a.replace(build_keys(ring).ring());
         let version = version as u64 + 1;
         a.set_state_version(version);
-        wait_for(&events, |event| {
-            *event == change(0, PeerChange::StateVersion(version))
+        wait_for_event(&events, |event| {
+            *event == build_change_event(0, PeerChange::StateVersion(version))
         });
     }
 }
@@ -212,22 +214,22 @@ struct FakePeer {
 impl FakePeer {
     fn new(cluster: &Cluster, test: u8, numbers: &[u8]) -> FakePeer {
         let port = cluster.ports.heartbeat;
-        let socket = UdpSocket::bind((address(test, 1, 0), port)).unwrap();
+        let socket = UdpSocket::bind((loopback_address(test, 1, 0), port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (sealer, opener) = (
-            DatagramSealer::new(&keys(numbers).ring()).unwrap(),
-            DatagramOpener::new(keys(numbers).ring()),
+            DatagramSealer::new(&build_keys(numbers).ring()).unwrap(),
+            DatagramOpener::new(build_keys(numbers).ring()),
         );
         FakePeer {
             socket,
-            to: SocketAddr::new(address(test, 0, 0), port),
+            to: SocketAddr::new(loopback_address(test, 0, 0), port),
             sealer,
             opener,
         }
     }
 
     /// Returns the newest queued heartbeat, waiting for one if necessary.
-    fn latest_heartbeat(&mut self) -> HeartbeatId {
+    fn receive_latest_heartbeat(&mut self) -> HeartbeatId {
         let mut buffer = [0; 2048];
         loop {
             let length = self.socket.recv(&mut buffer).unwrap();
@@ -249,7 +251,7 @@ impl FakePeer {
 
     /// Builds a heartbeat that acknowledges the latest one received.
     fn build_heartbeat(&mut self, seq: u64, network: u8, state_version: u64) -> Vec<u8> {
-        let echoes = vec![self.latest_heartbeat()];
+        let echoes = vec![self.receive_latest_heartbeat()];
         let beat = Heartbeat {
             from: NodeId(1),
             boot: Uuid::from_u128(9),
@@ -270,16 +272,16 @@ impl FakePeer {
 
 #[test]
 fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
-    let cluster = cluster(104);
-    let (_a, events) = start(&cluster, 0, 1, keys(&[1]));
+    let cluster = build_cluster(104);
+    let (_a, events) = start_heartbeat_service(&cluster, 0, 1, build_keys(&[1]));
     let mut peer = FakePeer::new(&cluster, 104, &[1]);
     let first = peer.build_heartbeat(1, 0, 1);
     peer.send(&first);
-    wait_for(&events, |event| {
-        *event == change(1, PeerChange::Presence(Presence::Reachable))
+    wait_for_event(&events, |event| {
+        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
-    wait_for(&events, |event| {
-        *event == change(1, PeerChange::Presence(Presence::Lost))
+    wait_for_event(&events, |event| {
+        *event == build_change_event(1, PeerChange::Presence(Presence::Lost))
     });
 
     peer.send(&first);
@@ -289,8 +291,8 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
     peer.send(&altered);
     let misplaced = peer.build_heartbeat(3, 1, 66);
     peer.send(&misplaced);
-    let foreign_sealer = DatagramSealer::new(&keys(&[2]).ring()).unwrap();
-    let echoes = vec![peer.latest_heartbeat()];
+    let foreign_sealer = DatagramSealer::new(&build_keys(&[2]).ring()).unwrap();
+    let echoes = vec![peer.receive_latest_heartbeat()];
     let beat = Heartbeat {
         from: NodeId(1),
         boot: Uuid::nil(),
@@ -323,7 +325,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
     let good = peer.build_heartbeat(2, 0, 2);
     peer.send(&good);
     // Only the last of these datagrams is accepted.
-    let next = wait_for(&events, |event| {
+    let next = wait_for_event(&events, |event| {
         matches!(
             event,
             HeartbeatEvent::Change {
@@ -334,7 +336,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
             }
         )
     });
-    assert_eq!(next, change(1, PeerChange::StateVersion(2)));
+    assert_eq!(next, build_change_event(1, PeerChange::StateVersion(2)));
 }
 
 #[test]
@@ -347,9 +349,9 @@ fn a_node_that_is_not_configured_does_not_start() {
     };
     assert!(
         HeartbeatService::start(
-            &cluster(105),
+            &build_cluster(105),
             origin,
-            (keys(&[1]), Serials::default()),
+            (build_keys(&[1]), Serials::default()),
             sender
         )
         .err()
@@ -361,26 +363,31 @@ fn a_node_that_is_not_configured_does_not_start() {
 
 #[test]
 fn slow_consumer_loses_no_change() {
-    let cluster = cluster(106);
+    let cluster = build_cluster(106);
     let (sender, events) = crossbeam::channel::bounded(1);
     let origin = Origin {
         me: NodeId(0),
         epoch: 1,
         boot: Uuid::nil(),
     };
-    let _a = HeartbeatService::start(&cluster, origin, (keys(&[1]), Serials::default()), sender)
-        .unwrap();
-    let (b, _of_b) = start(&cluster, 1, 1, keys(&[1]));
+    let _a = HeartbeatService::start(
+        &cluster,
+        origin,
+        (build_keys(&[1]), Serials::default()),
+        sender,
+    )
+    .unwrap();
+    let (b, _of_b) = start_heartbeat_service(&cluster, 1, 1, build_keys(&[1]));
     wait_until("the channel is full", || events.is_full());
     for version in 1..=5 {
         b.set_state_version(version);
         std::thread::sleep(Duration::from_millis(60));
     }
-    wait_for(&events, |event| {
-        *event == change(1, PeerChange::Presence(Presence::Reachable))
+    wait_for_event(&events, |event| {
+        *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
-    wait_for(&events, |event| {
-        *event == change(1, PeerChange::StateVersion(5))
+    wait_for_event(&events, |event| {
+        *event == build_change_event(1, PeerChange::StateVersion(5))
     });
 }
 
@@ -389,18 +396,18 @@ fn epoch_increases_regardless_of_the_clock() {
     let state = tempfile::tempdir().unwrap();
     let numbers: Vec<u64> = [100, 50, 100, 300, 300]
         .iter()
-        .map(|&clock| next_epoch_at(state.path(), clock).unwrap())
+        .map(|&clock| allocate_epoch_at(state.path(), clock).unwrap())
         .collect();
     assert_eq!(numbers, [100, 101, 102, 300, 301]);
     for damage in [&b"rubbish"[..], b"\xff\xfe", b""] {
         std::fs::write(state.path().join(EPOCH_FILE), damage).unwrap();
-        assert_eq!(next_epoch_at(state.path(), 400).unwrap(), 400);
+        assert_eq!(allocate_epoch_at(state.path(), 400).unwrap(), 400);
     }
     assert!(
-        next_epoch_at(&state.path().join("none"), 1)
+        allocate_epoch_at(&state.path().join("none"), 1)
             .unwrap_err()
             .to_string()
             .contains("none/epoch")
     );
-    assert!(!boot_id().unwrap().is_nil());
+    assert!(!read_boot_id().unwrap().is_nil());
 }

@@ -14,19 +14,19 @@ enum Step {
     Stable,
     /// All operations except the given number of most recent ones are durable on both nodes.
     Lagging(u64),
-    Cut,
+    EndEpoch,
     Alone,
     InSync,
 }
 
-fn step() -> impl Strategy<Value = Step> {
+fn step_strategy() -> impl Strategy<Value = Step> {
     prop_oneof![
         12 => (0u8..3, 1u64..120, 0u64..40).prop_map(|(a, o, e)| Step::Change(a, o, e)),
         3 => (1u64..120).prop_map(Step::BeginPending),
         2 => Just(Step::FinishPending),
         2 => Just(Step::Stable),
         1 => (1u64..20).prop_map(Step::Lagging),
-        3 => Just(Step::Cut),
+        3 => Just(Step::EndEpoch),
         1 => Just(Step::Alone),
         1 => Just(Step::InSync),
     ]
@@ -49,15 +49,15 @@ struct Run {
 
 /// Runs the history against a recording disk. The model of the required dirty regions is
 /// independent of the log's slots and epochs.
-fn run_history(steps: &[Step], slots: usize, floor: u64) -> Run {
-    let (activity_log, recorder) = recording_log(slots, floor);
+fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
+    let (activity_log, recorder) = create_recording_log(slots, high_water);
     let (mut seq, mut in_sync, mut expected) = (0, true, Vec::<ExpectedDirty>::new());
     let mut in_flight: Vec<(LoggedOp<'_>, usize)> = Vec::new();
     let mut stable = 0;
     activity_log.set_in_sync(0);
     for step in steps {
         let settle = |expected: &mut Vec<ExpectedDirty>, stable: Seq| {
-            let now = recorder.writes();
+            let now = recorder.write_count();
             for d in expected
                 .iter_mut()
                 .filter(|d| d.until.is_none() && d.seq.is_some_and(|s| s <= stable))
@@ -67,25 +67,25 @@ fn run_history(steps: &[Step], slots: usize, floor: u64) -> Run {
         };
         match step {
             Step::Change(aspect, object, extent) => {
-                let op = activity_log.begin();
-                let key = mark(&op, *aspect, *object, *extent);
+                let op = activity_log.begin_op();
+                let key = mark_aspect(&op, *aspect, *object, *extent);
                 seq += 1;
                 expected.push(ExpectedDirty {
                     key,
                     seq: Some(seq),
-                    from: recorder.writes(),
+                    from: recorder.write_count(),
                     until: None,
                 });
                 op.finish(seq);
             }
             Step::BeginPending(object) => {
-                let op = activity_log.begin();
-                let key = mark(&op, 2, *object, 0);
+                let op = activity_log.begin_op();
+                let key = mark_aspect(&op, 2, *object, 0);
                 in_flight.push((op, expected.len()));
                 expected.push(ExpectedDirty {
                     key,
                     seq: None,
-                    from: recorder.writes(),
+                    from: recorder.write_count(),
                     until: None,
                 });
             }
@@ -104,7 +104,7 @@ fn run_history(steps: &[Step], slots: usize, floor: u64) -> Run {
                     activity_log.advance_stable(stable).unwrap();
                 }
             }
-            Step::Cut => activity_log.end_epoch(ObjectId(floor + seq % 40)),
+            Step::EndEpoch => activity_log.end_epoch(ObjectId(high_water + seq % 40)),
             Step::Alone => {
                 in_sync = false;
                 activity_log.set_out_of_sync();
@@ -119,21 +119,21 @@ fn run_history(steps: &[Step], slots: usize, floor: u64) -> Run {
     Run { recorder, expected }
 }
 
-fn mark(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> RegionKey {
+fn mark_aspect(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> RegionKey {
     let object = ObjectId(object);
     match aspect {
         0 => {
             op.mark_extent(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10)
                 .unwrap();
-            RegionKey::extent(object, extent)
+            RegionKey::for_extent(object, extent)
         }
         1 => {
             op.mark_entries(object).unwrap();
-            RegionKey::object(Aspect::Entries, object)
+            RegionKey::for_object(Aspect::Entries, object)
         }
         _ => {
             op.mark_attrs(object).unwrap();
-            RegionKey::object(Aspect::Attrs, object)
+            RegionKey::for_object(Aspect::Attrs, object)
         }
     }
 }
@@ -143,24 +143,28 @@ fn mark(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> RegionKey {
 /// device acknowledged them.
 fn check_all_power_cuts(run: &Run, lost: usize, seed: u64) -> Result<(), String> {
     let mut random = seed | 1;
-    for cut in 0..=run.recorder.writes() {
-        let sectors = 8 * run.recorder.blocks(cut);
+    for cut in 0..=run.recorder.write_count() {
+        let sectors = 8 * run.recorder.block_count_of_write(cut);
         for density in 0..4 {
-            let blocks = run.recorder.image_after(cut.saturating_sub(lost), || {
-                random = random
-                    .wrapping_mul(6_364_136_223_846_793_005)
-                    .wrapping_add(1);
-                density == 3 || (random >> 33) % 3 < density
-            });
+            let blocks = run
+                .recorder
+                .build_image_after(cut.saturating_sub(lost), || {
+                    random = random
+                        .wrapping_mul(6_364_136_223_846_793_005)
+                        .wrapping_add(1);
+                    density == 3 || (random >> 33) % 3 < density
+                });
             check_recovery(run, cut, &blocks)?;
         }
         // Simulate a device that writes sequentially and stops at a block boundary.
         for persisted_sectors in (8..sectors).step_by(8) {
             let mut remaining = persisted_sectors + 1;
-            let blocks = run.recorder.image_after(cut.saturating_sub(lost), || {
-                remaining -= usize::from(remaining > 0);
-                remaining > 0
-            });
+            let blocks = run
+                .recorder
+                .build_image_after(cut.saturating_sub(lost), || {
+                    remaining -= usize::from(remaining > 0);
+                    remaining > 0
+                });
             check_recovery(run, cut, &blocks)?;
         }
     }
@@ -168,7 +172,7 @@ fn check_all_power_cuts(run: &Run, lost: usize, seed: u64) -> Result<(), String>
 }
 
 fn check_recovery(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String> {
-    let recovered = Recovered::from_loaded(parse(blocks));
+    let recovered = Recovered::from_loaded(parse_log(blocks));
     if recovered.full_compare_reason.is_some() {
         return Err(format!("cut {cut}: the log was reported as corrupt"));
     }
@@ -189,7 +193,7 @@ proptest! {
 
     #[test]
     fn dirty_regions_survive_any_power_cut(
-        steps in prop::collection::vec(step(), 1..250), slots in 16usize..80, seed: u64,
+        steps in prop::collection::vec(step_strategy(), 1..250), slots in 16usize..80, seed: u64,
     ) {
         let run = run_history(&steps, slots, 60);
         prop_assert_eq!(check_all_power_cuts(&run, 0, seed), Ok(()));
@@ -213,29 +217,29 @@ fn dirty_regions_survive_power_cuts_across_ring_wraparound() {
     for n in 0..600 {
         steps.push(Step::Change((n % 3) as u8, 1 + n * 7 % 59, n % 40));
         if n % 9 == 0 {
-            steps.extend([Step::Stable, Step::Cut]);
+            steps.extend([Step::Stable, Step::EndEpoch]);
         }
     }
     let run = run_history(&steps, 200, 60);
     assert!(
-        run.recorder.writes() > 3 * record::ring_len(200),
+        run.recorder.write_count() > 3 * record::ring_len(200),
         "{}",
-        run.recorder.writes()
+        run.recorder.write_count()
     );
     assert_eq!(check_all_power_cuts(&run, 0, 11), Ok(()));
 }
 
 #[test]
 fn torn_multi_record_write_is_not_corruption() {
-    let (activity_log, recorder) = recording_log(4096, crate::limits::MAX_OBJECT_ID);
+    let (activity_log, recorder) = create_recording_log(4096, crate::limits::MAX_OBJECT_ID);
     for n in 0..4096 {
-        // Put neighbouring IDs in distant slots, so that the context of no single record contains a
-        // whole family of keys.
-        touch(&activity_log, 300 * (n * 1597 % 4096 + 1), 0);
+        // Put neighbouring IDs in distant slots, so that no single record repeats all slots of one
+        // group of IDs.
+        mark_attrs_and_finish(&activity_log, 300 * (n * 1597 % 4096 + 1), 0);
     }
-    let before = recorder.writes();
+    let before = recorder.write_count();
     // The table is full, so one more mark merges many entries and writes several records at once.
-    touch(&activity_log, 7, 0);
+    mark_attrs_and_finish(&activity_log, 7, 0);
     assert!(
         recorder.0.lock().writes[before..]
             .iter()
@@ -243,25 +247,25 @@ fn torn_multi_record_write_is_not_corruption() {
     );
     let expected = (0..4096)
         .map(|n| ExpectedDirty {
-            key: attrs(300 * (n + 1)),
+            key: attrs_key(300 * (n + 1)),
             seq: None,
             from: before,
             until: None,
         })
         .chain([ExpectedDirty {
-            key: attrs(7),
+            key: attrs_key(7),
             seq: None,
-            from: recorder.writes(),
+            from: recorder.write_count(),
             until: None,
         }])
         .collect();
     let mut run = Run { recorder, expected };
-    let mut tape = std::mem::take(&mut *run.recorder.0.lock());
-    let rest = tape.writes.split_off(before);
+    let mut history = std::mem::take(&mut *run.recorder.0.lock());
+    let rest = history.writes.split_off(before);
     assert!(rest.len() < 10);
-    run.recorder.0.lock().writes = tape.writes;
-    run.recorder.0.lock().base = tape.base;
-    let base = run.recorder.image_after(before, || true);
+    run.recorder.0.lock().writes = history.writes;
+    run.recorder.0.lock().base = history.base;
+    let base = run.recorder.build_image_after(before, || true);
     *run.recorder.0.lock() = WriteHistory {
         base,
         writes: rest,

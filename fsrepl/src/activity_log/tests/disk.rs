@@ -35,12 +35,12 @@ impl SeededRng {
         mixed ^ (mixed >> 31)
     }
 
-    pub fn below(&mut self, end: u64) -> u64 {
+    pub fn next_below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
+        self.next_below(n) == 0
     }
 }
 
@@ -60,22 +60,22 @@ impl Inode {
             .retain(|sector| !range.contains(&(sector * SECTOR)));
     }
 
-    fn after_power_cut(&self, rng: &mut SeededRng) -> Vec<u8> {
+    fn simulate_power_cut(&self, rng: &mut SeededRng) -> Vec<u8> {
         let mut bytes = self.durable.clone();
         if bytes.len() != self.current.len() && !rng.one_in(4) {
             bytes.resize(
-                rng.below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
+                rng.next_below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
                 0,
             );
         } else if rng.one_in(2) {
             bytes.resize(self.current.len(), 0);
         }
-        let style = rng.below(5);
-        let mut remaining = rng.below(self.unflushed.len() as u64 + 1);
+        let style = rng.next_below(5);
+        let mut remaining = rng.next_below(self.unflushed.len() as u64 + 1);
         for sector in &self.unflushed {
             let persisted = match style {
                 4 => remaining > 0,
-                density => rng.below(3) < density,
+                density => rng.next_below(3) < density,
             };
             remaining = remaining.saturating_sub(1);
             let range = sector * SECTOR..(sector + 1) * SECTOR;
@@ -145,7 +145,7 @@ impl SimDisk {
         SimDisk(Arc::new(Mutex::new(state)))
     }
 
-    pub fn is_off(&self) -> bool {
+    pub fn is_powered_off(&self) -> bool {
         self.0.lock().crash_image.is_some()
     }
 
@@ -155,7 +155,7 @@ impl SimDisk {
         state
             .crash_image
             .clone()
-            .unwrap_or_else(|| state.after_power_cut())
+            .unwrap_or_else(|| state.simulate_power_cut())
     }
 }
 
@@ -176,30 +176,30 @@ fn powered_off_error() -> io::Error {
 }
 
 impl DiskState {
-    fn after_power_cut(&mut self) -> LogImage {
+    fn simulate_power_cut(&mut self) -> LogImage {
         let mut names = self.names.clone();
-        let persisted = self.rng.below(self.pending.len() as u64 + 1) as usize;
+        let persisted = self.rng.next_below(self.pending.len() as u64 + 1) as usize;
         self.pending[..persisted]
             .iter()
             .for_each(|dir_op| apply_dir_op(&mut names, dir_op));
         let inode = *names.get("dirty-log")?;
         let DiskState { files, rng, .. } = self;
-        Some(files[inode].after_power_cut(rng))
+        Some(files[inode].simulate_power_cut(rng))
     }
 
     /// A crash point in the middle of a call. May run the checker, and cuts the power if that is
     /// due.
-    fn crash_point(&mut self) -> io::Result<()> {
+    fn pass_crash_point(&mut self) -> io::Result<()> {
         if let Some((mut checker, sample_interval)) = self.checker.take() {
             if self.rng.one_in(sample_interval) {
-                let log = self.after_power_cut();
+                let log = self.simulate_power_cut();
                 checker(split_into_blocks(log));
             }
             self.checker = Some((checker, sample_interval));
         }
         match &mut self.calls_until_power_cut {
             Some(0) => {
-                self.crash_image = Some(self.after_power_cut());
+                self.crash_image = Some(self.simulate_power_cut());
                 Err(powered_off_error())
             }
             Some(n) => {
@@ -232,7 +232,7 @@ fn apply_dir_op(names: &mut BTreeMap<String, usize>, dir_op: &DirOp) {
     }
 }
 
-fn bytes_of(blocks: &[Block]) -> Vec<u8> {
+fn blocks_to_bytes(blocks: &[Block]) -> Vec<u8> {
     blocks.iter().flat_map(|block| block.0).collect()
 }
 
@@ -256,7 +256,7 @@ impl LogDirectory for SimDisk {
         if state.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let current = bytes_of(blocks);
+        let current = blocks_to_bytes(blocks);
         let unflushed = (0..current.len() / SECTOR).collect();
         let inode = state.files.len();
         state.files.push(Inode {
@@ -265,14 +265,14 @@ impl LogDirectory for SimDisk {
             unflushed,
         });
         state.pending.push(DirOp::Create(name.to_owned(), inode));
-        state.crash_point()?;
+        state.pass_crash_point()?;
         Ok(inode)
     }
 
     fn flush(&self, file: &usize) -> io::Result<()> {
         let mut state = self.0.lock();
         state.ensure_powered()?;
-        state.crash_point()?;
+        state.pass_crash_point()?;
         if state.skipped_flush != Some(SkippedFlush::File) {
             let end = state.files[*file].current.len();
             state.files[*file].persist(0..end);
@@ -302,7 +302,7 @@ impl LogDirectory for SimDisk {
         state
             .pending
             .push(DirOp::Rename(from.to_owned(), to.to_owned()));
-        state.crash_point()
+        state.pass_crash_point()
     }
 
     fn remove(&self, _: &str) -> io::Result<()> {
@@ -313,7 +313,7 @@ impl LogDirectory for SimDisk {
     fn flush_directory(&self) -> io::Result<()> {
         let mut state = self.0.lock();
         state.ensure_powered()?;
-        state.crash_point()?;
+        state.pass_crash_point()?;
         if state.skipped_flush != Some(SkippedFlush::Names) {
             let pending = std::mem::take(&mut state.pending);
             pending
@@ -333,7 +333,7 @@ impl Disk for OpenFile {
     fn write(&mut self, first: u64, blocks: &[Block]) -> io::Result<()> {
         let mut state = self.disk.0.lock();
         state.ensure_powered()?;
-        let bytes = bytes_of(blocks);
+        let bytes = blocks_to_bytes(blocks);
         let offset = first as usize * BLOCK;
         let range = offset..offset + bytes.len();
         let inode = &mut state.files[self.inode];
@@ -341,12 +341,12 @@ impl Disk for OpenFile {
         inode
             .unflushed
             .extend(range.start / SECTOR..range.end / SECTOR);
-        state.crash_point()?;
+        state.pass_crash_point()?;
         if std::mem::take(&mut state.fail_next_write) {
             // An arbitrary part of the write persists, and the caller cannot know which.
             let DiskState { files, rng, .. } = &mut *state;
             let inode = &mut files[self.inode];
-            inode.current = inode.after_power_cut(rng);
+            inode.current = inode.simulate_power_cut(rng);
             inode.persist(range);
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }

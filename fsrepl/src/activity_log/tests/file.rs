@@ -6,7 +6,7 @@ use std::{fs, path};
 
 const SMALL: Limits = Limits { slots: 256 };
 
-fn temp_directory() -> (tempfile::TempDir, fs::File) {
+fn open_temp_directory() -> (tempfile::TempDir, fs::File) {
     let dir = tempfile::tempdir().unwrap();
     let handle = fs::File::open(dir.path()).unwrap();
     (dir, handle)
@@ -28,8 +28,8 @@ fn flip_bit(dir: &tempfile::TempDir, offset: u64) {
 }
 
 /// Creates a log that was closed cleanly with no dirty regions.
-fn cleanly_closed_log() -> (tempfile::TempDir, fs::File) {
-    let (dir, handle) = temp_directory();
+fn create_cleanly_closed_log() -> (tempfile::TempDir, fs::File) {
+    let (dir, handle) = open_temp_directory();
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
     activity_log.set_in_sync(0);
     activity_log.close_clean(0, ObjectId(1000)).unwrap();
@@ -38,7 +38,7 @@ fn cleanly_closed_log() -> (tempfile::TempDir, fs::File) {
 
 #[test]
 fn new_log_reports_everything_dirty() {
-    let (_dir, handle) = temp_directory();
+    let (_dir, handle) = open_temp_directory();
     let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert_eq!(recovered.full_compare_reason, Some(LogLoadError::Missing));
     assert!(recovered.dirty.is_everything() && !recovered.clean);
@@ -49,60 +49,60 @@ fn new_log_reports_everything_dirty() {
 
 #[test]
 fn reopening_clears_clean_shutdown_flag() {
-    let (_dir, handle) = cleanly_closed_log();
+    let (_dir, handle) = create_cleanly_closed_log();
     let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(recovered.clean && recovered.dirty.is_empty());
     assert_eq!(recovered.id_high_water, ObjectId(1000));
-    touch(&activity_log, 5, 1);
+    mark_attrs_and_finish(&activity_log, 5, 1);
     drop(activity_log);
     let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(!recovered.clean);
-    assert!(recovered.dirty.covers(attrs(5)) && !recovered.dirty.covers(attrs(6)));
+    assert!(recovered.dirty.covers(attrs_key(5)) && !recovered.dirty.covers(attrs_key(6)));
 }
 
 #[test]
 fn clean_close_while_degraded_keeps_dirty_regions() {
-    let (_dir, handle) = cleanly_closed_log();
+    let (_dir, handle) = create_cleanly_closed_log();
     let (activity_log, _) = ActivityLog::open(&handle, SMALL).unwrap();
-    touch(&activity_log, 5, 1);
+    mark_attrs_and_finish(&activity_log, 5, 1);
     activity_log.close_clean(1, ObjectId(2000)).unwrap();
-    let op = activity_log.begin();
+    let op = activity_log.begin_op();
     assert!(
         op.mark_attrs(ObjectId(5)).is_err(),
         "a closed activity log must reject new marks"
     );
     drop(op);
     let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!(recovered.clean && recovered.dirty.covers(attrs(5)));
+    assert!(recovered.clean && recovered.dirty.covers(attrs_key(5)));
     assert_eq!(recovered.id_high_water, ObjectId(1000));
 }
 
 #[test]
 fn dirty_regions_survive_restarts_and_smaller_table() {
-    let (_dir, handle) = cleanly_closed_log();
+    let (_dir, handle) = create_cleanly_closed_log();
     for run in 0..5u64 {
         let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
-        assert!((0..run * 40).all(|n| recovered.dirty.covers(attrs(1 + n))));
-        (0..40).for_each(|n| touch(&activity_log, 1 + run * 40 + n, 1));
+        assert!((0..run * 40).all(|n| recovered.dirty.covers(attrs_key(1 + n))));
+        (0..40).for_each(|n| mark_attrs_and_finish(&activity_log, 1 + run * 40 + n, 1));
     }
     let (activity_log, _) = ActivityLog::open(&handle, Limits { slots: 16 }).unwrap();
     drop(activity_log);
     let (_, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
-    assert!((0..200).all(|n| recovered.dirty.covers(attrs(1 + n))));
+    assert!((0..200).all(|n| recovered.dirty.covers(attrs_key(1 + n))));
     assert!(
         !recovered
             .dirty
-            .covers(RegionKey::object(Aspect::Content, ObjectId(5)))
+            .covers(RegionKey::for_object(Aspect::Content, ObjectId(5)))
     );
 }
 
 #[test]
 fn recovery_needs_one_valid_superblock() {
-    let (dir, handle) = cleanly_closed_log();
+    let (dir, handle) = create_cleanly_closed_log();
     let end = fs::metadata(log_path(&dir)).unwrap().len();
     flip_bit(&dir, 30);
     assert_eq!(
-        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
+        Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&handle))).full_compare_reason,
         None
     );
     flip_bit(&dir, end - BLOCK as u64 + 30);
@@ -116,11 +116,11 @@ fn recovery_needs_one_valid_superblock() {
 
 #[test]
 fn corruption_anywhere_in_ring_forces_full_compare() {
-    let (dir, handle) = cleanly_closed_log();
+    let (dir, handle) = create_cleanly_closed_log();
     let end = fs::metadata(log_path(&dir)).unwrap().len();
     for offset in (BLOCK as u64..end - BLOCK as u64).step_by(509) {
         flip_bit(&dir, offset);
-        let recovered = Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)));
+        let recovered = Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&handle)));
         assert_eq!(
             recovered.full_compare_reason,
             Some(LogLoadError::Records),
@@ -129,12 +129,12 @@ fn corruption_anywhere_in_ring_forces_full_compare() {
         assert!(recovered.dirty.is_everything() && !recovered.clean);
         flip_bit(&dir, offset);
     }
-    assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).clean);
+    assert!(Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&handle))).clean);
 }
 
 #[test]
 fn truncated_or_foreign_log_forces_full_compare() {
-    let (dir, handle) = cleanly_closed_log();
+    let (dir, handle) = create_cleanly_closed_log();
     let file = fs::File::options()
         .write(true)
         .open(log_path(&dir))
@@ -142,18 +142,18 @@ fn truncated_or_foreign_log_forces_full_compare() {
     let end = file.metadata().unwrap().len();
     file.set_len(end - BLOCK as u64).unwrap();
     assert!(
-        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle)))
+        Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&handle)))
             .full_compare_reason
             .is_some()
     );
     file.set_len(100).unwrap();
     assert_eq!(
-        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&handle))).full_compare_reason,
+        Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&handle))).full_compare_reason,
         Some(LogLoadError::Size)
     );
     // A record from another log of the same size must not be accepted.
-    let (other, other_handle) = cleanly_closed_log();
-    let (local, local_handle) = cleanly_closed_log();
+    let (other, other_handle) = create_cleanly_closed_log();
+    let (local, local_handle) = create_cleanly_closed_log();
     let record = fs::read(log_path(&other)).unwrap()[3 * BLOCK..4 * BLOCK].to_vec();
     fs::File::options()
         .write(true)
@@ -161,16 +161,17 @@ fn truncated_or_foreign_log_forces_full_compare() {
         .unwrap()
         .write_all_at(&record, 3 * BLOCK as u64)
         .unwrap();
-    assert!(Recovered::from_loaded(ring::load(&ring::DiskDirectory(&other_handle))).clean);
+    assert!(Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&other_handle))).clean);
     assert_eq!(
-        Recovered::from_loaded(ring::load(&ring::DiskDirectory(&local_handle))).full_compare_reason,
+        Recovered::from_loaded(ring::load_log(&ring::DiskDirectory(&local_handle)))
+            .full_compare_reason,
         Some(LogLoadError::Records)
     );
 }
 
 #[test]
 fn note_survives_reopening() {
-    let (_dir, handle) = cleanly_closed_log();
+    let (_dir, handle) = create_cleanly_closed_log();
     let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(recovered.note.is_empty());
     activity_log.set_note(b"in sync, open").unwrap();
@@ -195,14 +196,14 @@ fn log_works_without_direct_io() {
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(100)).unwrap();
     activity_log.advance_stable(0).unwrap();
-    touch(&activity_log, 5, 1);
+    mark_attrs_and_finish(&activity_log, 5, 1);
     drop(activity_log);
     assert!(
         ActivityLog::open(&handle, SMALL)
             .unwrap()
             .1
             .dirty
-            .covers(attrs(5))
+            .covers(attrs_key(5))
     );
 }
 
@@ -213,7 +214,7 @@ fn log_works_without_direct_io() {
 #[allow(clippy::print_stdout)]
 fn benchmark_marking() {
     use std::time::Instant;
-    let (_dir, handle) = temp_directory();
+    let (_dir, handle) = open_temp_directory();
     let activity_log = ActivityLog::create(&handle, Limits::default()).unwrap();
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(1 << 40)).unwrap();
@@ -221,7 +222,7 @@ fn benchmark_marking() {
     let cold = |n: u64| {
         let start = Instant::now();
         (0..n).for_each(|i| {
-            let op = activity_log.begin();
+            let op = activity_log.begin_op();
             op.mark_extent(ObjectId(16 + i), 0, 4096).unwrap();
             op.finish(1);
         });
@@ -235,7 +236,7 @@ fn benchmark_marking() {
                 let activity_log = &activity_log;
                 scope.spawn(move || {
                     for i in 0..2_000_000u64 {
-                        let op = activity_log.begin();
+                        let op = activity_log.begin_op();
                         let id = if above_high_water {
                             1 << 41
                         } else {
@@ -263,7 +264,9 @@ fn benchmark_marking() {
         for t in 0..8u64 {
             let activity_log = &activity_log;
             scope.spawn(move || {
-                (0..500).for_each(|i| touch(activity_log, 1_000_000 * (t + 1) + 300 * i, 1))
+                (0..500).for_each(|i| {
+                    mark_attrs_and_finish(activity_log, 1_000_000 * (t + 1) + 300 * i, 1)
+                })
             });
         }
     });

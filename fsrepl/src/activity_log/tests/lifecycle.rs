@@ -25,8 +25,8 @@ struct ExpectedDirty {
 #[derive(Default)]
 struct Model {
     expected: Vec<ExpectedDirty>,
-    /// The notes that recovery may return: the last acknowledged one, and all that were attempted
-    /// after it.
+    /// The superblock notes that recovery may return: the last one written successfully, and all
+    /// that were attempted after it.
     notes: Vec<Vec<u8>>,
     violation: Option<String>,
     checks: u64,
@@ -85,9 +85,9 @@ fn run_case(
     // Usually use so few slots that dirty regions are coarsened constantly, and occasionally so
     // many that log writes become long.
     let slots = if rng.one_in(8) {
-        100 + rng.below(300)
+        100 + rng.next_below(300)
     } else {
-        16 + rng.below(64)
+        16 + rng.next_below(64)
     };
     let limits = Limits {
         slots: slots as usize,
@@ -97,8 +97,8 @@ fn run_case(
         ..Model::default()
     }));
     let ids = if rng.one_in(4) { 9000 } else { 200 };
-    let highest_id = 40 + rng.below(ids);
-    let mut log = empty_log(limits, highest_id);
+    let highest_id = 40 + rng.next_below(ids);
+    let mut log = build_empty_log(limits, highest_id);
     let mut simulation = Simulation {
         model: model.clone(),
         rng,
@@ -109,8 +109,8 @@ fn run_case(
         ops: 0,
         ended_in_sync: true,
     };
-    for _ in 0..1 + simulation.rng.below(4) {
-        log = simulation.run(log, limits, skipped_flush, sample_interval);
+    for _ in 0..1 + simulation.rng.next_below(4) {
+        log = simulation.simulate_run(log, limits, skipped_flush, sample_interval);
         let model = model.lock();
         if model.violation.is_some() {
             break;
@@ -121,14 +121,14 @@ fn run_case(
 }
 
 /// Returns a log file without dirty regions, like that of a node that is in sync.
-fn empty_log(limits: Limits, floor: u64) -> Option<Vec<u8>> {
-    let (_, mut log) = ActivityLog::prepare(
+fn build_empty_log(limits: Limits, high_water: u64) -> Option<Vec<u8>> {
+    let (_, mut log) = ActivityLog::build_in_memory(
         limits.slots(),
-        &DirtySet::new([], ObjectId(floor)),
+        &DirtySet::new([], ObjectId(high_water)),
         Vec::new(),
     );
     Some(
-        log.initial_blocks()
+        log.build_initial_blocks()
             .iter()
             .flat_map(|block| block.0)
             .collect(),
@@ -138,14 +138,14 @@ fn empty_log(limits: Limits, floor: u64) -> Option<Vec<u8>> {
 impl Simulation {
     /// Simulates one run, from opening the log to a power cut or a clean shutdown. Returns the log
     /// file that is then on disk.
-    fn run(
+    fn simulate_run(
         &mut self,
         log: Option<Vec<u8>>,
         limits: Limits,
         skipped_flush: Option<SkippedFlush>,
         sample_interval: u64,
     ) -> Option<Vec<u8>> {
-        let recovered = split_into_blocks(log.clone()).and_then(|blocks| parse(&blocks));
+        let recovered = split_into_blocks(log.clone()).and_then(|blocks| parse_log(&blocks));
         let recovered = Recovered::from_loaded(recovered);
         self.model.lock().check_recovery("at startup", &recovered);
         if self.ended_in_sync
@@ -161,7 +161,7 @@ impl Simulation {
         self.rng.next_u64();
         let shared_model = self.model.clone();
         let checker = move |log: Result<Vec<Block>, LogLoadError>| {
-            let recovered = Recovered::from_loaded(log.and_then(|blocks| parse(&blocks)));
+            let recovered = Recovered::from_loaded(log.and_then(|blocks| parse_log(&blocks)));
             shared_model
                 .lock()
                 .check_recovery("during a disk call", &recovered);
@@ -170,7 +170,7 @@ impl Simulation {
             let mut state = disk.0.lock();
             state.checker = Some((Box::new(checker), sample_interval));
             state.skipped_flush = skipped_flush;
-            state.calls_until_power_cut = self.rng.one_in(2).then(|| self.rng.below(60));
+            state.calls_until_power_cut = self.rng.one_in(2).then(|| self.rng.next_below(60));
         }
         (self.seq, self.stable, self.in_sync) = (0, 0, false);
         // Sequence numbers restart. Changes left by an earlier run are repaired by a resync in this
@@ -189,12 +189,12 @@ impl Simulation {
 
     fn run_workload(&mut self, activity_log: &ActivityLog, disk: &SimDisk) {
         let mut in_flight = Vec::new();
-        for _ in 0..self.rng.below(120) {
-            if disk.is_off() {
+        for _ in 0..self.rng.next_below(120) {
+            if disk.is_powered_off() {
                 break;
             }
-            self.step(activity_log, disk, &mut in_flight);
-            let dirty = activity_log.dirty();
+            self.run_random_step(activity_log, disk, &mut in_flight);
+            let dirty = activity_log.dirty_regions();
             let mut model = self.model.lock();
             if let Some(change) = model
                 .expected
@@ -206,18 +206,18 @@ impl Simulation {
             }
         }
         in_flight.into_iter().for_each(|op| self.finish_change(op));
-        if !disk.is_off() && self.rng.one_in(2) {
-            self.close(activity_log, disk);
+        if !disk.is_powered_off() && self.rng.one_in(2) {
+            self.close_log(activity_log, disk);
         }
     }
 
-    fn step<'a>(
+    fn run_random_step<'a>(
         &mut self,
         activity_log: &'a ActivityLog,
         disk: &SimDisk,
         in_flight: &mut Vec<(LoggedOp<'a>, u64)>,
     ) {
-        match self.rng.below(41) {
+        match self.rng.next_below(41) {
             0..=19 => {
                 if let Some(op) = self.begin_change(activity_log) {
                     self.finish_change(op);
@@ -225,12 +225,12 @@ impl Simulation {
             }
             20..=22 => in_flight.extend(self.begin_change(activity_log)),
             23..=24 if !in_flight.is_empty() => {
-                let op = in_flight.remove(self.rng.below(in_flight.len() as u64) as usize);
+                let op = in_flight.remove(self.rng.next_below(in_flight.len() as u64) as usize);
                 self.finish_change(op);
             }
             25..=28 => {
                 let lag = if self.rng.one_in(3) {
-                    self.rng.below(20)
+                    self.rng.next_below(20)
                 } else {
                     0
                 };
@@ -255,9 +255,9 @@ impl Simulation {
                     .for_each(|change| change.seq = change.seq.map(|seq| seq.max(at)));
                 activity_log.set_in_sync(at);
             }
-            35 | 36 => self.highest_id += 1 + self.rng.below(30),
+            35 | 36 => self.highest_id += 1 + self.rng.next_below(30),
             37 => {
-                let note: Vec<u8> = (0..self.rng.below(300))
+                let note: Vec<u8> = (0..self.rng.next_below(300))
                     .map(|_| self.rng.next_u64() as u8)
                     .collect();
                 self.model.lock().notes.push(note.clone());
@@ -280,23 +280,23 @@ impl Simulation {
     /// Marks random objects and records the change in the model. Returns the operation, which has
     /// no sequence number yet, or `None` if marking failed.
     fn begin_change<'a>(&mut self, activity_log: &'a ActivityLog) -> Option<(LoggedOp<'a>, u64)> {
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         let mut keys = Vec::new();
-        for _ in 0..1 + self.rng.below(3) {
-            let object = ObjectId(1 + self.rng.below(self.highest_id));
-            let (key, marked) = match self.rng.below(3) {
+        for _ in 0..1 + self.rng.next_below(3) {
+            let object = ObjectId(1 + self.rng.next_below(self.highest_id));
+            let (key, marked) = match self.rng.next_below(3) {
                 0 => {
-                    let extent = self.rng.below(6);
+                    let extent = self.rng.next_below(6);
                     (
-                        RegionKey::extent(object, extent),
+                        RegionKey::for_extent(object, extent),
                         op.mark_extent(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10),
                     )
                 }
                 1 => (
-                    RegionKey::object(Aspect::Entries, object),
+                    RegionKey::for_object(Aspect::Entries, object),
                     op.mark_entries(object),
                 ),
-                _ => (attrs(object.0), op.mark_attrs(object)),
+                _ => (attrs_key(object.0), op.mark_attrs(object)),
             };
             marked.ok()?;
             keys.push(key);
@@ -326,7 +326,7 @@ impl Simulation {
         op.finish(seq);
     }
 
-    fn close(&mut self, activity_log: &ActivityLog, disk: &SimDisk) {
+    fn close_log(&mut self, activity_log: &ActivityLog, disk: &SimDisk) {
         let stable = if self.rng.one_in(3) {
             self.stable
         } else {
@@ -337,14 +337,14 @@ impl Simulation {
         }
         let closed = activity_log.close_clean(stable, ObjectId(self.highest_id));
         let fully_durable = self.in_sync && stable >= self.seq;
-        self.ended_in_sync = closed.is_ok() && fully_durable && !disk.is_off();
+        self.ended_in_sync = closed.is_ok() && fully_durable && !disk.is_powered_off();
         if self.ended_in_sync {
             assert!(self.model.lock().expected.is_empty());
         }
     }
 }
 
-fn seed() -> u64 {
+fn choose_seed() -> u64 {
     let seed = match std::env::var("UNDERSTUDY_SEED").as_deref() {
         Err(_) => DEFAULT_SEED,
         Ok("random") => std::time::UNIX_EPOCH.elapsed().unwrap().as_nanos() as u64,
@@ -392,7 +392,7 @@ fn dirty_regions_survive_random_lifecycles() {
         .ok()
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
-    let first = seed();
+    let first = choose_seed();
     let count = testbed::cases_for_tier(FULL_TIER_CASES);
     // A few cases check a power cut at every call; the others check a sample of the calls.
     let (failure, checks) = run_cases(first, count / 40 * soak, None, 1);
@@ -422,22 +422,25 @@ fn checker_detects_each_skipped_flush() {
 #[test]
 fn recovery_distinguishes_failed_write_from_retry() {
     for seed in 0..200 {
-        let disk = SimDisk::new(empty_log(Limits { slots: 64 }, 1000), SeededRng::new(seed));
+        let disk = SimDisk::new(
+            build_empty_log(Limits { slots: 64 }, 1000),
+            SeededRng::new(seed),
+        );
         let (activity_log, _) = ActivityLog::open_in(&disk, Limits { slots: 64 }).unwrap();
-        (1..=60).for_each(|n| touch(&activity_log, n, n));
+        (1..=60).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));
         disk.0.lock().fail_next_write = true;
-        assert!(activity_log.begin().mark_attrs(ObjectId(100)).is_err());
+        assert!(activity_log.begin_op().mark_attrs(ObjectId(100)).is_err());
         disk.0.lock().calls_until_power_cut = Some(0);
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         assert!(
             op.mark_attrs(ObjectId(110)).is_err() && op.mark_extent(ObjectId(120), 0, 1).is_err()
         );
         let recovered = Recovered::from_loaded(
-            split_into_blocks(disk.crash_image()).and_then(|blocks| parse(&blocks)),
+            split_into_blocks(disk.crash_image()).and_then(|blocks| parse_log(&blocks)),
         );
         assert_eq!(recovered.full_compare_reason, None, "seed {seed}");
         assert!(
-            (1..=60).all(|n| recovered.dirty.covers(attrs(n))),
+            (1..=60).all(|n| recovered.dirty.covers(attrs_key(n))),
             "seed {seed}"
         );
     }
@@ -449,24 +452,24 @@ fn full_disk_rewrites_log_in_place() {
     let limits = Limits { slots: 64 };
     let (mut intact, mut lost) = (0, 0);
     for seed in 0..200 {
-        let disk = SimDisk::new(empty_log(limits, 1000), SeededRng::new(seed));
+        let disk = SimDisk::new(build_empty_log(limits, 1000), SeededRng::new(seed));
         let (activity_log, _) = ActivityLog::open_in(&disk, limits).unwrap();
-        touch(&activity_log, 5, 1);
+        mark_attrs_and_finish(&activity_log, 5, 1);
         drop(activity_log);
         disk.0.lock().full = true;
         let cut = seed % 2 == 0;
         disk.0.lock().calls_until_power_cut = cut.then_some(seed / 2 % 3);
         match ActivityLog::open_in(&disk, limits) {
-            Ok((activity_log, _)) if !disk.is_off() => {
-                drop(activity_log.begin().mark_attrs(ObjectId(6)))
+            Ok((activity_log, _)) if !disk.is_powered_off() => {
+                drop(activity_log.begin_op().mark_attrs(ObjectId(6)))
             }
             _ => assert!(cut, "seed {seed}"),
         }
         let recovered = Recovered::from_loaded(
-            split_into_blocks(disk.crash_image()).and_then(|blocks| parse(&blocks)),
+            split_into_blocks(disk.crash_image()).and_then(|blocks| parse_log(&blocks)),
         );
         assert!(
-            recovered.dirty.covers(attrs(5)) && (cut || recovered.dirty.covers(attrs(6))),
+            recovered.dirty.covers(attrs_key(5)) && (cut || recovered.dirty.covers(attrs_key(6))),
             "seed {seed}"
         );
         assert!(

@@ -1,65 +1,71 @@
-//! Tests of the write cost of marking, of clearing at checkpoints, and of concurrent use.
+//! Tests of the activity log: the disk writes needed to mark regions dirty, clearing at
+//! checkpoints, and concurrent use.
 
 use super::*;
 
 #[test]
 fn active_regions_and_new_objects_need_no_write() {
-    let (activity_log, recorder) = recording_log(64, 100);
-    let op = activity_log.begin();
+    let (activity_log, recorder) = create_recording_log(64, 100);
+    let op = activity_log.begin_op();
     op.mark_extent(ObjectId(5), 0, 4096).unwrap();
     op.mark_entries(ObjectId(5)).unwrap();
     op.finish(1);
-    let before = (recorder.writes(), activity_log.counters().flushes);
+    let before = (recorder.write_count(), activity_log.counters().flushes);
     for n in 0..10_000 {
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         op.mark_extent(ObjectId(5), n * 100, 100).unwrap();
         op.mark_entries(ObjectId(5)).unwrap();
         op.mark_attrs(ObjectId(101 + n)).unwrap();
         op.mark_extent(ObjectId(101 + n), 0, 4096).unwrap();
         op.finish(2 + n);
     }
-    assert_eq!((recorder.writes(), activity_log.counters().flushes), before);
+    assert_eq!(
+        (recorder.write_count(), activity_log.counters().flushes),
+        before
+    );
     assert_eq!(activity_log.counters().active_hits, 20_000);
-    assert!(recorder.recover().dirty.covers(attrs(10_100)));
+    assert!(recorder.recover().dirty.covers(attrs_key(10_100)));
 }
 
 #[test]
 fn concurrent_marks_share_flushes() {
-    let (activity_log, recorder) = recording_log(4096, 1 << 20);
+    let (activity_log, recorder) = create_recording_log(4096, 1 << 20);
     recorder.0.lock().slow = true;
     std::thread::scope(|scope| {
         for t in 0..8u64 {
             let activity_log = &activity_log;
-            scope.spawn(move || (0..40).for_each(|n| touch(activity_log, 1 + t * 40 + n, 1)));
+            scope.spawn(move || {
+                (0..40).for_each(|n| mark_attrs_and_finish(activity_log, 1 + t * 40 + n, 1))
+            });
         }
     });
     let recovered = recorder.recover().dirty;
-    assert!((1..=320).all(|n| recovered.covers(attrs(n))));
+    assert!((1..=320).all(|n| recovered.covers(attrs_key(n))));
     assert!(
-        recorder.writes() <= 160,
+        recorder.write_count() <= 160,
         "{} writes for 320 marks",
-        recorder.writes()
+        recorder.write_count()
     );
 }
 
 #[test]
 fn region_is_cleared_after_last_operation_is_durable() {
-    let (activity_log, recorder) = recording_log(16, 1 << 20);
+    let (activity_log, recorder) = create_recording_log(16, 1 << 20);
     activity_log.set_in_sync(0);
-    let slow = activity_log.begin();
+    let slow = activity_log.begin_op();
     slow.mark_attrs(ObjectId(1)).unwrap();
-    touch(&activity_log, 2, 1);
+    mark_attrs_and_finish(&activity_log, 2, 1);
     activity_log.end_epoch(ObjectId(1 << 20));
     activity_log.advance_stable(1).unwrap();
     assert!(
-        recorder.recover().dirty.covers(attrs(1)),
+        recorder.recover().dirty.covers(attrs_key(1)),
         "the operation has no sequence number yet"
     );
     slow.finish(2);
     for n in 0..20 {
         activity_log.checkpoint(2 + n, ObjectId(1 << 20)).unwrap();
     }
-    assert!(activity_log.dirty().is_empty());
+    assert!(activity_log.dirty_regions().is_empty());
     assert!(recorder.recover().dirty.is_empty());
 }
 
@@ -67,78 +73,78 @@ fn region_is_cleared_after_last_operation_is_durable() {
 /// afterwards repeated the whole previous resync.
 #[test]
 fn first_checkpoint_clears_resynced_regions() {
-    let (activity_log, recorder) = recording_log(64, 1 << 20);
-    (1..=40).for_each(|n| touch(&activity_log, n, n));
+    let (activity_log, recorder) = create_recording_log(64, 1 << 20);
+    (1..=40).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));
     activity_log.set_in_sync(40);
     activity_log.end_epoch(ObjectId(1 << 20));
-    touch(&activity_log, 7, 41);
+    mark_attrs_and_finish(&activity_log, 7, 41);
     activity_log.advance_stable(40).unwrap();
     assert!(
-        activity_log.dirty().covers(attrs(7)),
+        activity_log.dirty_regions().covers(attrs_key(7)),
         "the region was modified after the resync"
     );
-    assert!(recorder.recover().dirty.covers(attrs(7)));
+    assert!(recorder.recover().dirty.covers(attrs_key(7)));
     assert_eq!(activity_log.counters().slots_used, 1);
 }
 
 #[test]
 fn nothing_is_cleared_while_degraded() {
-    let (activity_log, _recorder) = recording_log(64, 1 << 20);
-    touch(&activity_log, 1, 1);
+    let (activity_log, _recorder) = create_recording_log(64, 1 << 20);
+    mark_attrs_and_finish(&activity_log, 1, 1);
     (0..20).for_each(|_| activity_log.checkpoint(9, ObjectId(1 << 20)).unwrap());
-    assert!(activity_log.dirty().covers(attrs(1)));
+    assert!(activity_log.dirty_regions().covers(attrs_key(1)));
     activity_log.set_in_sync(9);
     (0..20).for_each(|_| activity_log.checkpoint(9, ObjectId(1 << 20)).unwrap());
-    assert!(activity_log.dirty().is_empty());
+    assert!(activity_log.dirty_regions().is_empty());
 }
 
 #[test]
-fn fully_dirty_log_becomes_fine_grained_once_in_sync() {
+fn fully_dirty_log_tracks_single_regions_after_resync() {
     let everything = DirtySet::everything();
-    let (activity_log, mut log) = ActivityLog::prepare(64, &everything, Vec::new());
+    let (activity_log, mut log) = ActivityLog::build_in_memory(64, &everything, Vec::new());
     let recorder = Recorder::default();
-    recorder.0.lock().base = log.initial_blocks();
+    recorder.0.lock().base = log.build_initial_blocks();
     log.set_disk(Box::new(recorder.clone()));
     *activity_log.log.lock() = log;
-    touch(&activity_log, ObjectId::FIRST.0, 1);
+    mark_attrs_and_finish(&activity_log, ObjectId::FIRST.0, 1);
     // The ID high-water mark is 0, so every object is implicitly dirty until it is raised.
-    assert_eq!(recorder.writes(), 0);
+    assert_eq!(recorder.write_count(), 0);
     activity_log.set_in_sync(1);
     activity_log.end_epoch(ObjectId(1000));
-    touch(&activity_log, 20, 2);
+    mark_attrs_and_finish(&activity_log, 20, 2);
     assert_eq!(
-        recorder.writes(),
+        recorder.write_count(),
         1,
         "after the cut, objects below the high-water mark need their own entries"
     );
     activity_log.advance_stable(2).unwrap();
     let recovered = recorder.recover();
     assert_eq!(recovered.id_high_water, ObjectId(1000));
-    assert_eq!(recovered.dirty.keys().collect::<Vec<_>>(), [attrs(20)]);
+    assert_eq!(recovered.dirty.keys().collect::<Vec<_>>(), [attrs_key(20)]);
 }
 
 #[test]
 fn high_water_mark_waits_for_in_flight_operations() {
-    let (activity_log, recorder) = recording_log(64, 10);
+    let (activity_log, recorder) = create_recording_log(64, 10);
     activity_log.set_in_sync(0);
-    let op = activity_log.begin();
+    let op = activity_log.begin_op();
     op.mark_attrs(ObjectId(50)).unwrap();
     activity_log.end_epoch(ObjectId(100));
     activity_log.advance_stable(1000).unwrap();
-    assert!(recorder.recover().dirty.covers(attrs(50)));
+    assert!(recorder.recover().dirty.covers(attrs_key(50)));
     op.finish(7);
     activity_log.advance_stable(6).unwrap();
-    assert!(recorder.recover().dirty.covers(attrs(50)));
+    assert!(recorder.recover().dirty.covers(attrs_key(50)));
     activity_log.advance_stable(7).unwrap();
-    assert!(!recorder.recover().dirty.covers(attrs(50)));
+    assert!(!recorder.recover().dirty.covers(attrs_key(50)));
     assert_eq!(recorder.recover().id_high_water, ObjectId(100));
 }
 
 #[test]
 fn full_table_coarsens_without_losing_regions() {
-    let (activity_log, recorder) = recording_log(64, crate::limits::MAX_OBJECT_ID);
+    let (activity_log, recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
     for n in 0..3000u64 {
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         op.mark_extent(
             ObjectId(1 + n * 37 % 5000),
             n % 7 * limits::ACTIVITY_LOG_EXTENT,
@@ -152,19 +158,26 @@ fn full_table_coarsens_without_losing_regions() {
     assert!(activity_log.counters().slots_used <= 64);
     let recovered = recorder.recover().dirty;
     for n in 0..3000u64 {
-        assert!(recovered.covers(RegionKey::extent(ObjectId(1 + n * 37 % 5000), n % 7)));
-        assert!(recovered.covers(RegionKey::object(Aspect::Entries, ObjectId(1 + n * 7919))));
+        assert!(recovered.covers(RegionKey::for_extent(ObjectId(1 + n * 37 % 5000), n % 7)));
+        assert!(recovered.covers(RegionKey::for_object(
+            Aspect::Entries,
+            ObjectId(1 + n * 7919)
+        )));
     }
 }
 
 #[test]
 fn attribute_burst_marks_neighbours_together() {
     let (activity_log, recorder) =
-        recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
-    (1..=100_000).for_each(|n| touch(&activity_log, n, n));
-    assert!(recorder.writes() < 1600, "{} flushes", recorder.writes());
+        create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
+    (1..=100_000).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));
+    assert!(
+        recorder.write_count() < 1600,
+        "{} flushes",
+        recorder.write_count()
+    );
     let recovered = recorder.recover().dirty;
-    assert!((1..=100_000).all(|n| recovered.covers(attrs(n))));
+    assert!((1..=100_000).all(|n| recovered.covers(attrs_key(n))));
 }
 
 /// Unlike attributes, the content of neighbouring objects is not marked together, because a
@@ -173,50 +186,54 @@ fn attribute_burst_marks_neighbours_together() {
 #[test]
 fn sequential_file_writes_mark_ahead() {
     let write = |activity_log: &ActivityLog, n| {
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         op.mark_extent(ObjectId(n), 0, 512).unwrap();
         op.finish(n);
     };
     let (activity_log, recorder) =
-        recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
+        create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
     (1..=20_000).for_each(|n| write(&activity_log, n));
     let before = u64::from(limits::ACTIVITY_LOG_BURST_AFTER)
         + 2 * u64::from(limits::ACTIVITY_LOG_WALK_AFTER);
     let max_flushes = before + 20_000 / limits::ACTIVITY_LOG_WALK_AHEAD;
     assert!(
-        (recorder.writes() as u64) < max_flushes,
+        (recorder.write_count() as u64) < max_flushes,
         "{} flushes",
-        recorder.writes()
+        recorder.write_count()
     );
     let recovered = recorder.recover().dirty;
-    assert!((1..=20_000).all(|n| recovered.covers(RegionKey::extent(ObjectId(n), 0))));
+    assert!((1..=20_000).all(|n| recovered.covers(RegionKey::for_extent(ObjectId(n), 0))));
     let beyond = (20_001..40_000)
-        .filter(|n| recovered.covers(RegionKey::extent(ObjectId(*n), 0)))
+        .filter(|n| recovered.covers(RegionKey::for_extent(ObjectId(*n), 0)))
         .count() as u64;
     assert!(beyond <= limits::ACTIVITY_LOG_WALK_AHEAD, "{beyond}");
 
     // Writing to nearly all files in random order does not need one flush per file either.
     let (activity_log, recorder) =
-        recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
+        create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
     let objects: Vec<u64> = (0..20_000).map(|n| 1 + n * 7919 % 20_011).collect();
     objects.iter().for_each(|n| write(&activity_log, *n));
-    assert!(recorder.writes() < 7000, "{} flushes", recorder.writes());
+    assert!(
+        recorder.write_count() < 7000,
+        "{} flushes",
+        recorder.write_count()
+    );
     let recovered = recorder.recover().dirty;
     assert!(
         objects
             .iter()
-            .all(|n| recovered.covers(RegionKey::extent(ObjectId(*n), 0)))
+            .all(|n| recovered.covers(RegionKey::for_extent(ObjectId(*n), 0)))
     );
 
     // Sparse writes in random order mark only the files that were written.
     let (activity_log, recorder) =
-        recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
+        create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
     let objects: Vec<u64> = (0..20_000).map(|n| 1 + n * 7919 % 1_000_003).collect();
     objects.iter().for_each(|n| write(&activity_log, *n));
     let recovered = recorder.recover().dirty;
     assert_eq!(
         (1..1_000_004)
-            .filter(|n| recovered.covers(RegionKey::extent(ObjectId(*n), 0)))
+            .filter(|n| recovered.covers(RegionKey::for_extent(ObjectId(*n), 0)))
             .count(),
         objects.len()
     );
@@ -224,10 +241,10 @@ fn sequential_file_writes_mark_ahead() {
 
 #[test]
 fn marking_fails_on_device_error_and_recovers() {
-    let (activity_log, recorder) = recording_log(64, crate::limits::MAX_OBJECT_ID);
-    touch(&activity_log, 1, 1);
+    let (activity_log, recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
+    mark_attrs_and_finish(&activity_log, 1, 1);
     recorder.0.lock().fails_from = Some(1);
-    let op = activity_log.begin();
+    let op = activity_log.begin_op();
     assert!(op.mark_attrs(ObjectId(2)).is_err());
     assert!(
         op.mark_attrs(ObjectId(2)).is_err(),
@@ -238,28 +255,28 @@ fn marking_fails_on_device_error_and_recovers() {
     op.finish(2);
     let recovered = recorder.recover();
     assert_eq!(recovered.full_compare_reason, None);
-    assert!((1..=3).all(|n| recovered.dirty.covers(attrs(n))));
+    assert!((1..=3).all(|n| recovered.dirty.covers(attrs_key(n))));
 }
 
 #[test]
 fn panic_during_operation_stops_clearing() {
-    let (activity_log, _recorder) = recording_log(64, crate::limits::MAX_OBJECT_ID);
+    let (activity_log, _recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
     activity_log.set_in_sync(0);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let op = activity_log.begin();
+        let op = activity_log.begin_op();
         op.mark_attrs(ObjectId(1)).unwrap();
         panic!("simulated panic in a request handler");
     }));
     assert!(outcome.is_err());
     (0..20).for_each(|n| activity_log.checkpoint(n, ObjectId(1)).unwrap());
-    assert!(activity_log.dirty().covers(attrs(1)));
+    assert!(activity_log.dirty_regions().covers(attrs_key(1)));
 }
 
 /// Runs checkpoints concurrently with writers. A region stays dirty while the operation that marked
 /// it is in flight.
 #[test]
 fn concurrent_checkpoints_keep_in_flight_regions_dirty() {
-    let (activity_log, recorder) = recording_log(128, crate::limits::MAX_OBJECT_ID);
+    let (activity_log, recorder) = create_recording_log(128, crate::limits::MAX_OBJECT_ID);
     activity_log.set_in_sync(0);
     let seq = AtomicU64::new(0);
     let running_writers = AtomicU64::new(4);
@@ -269,9 +286,9 @@ fn concurrent_checkpoints_keep_in_flight_regions_dirty() {
             scope.spawn(move || {
                 for n in 0..3000u64 {
                     let object = 1 + (n * 31 + t * 17) % 400;
-                    let op = activity_log.begin();
+                    let op = activity_log.begin_op();
                     op.mark_attrs(ObjectId(object)).unwrap();
-                    assert!(activity_log.dirty().covers(attrs(object)));
+                    assert!(activity_log.dirty_regions().covers(attrs_key(object)));
                     op.finish(seq.fetch_add(1, SeqCst) + 1);
                 }
                 running_writers.fetch_sub(1, SeqCst);

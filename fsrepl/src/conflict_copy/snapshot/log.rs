@@ -75,19 +75,19 @@ pub struct UndoHeader {
     pub source_generation: Uuid,
     /// When the snapshot was taken (RFC 3339).
     pub since: String,
-    /// The boot whose page cache may hold part of the snapshot in [`Stage::Prepared`]; empty if the
-    /// snapshot is known to be on disk.
+    /// The ID of the boot whose page cache may hold part of the snapshot in [`Stage::Prepared`];
+    /// empty if the snapshot is known to be on disk.
     pub boot: String,
     /// The maximum space in bytes that the snapshot may use.
     pub budget: u64,
-    /// Consistency of the snapshot when the header was written; see [`Self::consistency_in`].
+    /// Consistency of the snapshot when the header was written; see [`Self::consistency_in_boot`].
     #[serde(default)]
     pub consistency: Consistency,
 }
 
 impl UndoHeader {
     /// Returns the consistency of the snapshot as seen in the current boot, `boot`.
-    pub fn consistency_in(&self, boot: &str) -> Consistency {
+    pub fn consistency_in_boot(&self, boot: &str) -> Consistency {
         let unflushed = self.stage == Stage::Prepared && !self.boot.is_empty();
         if unflushed && self.boot != boot {
             Consistency::Crash
@@ -126,8 +126,8 @@ impl ObjectRef {
 /// A record of the undo log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UndoRecord {
-    /// A flush marker: all earlier records are durable. It holds the bytes of the budget used so
-    /// far.
+    /// A flush marker: all earlier records are durable. It holds the number of bytes that the
+    /// snapshot has used so far.
     Flushed(u64),
     Attributes(Attributes),
     /// A directory entry. `was` is the object that it referred to and whether that was a directory,
@@ -175,7 +175,7 @@ pub struct Attributes {
     pub flags: Option<u32>,
 }
 
-fn digest(parts: &[&[u8]]) -> [u8; DIGEST] {
+fn compute_digest(parts: &[&[u8]]) -> [u8; DIGEST] {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
         hasher.update(part);
@@ -185,7 +185,7 @@ fn digest(parts: &[&[u8]]) -> [u8; DIGEST] {
     digest
 }
 
-fn corrupt(detail: &str) -> io::Error {
+fn corrupt_log_error(detail: &str) -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
         format!("the undo log is corrupt: {detail}"),
@@ -271,13 +271,13 @@ impl UndoLog {
 
     /// Like [`Self::set_stage`], after the caller has flushed the tree in the current boot, `boot`.
     pub fn set_stage_after_flush(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
-        self.header.consistency = self.header.consistency_in(boot);
+        self.header.consistency = self.header.consistency_in_boot(boot);
         self.header.boot.clear();
         self.set_stage(stage)
     }
 
     /// Discards all records and frees their space.
-    pub fn shrink(&mut self) -> io::Result<()> {
+    pub fn discard_records(&mut self) -> io::Result<()> {
         self.end = BLOCK as u64;
         self.file.set_len(self.end)
     }
@@ -287,11 +287,11 @@ impl UndoLog {
         let mut block = vec![0; BLOCK];
         let at = MAGIC.len() + 4;
         if at + DIGEST + body.len() > BLOCK {
-            return Err(corrupt("the header is too large"));
+            return Err(corrupt_log_error("the header is too large"));
         }
         block[..MAGIC.len()].copy_from_slice(MAGIC);
         block[MAGIC.len()..at].copy_from_slice(&(body.len() as u32).to_le_bytes());
-        block[at..at + DIGEST].copy_from_slice(&digest(&[MAGIC, &body]));
+        block[at..at + DIGEST].copy_from_slice(&compute_digest(&[MAGIC, &body]));
         block[at + DIGEST..at + DIGEST + body.len()].copy_from_slice(&body);
         self.file.write_all_at(&block, 0)?;
         self.file.sync_all()
@@ -299,26 +299,31 @@ impl UndoLog {
 
     /// Appends a record and returns the number of bytes written. The record is durable after the
     /// next [`UndoLog::flush`].
-    pub fn add(&mut self, record: &UndoRecord, payload: &[u8], used: u64) -> io::Result<u64> {
+    pub fn append_record(
+        &mut self,
+        record: &UndoRecord,
+        payload: &[u8],
+        used: u64,
+    ) -> io::Result<u64> {
         let before = self.end;
         if std::mem::take(&mut self.needs_flush_marker) {
-            self.append(&UndoRecord::Flushed(used), &[])?;
+            self.write_record(&UndoRecord::Flushed(used), &[])?;
         }
-        self.append(record, payload)?;
+        self.write_record(record, payload)?;
         Ok(self.end - before)
     }
 
-    fn append(&mut self, record: &UndoRecord, payload: &[u8]) -> io::Result<()> {
+    fn write_record(&mut self, record: &UndoRecord, payload: &[u8]) -> io::Result<()> {
         let body = op::encode(record);
         if body.len() > SNAPSHOT_RECORD_BYTES {
-            return Err(corrupt("a record is too long"));
+            return Err(corrupt_log_error("a record is too long"));
         }
         let mut bytes = Vec::with_capacity(HEAD + body.len() + payload.len());
         bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-        let sum = self.head_digest(self.end, &bytes, &body);
+        let sum = self.compute_head_digest(self.end, &bytes, &body);
         bytes.extend_from_slice(&sum);
-        bytes.extend_from_slice(&self.payload_digest(self.end, payload));
+        bytes.extend_from_slice(&self.compute_payload_digest(self.end, payload));
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(payload);
         step("snapshot-append")?;
@@ -328,12 +333,12 @@ impl UndoLog {
         Ok(())
     }
 
-    fn head_digest(&self, at: u64, lengths: &[u8], body: &[u8]) -> [u8; DIGEST] {
-        digest(&[self.header.id.as_bytes(), &at.to_le_bytes(), lengths, body])
+    fn compute_head_digest(&self, at: u64, lengths: &[u8], body: &[u8]) -> [u8; DIGEST] {
+        compute_digest(&[self.header.id.as_bytes(), &at.to_le_bytes(), lengths, body])
     }
 
-    fn payload_digest(&self, at: u64, payload: &[u8]) -> [u8; DIGEST] {
-        digest(&[
+    fn compute_payload_digest(&self, at: u64, payload: &[u8]) -> [u8; DIGEST] {
+        compute_digest(&[
             self.header.id.as_bytes(),
             &at.to_le_bytes(),
             b"payload",
@@ -356,7 +361,7 @@ impl UndoLog {
         let length = self.file.metadata()?.len();
         let flushed_end = self.find_last_flush_marker(length)?;
         let mut at = BLOCK as u64;
-        while let Some((record, payload, next)) = self.read(at, length)? {
+        while let Some((record, payload, next)) = self.read_record_at(at, length)? {
             // For a flushed record, a valid head is enough. A later record may be torn, so its
             // payload must be valid too.
             if at >= flushed_end && !self.is_payload_valid(at, payload)? {
@@ -365,15 +370,15 @@ impl UndoLog {
             visit(record, payload);
             at = next;
         }
-        if self.is_corruption(at, length)? {
-            return Err(corrupt("a flushed record is invalid"));
+        if self.is_corrupt_rather_than_torn(at, length)? {
+            return Err(corrupt_log_error("a flushed record is invalid"));
         }
         Ok(at)
     }
 
     /// Returns true if the invalid record at `from` is corruption rather than a torn tail, because
     /// a flush marker or too much data follows it.
-    fn is_corruption(&self, from: u64, length: u64) -> io::Result<bool> {
+    fn is_corrupt_rather_than_torn(&self, from: u64, length: u64) -> io::Result<bool> {
         if length - from > SNAPSHOT_MAX_TORN_TAIL {
             return Ok(true);
         }
@@ -388,7 +393,7 @@ impl UndoLog {
             let Some(body) = tail.get(at + HEAD..at + HEAD + length).filter(|_| short) else {
                 return false;
             };
-            head[12..12 + DIGEST] == self.head_digest(from + at as u64, &head[..12], body)
+            head[12..12 + DIGEST] == self.compute_head_digest(from + at as u64, &head[..12], body)
                 && matches!(op::decode(body), Ok(UndoRecord::Flushed(_)))
         };
         Ok((0..tail.len()).any(is_flush_marker))
@@ -397,7 +402,7 @@ impl UndoLog {
     /// Returns the offset of the last flush marker.
     fn find_last_flush_marker(&self, length: u64) -> io::Result<u64> {
         let (mut at, mut flushed_end) = (BLOCK as u64, BLOCK as u64);
-        while let Some((record, _, next)) = self.read(at, length)? {
+        while let Some((record, _, next)) = self.read_record_at(at, length)? {
             if matches!(record, UndoRecord::Flushed(_)) {
                 flushed_end = at;
             }
@@ -408,7 +413,7 @@ impl UndoLog {
 
     /// Reads the record at offset `at`. Returns `None` at the end of the log or if the record is
     /// torn.
-    fn read(&self, at: u64, length: u64) -> io::Result<Option<LocatedRecord>> {
+    fn read_record_at(&self, at: u64, length: u64) -> io::Result<Option<LocatedRecord>> {
         let mut head = [0; HEAD];
         if at + HEAD as u64 > length {
             return Ok(None);
@@ -427,10 +432,10 @@ impl UndoLog {
         }
         let mut body = vec![0; body_length];
         self.file.read_exact_at(&mut body, at + HEAD as u64)?;
-        if head[12..12 + DIGEST] != self.head_digest(at, &head[..12], &body) {
+        if head[12..12 + DIGEST] != self.compute_head_digest(at, &head[..12], &body) {
             return Ok(None);
         }
-        let record = op::decode(&body).map_err(|err| corrupt(&err))?;
+        let record = op::decode(&body).map_err(|err| corrupt_log_error(&err))?;
         Ok(Some((
             record,
             (payload_offset, payload),
@@ -459,18 +464,18 @@ impl UndoLog {
     }
 
     /// Verifies all payloads. A corrupt log must not be used for a rollback.
-    pub fn verify(&self) -> io::Result<()> {
+    pub fn verify_payloads(&self) -> io::Result<()> {
         let mut at = BLOCK as u64;
-        while let Some((_, payload, next)) = self.read(at, self.end)? {
+        while let Some((_, payload, next)) = self.read_record_at(at, self.end)? {
             if !self.is_payload_valid(at, payload)? {
-                return Err(corrupt("checksum mismatch in saved content"));
+                return Err(corrupt_log_error("checksum mismatch in saved content"));
             }
             at = next;
         }
         if at == self.end {
             Ok(())
         } else {
-            Err(corrupt("a record is invalid"))
+            Err(corrupt_log_error("a record is invalid"))
         }
     }
 
@@ -496,19 +501,19 @@ pub fn peek_header(snapshot_dir: &OwnedFd) -> io::Result<Option<UndoHeader>> {
 fn read_header(file: &File) -> io::Result<UndoHeader> {
     let mut block = vec![0; BLOCK];
     file.read_exact_at(&mut block, 0)
-        .map_err(|_| corrupt("the header is missing"))?;
+        .map_err(|_| corrupt_log_error("the header is missing"))?;
     let at = MAGIC.len() + 4;
     if block[..MAGIC.len()] != *MAGIC {
-        return Err(corrupt("unknown format or version"));
+        return Err(corrupt_log_error("unknown format or version"));
     }
     let length = u32::from_le_bytes([block[8], block[9], block[10], block[11]]) as usize;
     let body = block
         .get(at + DIGEST..at + DIGEST + length)
-        .ok_or_else(|| corrupt("the header length is invalid"))?;
-    if block[at..at + DIGEST] != digest(&[MAGIC, body]) {
-        return Err(corrupt("checksum mismatch in the header"));
+        .ok_or_else(|| corrupt_log_error("the header length is invalid"))?;
+    if block[at..at + DIGEST] != compute_digest(&[MAGIC, body]) {
+        return Err(corrupt_log_error("checksum mismatch in the header"));
     }
-    op::decode(body).map_err(|err| corrupt(&err))
+    op::decode(body).map_err(|err| corrupt_log_error(&err))
 }
 
 #[cfg(test)]
@@ -516,7 +521,7 @@ mod tests {
     use super::*;
     use std::path::Path;
 
-    fn header() -> UndoHeader {
+    fn sample_header() -> UndoHeader {
         UndoHeader {
             id: Uuid::new_v4(),
             stage: Stage::Recording,
@@ -533,17 +538,17 @@ mod tests {
         rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
     }
 
-    fn read_all(snapshot_dir: &OwnedFd) -> io::Result<Vec<UndoRecord>> {
+    fn read_all_records(snapshot_dir: &OwnedFd) -> io::Result<Vec<UndoRecord>> {
         let mut records = Vec::new();
         let log =
             UndoLog::open(snapshot_dir, |record, _| records.push(record))?.expect("the log exists");
-        log.verify()?;
+        log.verify_payloads()?;
         Ok(records)
     }
 
     /// Writes six records and flushes after the third. Returns the records and the flushed length.
-    fn write_sample(snapshot_dir: &OwnedFd) -> (Vec<UndoRecord>, u64) {
-        let mut log = UndoLog::create(snapshot_dir, header()).unwrap();
+    fn write_sample_log(snapshot_dir: &OwnedFd) -> (Vec<UndoRecord>, u64) {
+        let mut log = UndoLog::create(snapshot_dir, sample_header()).unwrap();
         let records: Vec<_> = (0..6)
             .map(|n| UndoRecord::Data {
                 inode: n,
@@ -552,12 +557,12 @@ mod tests {
             .collect();
         records[..3]
             .iter()
-            .for_each(|record| assert!(log.add(record, &[7; 100], 1).is_ok()));
+            .for_each(|record| assert!(log.append_record(record, &[7; 100], 1).is_ok()));
         log.flush().unwrap();
         let flushed = log.length();
         records[3..]
             .iter()
-            .for_each(|record| assert!(log.add(record, &[9; 100], 2).is_ok()));
+            .for_each(|record| assert!(log.append_record(record, &[9; 100], 2).is_ok()));
         (records, flushed)
     }
 
@@ -572,10 +577,10 @@ mod tests {
     fn torn_tail_is_truncated() {
         let temp = tempfile::tempdir().unwrap();
         let snapshot_dir = open_dir(temp.path());
-        let (records, flushed) = write_sample(&snapshot_dir);
+        let (records, flushed) = write_sample_log(&snapshot_dir);
         let original = std::fs::read(temp.path().join("log")).unwrap();
         assert_eq!(
-            without_flush_markers(read_all(&snapshot_dir).unwrap()),
+            without_flush_markers(read_all_records(&snapshot_dir).unwrap()),
             records
         );
         for cut in (flushed as usize..original.len()).step_by(7) {
@@ -583,7 +588,7 @@ mod tests {
                 let mut bytes = original[..cut].to_vec();
                 bytes.resize(if zeros { original.len() } else { cut }, 0);
                 std::fs::write(temp.path().join("log"), &bytes).unwrap();
-                let found = without_flush_markers(read_all(&snapshot_dir).unwrap());
+                let found = without_flush_markers(read_all_records(&snapshot_dir).unwrap());
                 assert!(
                     found.len() >= 3 && records.starts_with(&found),
                     "truncated at {cut}: {found:?}"
@@ -597,7 +602,7 @@ mod tests {
     fn corruption_of_flushed_records_is_an_error() {
         let temp = tempfile::tempdir().unwrap();
         let snapshot_dir = open_dir(temp.path());
-        let (_, flushed) = write_sample(&snapshot_dir);
+        let (_, flushed) = write_sample_log(&snapshot_dir);
         let original = std::fs::read(temp.path().join("log")).unwrap();
         for at in (0..flushed as usize)
             .step_by(5)
@@ -607,7 +612,7 @@ mod tests {
             bytes[at] ^= 1;
             std::fs::write(temp.path().join("log"), &bytes).unwrap();
             assert!(
-                read_all(&snapshot_dir).is_err(),
+                read_all_records(&snapshot_dir).is_err(),
                 "corruption at {at} was not detected"
             );
         }
@@ -629,9 +634,9 @@ mod tests {
             let header = UndoHeader {
                 stage,
                 boot: boot.into(),
-                ..header()
+                ..sample_header()
             };
-            header.consistency_in("next boot")
+            header.consistency_in_boot("next boot")
         };
         assert_eq!(after_reboot(Stage::Prepared, "boot"), Consistency::Crash);
         assert_eq!(after_reboot(Stage::Prepared, ""), Consistency::Full);
@@ -642,14 +647,15 @@ mod tests {
     fn abandoned_stage_is_persistent() {
         let temp = tempfile::tempdir().unwrap();
         let snapshot_dir = open_dir(temp.path());
-        let mut log = UndoLog::create(&snapshot_dir, header()).unwrap();
-        log.add(&UndoRecord::Clone { inode: 5 }, &[], 0).unwrap();
+        let mut log = UndoLog::create(&snapshot_dir, sample_header()).unwrap();
+        log.append_record(&UndoRecord::Clone { inode: 5 }, &[], 0)
+            .unwrap();
         log.set_stage(Stage::Abandoned("no space".into())).unwrap();
-        log.shrink().unwrap();
+        log.discard_records().unwrap();
         assert_eq!(
             peek_header(&snapshot_dir).unwrap().unwrap().stage,
             Stage::Abandoned("no space".into())
         );
-        assert_eq!(read_all(&snapshot_dir).unwrap(), []);
+        assert_eq!(read_all_records(&snapshot_dir).unwrap(), []);
     }
 }

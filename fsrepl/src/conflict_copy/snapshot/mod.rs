@@ -111,7 +111,8 @@ pub struct PreResyncSnapshot {
     clones_dir: OwnedFd,
     inner: Mutex<Inner>,
     active: AtomicBool,
-    /// The number of a save to skip, as a negative control for the tests.
+    /// The ordinal number of a save operation to skip, so that tests can prove that they detect
+    /// missing undo data.
     #[cfg(test)]
     pub skip_save: AtomicU64,
     saves: AtomicU64,
@@ -141,7 +142,8 @@ pub struct SnapshotStatus {
     pub since: String,
     /// The size limit in bytes.
     pub budget_bytes: u64,
-    /// The size in bytes. Present only if this engine is running or has run a session.
+    /// The snapshot's size in bytes. Present only if this engine process is running or has run a
+    /// replication session.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<u64>,
     /// The snapshot was taken after a crash and is only guaranteed to hold flushed data.
@@ -166,15 +168,15 @@ fn open_snapshot_dir(meta_dir: impl AsFd) -> Sys<Option<OwnedFd>> {
 
 /// Returns the default size limit in bytes: the current free space divided by
 /// [`CONFLICT_COPY_SPACE_DIVISOR`].
-pub fn default_budget(root: impl AsFd) -> Sys<u64> {
+pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
     let free = rustix::fs::fstatvfs(root)?;
     Ok(free.f_bavail * free.f_frsize / CONFLICT_COPY_SPACE_DIVISOR)
 }
 
 /// Creates an empty undo log for the current, consistent state, replacing any previous snapshot.
 /// The snapshot becomes active with [`PreResyncSnapshot::open`].
-pub fn prepare(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
-    discard(meta_dir)?;
+pub fn prepare_snapshot(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
+    discard_snapshot(meta_dir)?;
     let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
     step("snapshot-create")?;
     UndoLog::create(&snapshot_dir, header)?;
@@ -192,7 +194,7 @@ pub fn read_header(meta_dir: impl AsFd) -> io::Result<Option<UndoHeader>> {
 
 /// Discards the snapshot. It disappears immediately and durably; [`remove_discarded`] frees its
 /// space.
-pub fn discard(meta_dir: &OwnedFd) -> io::Result<()> {
+pub fn discard_snapshot(meta_dir: &OwnedFd) -> io::Result<()> {
     if open_snapshot_dir(meta_dir)?.is_none() {
         return Ok(());
     }
@@ -208,7 +210,7 @@ pub fn remove_discarded(meta_dir: &OwnedFd) -> Sys<()> {
     remove_tree(meta_dir, DISCARDED_DIR, &AtomicBool::new(false))
 }
 
-fn entry_key(dir: u64, name: &[u8]) -> u128 {
+fn hash_directory_entry(dir: u64, name: &[u8]) -> u128 {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&dir.to_le_bytes()).update(name);
     let mut bytes = [0; 16];
@@ -245,7 +247,7 @@ struct ReplayedState {
 }
 
 impl ReplayedState {
-    fn replay(&mut self, record: &UndoRecord, payload: u64) {
+    fn replay_record(&mut self, record: &UndoRecord, payload: u64) {
         self.records += 1;
         match record {
             UndoRecord::Flushed(used_bytes) => self.used_bytes = *used_bytes,
@@ -257,7 +259,7 @@ impl ReplayedState {
                 }
             }
             UndoRecord::Name { dir, name, .. } => {
-                self.names.insert(entry_key(dir.inode, name));
+                self.names.insert(hash_directory_entry(dir.inode, name));
             }
             UndoRecord::Data { inode, offset } => self
                 .files
@@ -296,7 +298,7 @@ impl PreResyncSnapshot {
         };
         let mut replayed = ReplayedState::default();
         let Some(mut log) = UndoLog::open(&snapshot_dir, |record, (_, payload)| {
-            replayed.replay(&record, payload)
+            replayed.replay_record(&record, payload)
         })?
         else {
             // The log was removed to abandon the snapshot, but that may not be durable yet.
@@ -308,15 +310,16 @@ impl PreResyncSnapshot {
             Stage::Prepared => true,
             Stage::Recording => false,
             Stage::Abandoned(_) => {
-                log.shrink()?;
+                log.discard_records()?;
                 spawn_cleanup(&snapshot_dir);
                 return Ok(None);
             }
         };
         if is_new {
-            // A rollback that was interrupted after its flush leaves these behind.
+            // A rollback that was interrupted after its flush leaves obsolete records and
+            // directories behind.
             replayed = ReplayedState::default();
-            log.shrink()?;
+            log.discard_records()?;
             for name in [REMOVED_DIR, CLONES_DIR, DISPLACED_DIR] {
                 remove_tree(&snapshot_dir, name, &AtomicBool::new(false))?;
             }
@@ -394,7 +397,7 @@ impl PreResyncSnapshot {
             used = inner.used_bytes,
             "abandoned the pre-resync snapshot; the resync continues"
         );
-        let _ = inner.log.shrink();
+        let _ = inner.log.discard_records();
         (inner.names, inner.files) = Default::default();
         (inner.objects, inner.created) = Default::default();
         spawn_cleanup(&self.snapshot_dir);

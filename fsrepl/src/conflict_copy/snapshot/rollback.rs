@@ -20,8 +20,8 @@ use crate::apply::{read_xattrs, update_owner_and_mode};
 use crate::faults::step;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
-use crate::objects::flags::retry_unlocked;
-use crate::objects::trees::{list_names, open_file_or_dir, parent_and_name, remove_tree};
+use crate::objects::flags::retry_with_locking_flags_cleared;
+use crate::objects::trees::{find_parent_and_name, list_names, open_file_or_dir, remove_tree};
 use crate::objects::{Kind, credentials, flags, set_mtime};
 use crate::op::Bytes;
 use crate::resync::target::PARKED;
@@ -118,14 +118,16 @@ impl SavedState {
 /// The log remains until [`super::discard`], so that the caller can first record the new data
 /// state.
 pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<RollbackReport> {
-    credentials::as_root();
+    credentials::switch_to_root();
     let missing = || io::Error::new(io::ErrorKind::NotFound, "no pre-resync snapshot exists");
-    let home = open_snapshot_dir(meta_dir)?.ok_or_else(missing)?;
+    let snapshot_dir = open_snapshot_dir(meta_dir)?.ok_or_else(missing)?;
     let mut saved = SavedState::default();
-    let mut log = UndoLog::open(&home, |record, payload| saved.add_record(record, payload))?
-        .ok_or_else(missing)?;
+    let mut log = UndoLog::open(&snapshot_dir, |record, payload| {
+        saved.add_record(record, payload)
+    })?
+    .ok_or_else(missing)?;
     match &log.header().stage {
-        Stage::Recording => log.verify()?,
+        Stage::Recording => log.verify_payloads()?,
         Stage::Prepared => saved = SavedState::default(),
         Stage::Abandoned(reason) => {
             return Err(io::Error::new(
@@ -135,21 +137,23 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         }
     }
     saved.deduplicate_directories();
-    let aside = create_or_open_dir(&home, DISPLACED_DIR)?;
-    let number = list_names(&aside)?
+    let displaced_dir = create_or_open_dir(&snapshot_dir, DISPLACED_DIR)?;
+    let number = list_names(&displaced_dir)?
         .iter()
         .filter_map(|name| name.to_str().ok()?.strip_prefix('x')?.parse().ok())
         .max()
         .unwrap_or(0);
     let mut rollback = Rollback {
         root,
-        snapshot_dir: &home,
-        aside,
+        snapshot_dir: &snapshot_dir,
+        displaced_dir,
         number,
-        done: RollbackReport::default(),
+        report: RollbackReport::default(),
     };
-    (rollback.done.generation, rollback.done.source_generation) =
-        (log.header().generation, log.header().source_generation);
+    (
+        rollback.report.generation,
+        rollback.report.source_generation,
+    ) = (log.header().generation, log.header().source_generation);
     rollback.clear_locking_flags(&saved.attributes)?;
     rollback.restore_names(&saved.names)?;
     rollback.restore_content(&saved, &log)?;
@@ -157,24 +161,24 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
     step("rollback-flush")?;
     sys::syncfs(root)?;
     log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
-    rollback.done.crash_consistent = log.header().consistency == Consistency::Crash;
+    rollback.report.crash_consistent = log.header().consistency == Consistency::Crash;
     rollback.remove_leftovers(meta_dir)?;
     sys::syncfs(root)?;
-    Ok(rollback.done)
+    Ok(rollback.report)
 }
 
 struct Rollback<'a> {
     root: BorrowedFd<'a>,
     snapshot_dir: &'a OwnedFd,
-    aside: OwnedFd,
+    displaced_dir: OwnedFd,
     number: u64,
-    done: RollbackReport,
+    report: RollbackReport,
 }
 
 impl Rollback<'_> {
     /// Opens an object by handle. Returns `None` if it no longer exists, which means that it was
     /// created after the snapshot.
-    fn open(&self, object: &ObjectRef, flags: libc::c_int) -> Sys<Option<OwnedFd>> {
+    fn open_object(&self, object: &ObjectRef, flags: libc::c_int) -> Sys<Option<OwnedFd>> {
         let handle = object.handle().ok_or(Errno::INVAL)?;
         match sys::open_by_handle(self.root, &handle, flags | libc::O_NOFOLLOW) {
             // A removed object can still be opened while a process holds it open.
@@ -184,13 +188,13 @@ impl Rollback<'_> {
         }
     }
 
-    fn open_saved(&self, attributes: &Attributes) -> Sys<Option<OwnedFd>> {
+    fn open_saved_object(&self, attributes: &Attributes) -> Sys<Option<OwnedFd>> {
         let flags = match Kind::from_mode(attributes.mode) {
             Kind::File => libc::O_RDONLY | libc::O_NONBLOCK,
             Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
             Kind::Symlink | Kind::Special => libc::O_PATH,
         };
-        self.open(&attributes.object, flags)
+        self.open_object(&attributes.object, flags)
     }
 
     /// Clears the immutable and append-only flags, which would prevent the rollback. Flags are
@@ -202,11 +206,11 @@ impl Rollback<'_> {
                 Kind::File | Kind::Directory
             )
         }) {
-            if let Some(fd) = self.open_saved(attributes)?
-                && let Some(actual) = flags::get_fd(fd.as_fd())
+            if let Some(fd) = self.open_saved_object(attributes)?
+                && let Some(actual) = flags::get_flags_by_fd(fd.as_fd())
                 && actual & flags::LOCKING != 0
             {
-                flags::set_fd(fd.as_fd(), actual & !flags::LOCKING);
+                flags::set_flags_by_fd(fd.as_fd(), actual & !flags::LOCKING);
             }
         }
         Ok(())
@@ -215,7 +219,8 @@ impl Rollback<'_> {
     fn restore_names(&mut self, names: &[SavedEntry]) -> io::Result<()> {
         let mut missing = Vec::new();
         for entry in names {
-            let Some(dir) = self.open(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)? else {
+            let Some(dir) = self.open_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?
+            else {
                 continue;
             };
             match statat(&dir, &*entry.name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -230,8 +235,8 @@ impl Rollback<'_> {
                         continue;
                     }
                     step("rollback-unlink")?;
-                    self.move_aside(&dir, &entry.name)?;
-                    self.done.names += 1;
+                    self.move_out_of_tree(&dir, &entry.name)?;
+                    self.report.names += 1;
                 }
             }
             if let Some((was, directory)) = &entry.was {
@@ -240,48 +245,59 @@ impl Rollback<'_> {
         }
         // Detach directories first, because one may be nested inside another's target.
         for (_, was, _) in missing.iter().filter(|(_, _, directory)| *directory) {
-            let object_fd = self.open_required(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
+            let object_fd = self.open_required_object(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
             let temp_name = temporary_name(was);
-            if statat(&self.aside, &*temp_name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+            if statat(&self.displaced_dir, &*temp_name, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
                 continue;
             }
-            let (parent, name) = parent_and_name(&object_fd)?;
-            retry_unlocked(&[object_fd.as_fd(), parent.as_fd()], || {
-                rustix::fs::renameat(&parent, &*name, &self.aside, &*temp_name)
+            let (parent, name) = find_parent_and_name(&object_fd)?;
+            retry_with_locking_flags_cleared(&[object_fd.as_fd(), parent.as_fd()], || {
+                rustix::fs::renameat(&parent, &*name, &self.displaced_dir, &*temp_name)
             })?;
         }
         for (entry, was, directory) in missing {
             step("rollback-link")?;
-            let dir = self.open_required(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
+            let dir = self.open_required_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
-                let object_fd = self.open_required(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
-                retry_unlocked(&[object_fd.as_fd(), dir.as_fd()], || {
-                    rustix::fs::renameat(&self.aside, &*temporary_name(was), &dir, &*entry.name)
+                let object_fd =
+                    self.open_required_object(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
+                retry_with_locking_flags_cleared(&[object_fd.as_fd(), dir.as_fd()], || {
+                    rustix::fs::renameat(
+                        &self.displaced_dir,
+                        &*temporary_name(was),
+                        &dir,
+                        &*entry.name,
+                    )
                 })?;
             } else {
-                let object_fd = self.open_required(was, libc::O_PATH)?;
-                let plain = sys::reopen(object_fd.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
-                let fds: Vec<_> = plain.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-                retry_unlocked(&fds, || {
+                let object_fd = self.open_required_object(was, libc::O_PATH)?;
+                let readable_fd =
+                    sys::reopen(object_fd.as_fd(), libc::O_RDONLY | libc::O_NONBLOCK).ok();
+                let fds: Vec<_> = readable_fd
+                    .iter()
+                    .map(AsFd::as_fd)
+                    .chain([dir.as_fd()])
+                    .collect();
+                retry_with_locking_flags_cleared(&fds, || {
                     rustix::fs::linkat(&object_fd, c"", &dir, &*entry.name, AtFlags::EMPTY_PATH)
                 })?;
             }
-            self.done.names += 1;
+            self.report.names += 1;
         }
         Ok(())
     }
 
-    fn open_required(&self, object: &ObjectRef, flags: libc::c_int) -> io::Result<OwnedFd> {
+    fn open_required_object(&self, object: &ObjectRef, flags: libc::c_int) -> io::Result<OwnedFd> {
         let gone = || {
             io::Error::other(format!(
                 "an object of the pre-resync snapshot no longer exists (inode {})",
                 object.inode
             ))
         };
-        self.open(object, flags)?.ok_or_else(gone)
+        self.open_object(object, flags)?.ok_or_else(gone)
     }
 
-    fn move_aside(&mut self, dir: &OwnedFd, name: &CStr) -> Sys<()> {
+    fn move_out_of_tree(&mut self, dir: &OwnedFd, name: &CStr) -> Sys<()> {
         self.number += 1;
         let temp_name =
             CString::new(format!("x{}", self.number)).expect("the name contains no NUL");
@@ -291,11 +307,13 @@ impl Rollback<'_> {
             .map(AsFd::as_fd)
             .chain([dir.as_fd()])
             .collect();
-        retry_unlocked(&fds, || {
-            rustix::fs::renameat(dir, name, &self.aside, &*temp_name)
+        retry_with_locking_flags_cleared(&fds, || {
+            rustix::fs::renameat(dir, name, &self.displaced_dir, &*temp_name)
         })?;
         // If both names are hard links to the same inode, the rename does nothing.
-        match retry_unlocked(&fds, || rustix::fs::unlinkat(dir, name, AtFlags::empty())) {
+        match retry_with_locking_flags_cleared(&fds, || {
+            rustix::fs::unlinkat(dir, name, AtFlags::empty())
+        }) {
             Err(Errno::NOENT) => Ok(()),
             other => other,
         }
@@ -313,14 +331,16 @@ impl Rollback<'_> {
                 .get(&attributes.object.inode)
                 .map_or(&[][..], Vec::as_slice);
             let actual = self
-                .open_saved(attributes)?
+                .open_saved_object(attributes)?
                 .map(|fd| rustix::fs::fstat(&fd))
                 .transpose()?;
             let Some(actual) = actual else { continue };
             if chunks.is_empty() && actual.st_size as u64 == attributes.size {
                 continue;
             }
-            let Some(file) = self.open(&attributes.object, libc::O_RDWR | libc::O_NONBLOCK)? else {
+            let Some(file) =
+                self.open_object(&attributes.object, libc::O_RDWR | libc::O_NONBLOCK)?
+            else {
                 continue;
             };
             if chunks
@@ -365,16 +385,20 @@ impl Rollback<'_> {
             SavedChunk::Data { offset, at, length } => {
                 let mut data = vec![0; *length as usize];
                 log.read_payload(*at, &mut data)?;
-                let mut done = 0;
-                while done < data.len() {
-                    match rustix::io::pwrite(file, &data[done..], offset + done as u64) {
+                let mut written_total = 0;
+                while written_total < data.len() {
+                    match rustix::io::pwrite(
+                        file,
+                        &data[written_total..],
+                        offset + written_total as u64,
+                    ) {
                         Ok(0) => return Err(Errno::IO.into()),
-                        Ok(written) => done += written,
+                        Ok(written) => written_total += written,
                         Err(Errno::INTR) => {}
                         Err(err) => return Err(err.into()),
                     }
                 }
-                self.done.bytes += length;
+                self.report.bytes += length;
             }
         }
         Ok(())
@@ -382,18 +406,18 @@ impl Rollback<'_> {
 
     fn restore_attributes(&mut self, all: &[Attributes]) -> io::Result<()> {
         for attributes in all {
-            let Some(fd) = self.open_saved(attributes)? else {
+            let Some(fd) = self.open_saved_object(attributes)? else {
                 continue;
             };
             step("rollback-attributes")?;
             apply_attributes(fd.as_fd(), attributes)?;
-            self.done.objects += 1;
+            self.report.objects += 1;
         }
         Ok(())
     }
 
-    /// Removes the leftovers once all objects of the snapshot have their names. Reflinked copies
-    /// are removed later.
+    /// Deletes the objects that the resync or the rollback moved out of the tree, once all objects
+    /// of the snapshot have their names again. Reflinked copies are removed later.
     fn remove_leftovers(&self, meta_dir: &OwnedFd) -> Sys<()> {
         let never_stop = AtomicBool::new(false);
         for (parent, name) in [
@@ -436,7 +460,7 @@ fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {
         },
     )?;
     if let Some(saved) = saved.flags {
-        flags::set_fd(fd, saved);
+        flags::set_flags_by_fd(fd, saved);
     }
     Ok(())
 }

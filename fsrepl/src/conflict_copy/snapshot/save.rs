@@ -5,12 +5,12 @@
 //! proceeds.
 
 use super::log::{Attributes, ObjectRef, UndoRecord};
-use super::{Inner, PreResyncSnapshot, entry_key};
+use super::{Inner, PreResyncSnapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
 use crate::faults::step;
 use crate::id::ObjectId;
 use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS};
-use crate::objects::flags::retry_unlocked;
+use crate::objects::flags::retry_with_locking_flags_cleared;
 use crate::objects::trees::{list_names, open_file_or_dir};
 use crate::objects::{Kind, SnapshotWriter, flags};
 use crate::op::Bytes;
@@ -45,7 +45,7 @@ impl From<Errno> for SaveError {
 type SaveResult<T = ()> = Result<T, SaveError>;
 
 impl Inner {
-    fn charge(&mut self, bytes: u64) -> SaveResult {
+    fn charge_budget(&mut self, bytes: u64) -> SaveResult {
         self.used_bytes = self.used_bytes.saturating_add(bytes);
         let budget = self.log.header().budget;
         if self.used_bytes > budget {
@@ -55,16 +55,16 @@ impl Inner {
         }
     }
 
-    fn add(&mut self, record: &UndoRecord, payload: &[u8]) -> SaveResult {
+    fn append_undo_record(&mut self, record: &UndoRecord, payload: &[u8]) -> SaveResult {
         self.records += 1;
         if self.records > SNAPSHOT_MAX_RECORDS {
             return Err(SaveError::Records);
         }
         // Check the budget before writing, so that an oversized record does not use up space that
         // the resync needs.
-        self.charge(payload.len() as u64)?;
-        let bytes = self.log.add(record, payload, self.used_bytes)?;
-        self.charge(bytes - payload.len() as u64)
+        self.charge_budget(payload.len() as u64)?;
+        let bytes = self.log.append_record(record, payload, self.used_bytes)?;
+        self.charge_budget(bytes - payload.len() as u64)
     }
 
     fn is_newly_created(&self, inode: u64) -> bool {
@@ -91,7 +91,8 @@ impl PreResyncSnapshot {
         }
     }
 
-    /// Returns true if a test has asked to skip this save, as a negative control.
+    /// Returns true if a test has configured this copy-before-write save to be skipped, as a
+    /// negative control.
     fn should_skip_save(&self) -> bool {
         let number = self.saves.fetch_add(1, SeqCst) + 1;
         #[cfg(test)]
@@ -136,7 +137,7 @@ impl PreResyncSnapshot {
             xattrs: read_xattrs(object)?,
             flags: read_inode_flags(object, &stat),
         };
-        inner.add(&UndoRecord::Attributes(attributes), &[])?;
+        inner.append_undo_record(&UndoRecord::Attributes(attributes), &[])?;
         Ok(Some(stat.st_ino))
     }
 
@@ -145,7 +146,7 @@ impl PreResyncSnapshot {
         let Some(inode) = self.save_attributes(inner, dir)? else {
             return Ok(());
         };
-        let key = entry_key(inode, name.to_bytes());
+        let key = hash_directory_entry(inode, name.to_bytes());
         if inner.names.contains(&key) {
             return Ok(());
         }
@@ -167,7 +168,7 @@ impl PreResyncSnapshot {
             return Ok(());
         }
         let dir = ObjectRef::new(inode, &sys::name_to_handle(dir, c"")?);
-        inner.add(
+        inner.append_undo_record(
             &UndoRecord::Name {
                 dir,
                 name: Bytes::from(name.to_bytes().to_vec()),
@@ -196,19 +197,19 @@ impl PreResyncSnapshot {
             return Ok(());
         }
         let ahead = original.extend_save_range(from, to);
-        if original.saved.missing(from, to).is_empty() {
+        if original.saved.find_missing_ranges(from, to).is_empty() {
             return Ok(());
         }
         let cloned = original.cloned;
         let to = if cloned { to } else { ahead };
-        let missing = original.saved.missing(from, to);
+        let missing = original.saved.find_missing_ranges(from, to);
         original.saved.add(from, to);
         if self.should_skip_save() {
             return Ok(());
         }
         if cloned || inner.supports_reflink != Some(false) && self.clone_file(inner, file, inode)? {
             // With a reflink, the snapshot costs only the blocks that the change has to allocate.
-            return inner.charge(missing.iter().map(|(from, to)| to - from).sum());
+            return inner.charge_budget(missing.iter().map(|(from, to)| to - from).sum());
         }
         let mut unflushed = 0;
         for (from, to) in missing {
@@ -237,7 +238,7 @@ impl PreResyncSnapshot {
         rustix::fs::fsync(&clone)?;
         rustix::fs::fsync(&self.clones_dir)?;
         inner.files.entry(inode).or_default().cloned = true;
-        inner.add(&UndoRecord::Clone { inode }, &[])?;
+        inner.append_undo_record(&UndoRecord::Clone { inode }, &[])?;
         Ok(true)
     }
 }
@@ -263,8 +264,8 @@ impl SnapshotWriter for PreResyncSnapshot {
             {
                 return Ok(());
             }
-            inner.charge(stat.st_blocks as u64 * 512)?;
-            let trash_name = next_trash_name(inner);
+            inner.charge_budget(stat.st_blocks as u64 * 512)?;
+            let trash_name = allocate_trash_name(inner);
             step("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
                 // The file is immutable, so the unlink fails too. The caller then clears the flag
@@ -296,9 +297,10 @@ impl SnapshotWriter for PreResyncSnapshot {
             if self.should_skip_save() {
                 return Ok(());
             }
-            // This rename is the change itself, so its record must be durable first.
+            // Moving the directory into the snapshot also removes it from the tree, so its undo
+            // record must be durable first.
             inner.log.flush()?;
-            let trash_name = next_trash_name(inner);
+            let trash_name = allocate_trash_name(inner);
             step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(err @ (Errno::PERM | Errno::BUSY)) => moved = Err(err),
@@ -328,7 +330,7 @@ impl SnapshotWriter for PreResyncSnapshot {
                 return Ok(());
             }
             let object = open_file_or_dir(dir, name)?;
-            let trash_name = next_trash_name(inner);
+            let trash_name = allocate_trash_name(inner);
             let fds: Vec<_> = object.iter().map(AsFd::as_fd).collect();
             step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
@@ -336,7 +338,7 @@ impl SnapshotWriter for PreResyncSnapshot {
                     fds.iter()
                         .try_for_each(|fd| self.save_attributes(inner, *fd).map(drop))?;
                     inner.log.flush()?;
-                    retry_unlocked(&fds, || {
+                    retry_with_locking_flags_cleared(&fds, || {
                         rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name)
                     })?;
                 }
@@ -348,17 +350,17 @@ impl SnapshotWriter for PreResyncSnapshot {
         Ok(taken)
     }
 
-    fn account_trees(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
+    fn charge_trees_to_budget(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
         for name in taken
             .iter()
             .take_while(|_| self.is_active() && !stop.load(SeqCst))
         {
-            match reclaimable_bytes(&self.removed_dir, name) {
+            match measure_reclaimable_bytes(&self.removed_dir, name) {
                 // The snapshot was abandoned in the meantime.
                 Err(Errno::NOENT) => {}
                 other => {
                     let bytes = other?;
-                    self.save_or_abandon(|inner| inner.charge(bytes))?;
+                    self.save_or_abandon(|inner| inner.charge_budget(bytes))?;
                 }
             }
         }
@@ -389,7 +391,7 @@ impl SnapshotWriter for PreResyncSnapshot {
     }
 }
 
-fn next_trash_name(inner: &mut Inner) -> CString {
+fn allocate_trash_name(inner: &mut Inner) -> CString {
     inner.last_removed_number += 1;
     CString::new(inner.last_removed_number.to_string()).expect("digits")
 }
@@ -401,7 +403,8 @@ fn read_inode_flags(object: BorrowedFd<'_>, stat: &Stat) -> Option<u32> {
         Kind::Directory => libc::O_RDONLY | libc::O_DIRECTORY,
         _ => return None,
     };
-    flags::get_fd(object).or_else(|| flags::get_fd(sys::reopen(object, open).ok()?.as_fd()))
+    flags::get_flags_by_fd(object)
+        .or_else(|| flags::get_flags_by_fd(sys::reopen(object, open).ok()?.as_fd()))
 }
 
 fn save_range(
@@ -421,7 +424,7 @@ fn save_range(
             Err(err) => return Err(err.into()),
         };
         if data > at {
-            inner.add(
+            inner.append_undo_record(
                 &UndoRecord::Hole {
                     inode,
                     offset: at,
@@ -446,7 +449,7 @@ fn save_range(
                 Err(err) => return Err(err.into()),
             }
         }
-        inner.add(&UndoRecord::Data { inode, offset: at }, chunk)?;
+        inner.append_undo_record(&UndoRecord::Data { inode, offset: at }, chunk)?;
         *unflushed += chunk.len() as u64;
         if *unflushed >= SNAPSHOT_BATCH_BYTES {
             inner.log.flush()?;
@@ -461,7 +464,7 @@ fn save_range(
 const COPY_CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns the number of bytes that removing `name` recursively would free.
-fn reclaimable_bytes(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
+fn measure_reclaimable_bytes(dir: &OwnedFd, name: &CStr) -> Sys<u64> {
     let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
     if Kind::from_mode(stat.st_mode) != Kind::Directory {
         return Ok(if stat.st_nlink <= 1 {
@@ -496,7 +499,7 @@ pub struct RangeSet(BTreeMap<u64, u64>);
 
 impl RangeSet {
     /// Returns the parts of `from..to` that are not in the set.
-    pub fn missing(&self, from: u64, to: u64) -> Vec<(u64, u64)> {
+    pub fn find_missing_ranges(&self, from: u64, to: u64) -> Vec<(u64, u64)> {
         let mut missing = Vec::new();
         let mut at = from;
         let before = self.0.range(..=from).next_back();
@@ -544,9 +547,9 @@ mod tests {
         for _ in 0..200 {
             let (mut ranges, mut bytes) = (RangeSet::default(), [false; 64]);
             for _ in 0..20 {
-                let from = rng.below(60);
-                let to = from + rng.below(64 - from) + 1;
-                let missing = ranges.missing(from, to);
+                let from = rng.next_below(60);
+                let to = from + rng.next_below(64 - from) + 1;
+                let missing = ranges.find_missing_ranges(from, to);
                 let listed: Vec<u64> = missing.iter().flat_map(|(from, to)| *from..*to).collect();
                 let expected: Vec<u64> = (from..to).filter(|at| !bytes[*at as usize]).collect();
                 assert_eq!(listed, expected, "{ranges:?} {from} {to}");

@@ -2,12 +2,12 @@
 //! comparison shares no code with the rollback.
 
 use super::{
-    Consistency, PreResyncSnapshot, Stage, UndoHeader, discard, prepare, read_header,
-    remove_discarded, roll_back,
+    Consistency, PreResyncSnapshot, Stage, UndoHeader, discard_snapshot, prepare_snapshot,
+    read_header, remove_discarded, roll_back,
 };
 use crate::apply::META_DIR;
 use crate::resync::Plan;
-use crate::resync::tests::compare::{clear_flags, copy_flags, differences};
+use crate::resync::tests::compare::{clear_flags, copy_flags, diff_trees};
 use crate::resync::tests::pair::Pair;
 use crate::resync::tests::workload::{Rng, Workload};
 use rustix::fd::{AsFd, OwnedFd};
@@ -20,11 +20,11 @@ use uuid::Uuid;
 
 const BOOT: &str = "this boot";
 
-pub fn open(path: &Path) -> OwnedFd {
+pub fn open_directory(path: &Path) -> OwnedFd {
     rustix::fs::open(path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
 }
 
-fn header(budget: u64) -> UndoHeader {
+fn build_undo_header(budget: u64) -> UndoHeader {
     UndoHeader {
         id: Uuid::new_v4(),
         stage: Stage::Prepared,
@@ -39,9 +39,9 @@ fn header(budget: u64) -> UndoHeader {
 
 /// Takes a pre-resync snapshot on the secondary.
 fn take_snapshot(pair: &Pair, budget: u64) -> Arc<PreResyncSnapshot> {
-    let meta_dir = open(&pair.secondary_root.join(META_DIR));
+    let meta_dir = open_directory(&pair.secondary_root.join(META_DIR));
     pair.secondary.objects.write_pending_mtimes(0);
-    prepare(&meta_dir, header(budget)).unwrap();
+    prepare_snapshot(&meta_dir, build_undo_header(budget)).unwrap();
     let snapshot = PreResyncSnapshot::open(&meta_dir, BOOT, || Ok(()))
         .unwrap()
         .expect("the snapshot was just prepared");
@@ -52,7 +52,7 @@ fn take_snapshot(pair: &Pair, budget: u64) -> Arc<PreResyncSnapshot> {
 }
 
 /// Copies the tree with `cp`, independently of the engine.
-fn copy_of(root: &Path) -> tempfile::TempDir {
+fn copy_tree_to_temp_dir(root: &Path) -> tempfile::TempDir {
     let temp = tempfile::tempdir().unwrap();
     let copied = Command::new("cp")
         .args(["-a", "--sparse=always"])
@@ -66,7 +66,7 @@ fn copy_of(root: &Path) -> tempfile::TempDir {
     temp
 }
 
-fn seeds(default_count: u64) -> Vec<u64> {
+fn select_seeds(default_count: u64) -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
@@ -82,7 +82,7 @@ fn seeds(default_count: u64) -> Vec<u64> {
 /// The result of one random history.
 struct Outcome {
     differences: Vec<String>,
-    /// The number of save attempts.
+    /// The number of times that the snapshot attempted to save previous state.
     saves: u64,
 }
 
@@ -91,7 +91,7 @@ struct Outcome {
 /// The replicas disconnect and one or both change. The resync is then interrupted one or more
 /// times, with optional restarts of the secondary. Save number `skipped_save` is omitted, unless it
 /// is 0.
-fn run_history(seed: u64, skipped_save: u64) -> Outcome {
+fn run_history_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
     let mut rng = Rng(seed);
     let mut pair = Pair::new(1024);
     let primary = Workload::new(&pair.primary_root, rng.next_u64());
@@ -99,43 +99,44 @@ fn run_history(seed: u64, skipped_save: u64) -> Outcome {
         history: primary.history.clone(),
         ..Workload::new(&pair.secondary_root, rng.next_u64())
     };
-    (0..20 + rng.below(60)).for_each(|_| primary.run_random_op(&pair.primary));
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    (0..20 + rng.next_below(60)).for_each(|_| primary.run_random_op(&pair.primary));
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair.disconnect_replicas();
-    (0..1 + rng.below(40)).for_each(|_| primary.run_random_op(&pair.primary));
+    (0..1 + rng.next_below(40)).for_each(|_| primary.run_random_op(&pair.primary));
     if rng.one_in(2) {
-        (0..rng.below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
+        (0..rng.next_below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
         pair.forget_secondary_ids();
     }
     let mut snapshot = take_snapshot(&pair, u64::MAX);
     snapshot.skip_save.store(skipped_save, SeqCst);
-    let before = copy_of(&pair.secondary_root);
-    let mut plan = pair.plan();
+    let before = copy_tree_to_temp_dir(&pair.secondary_root);
+    let mut plan = pair.build_resync_plan();
     let mut saves = 0;
-    for _ in 0..1 + rng.below(3) {
+    for _ in 0..1 + rng.next_below(3) {
         if rng.one_in(3) {
-            plan = Plan::everything();
+            plan = Plan::compare_everything();
         }
         let max_ops = if rng.one_in(2) { 20 } else { 80 };
-        let cut = Some(1 + rng.below(max_ops));
-        let volume = pair.primary.clone();
+        let cut = Some(1 + rng.next_below(max_ops));
+        let replicated_dir = pair.primary.clone();
         let live = std::cell::RefCell::new(Rng(rng.next_u64()));
         let between = || {
             if live.borrow_mut().one_in(3) {
-                primary.run_random_op(&volume);
+                primary.run_random_op(&replicated_dir);
             }
         };
         let result = pair.run_session(plan, &between, cut);
-        drop(volume);
+        drop(replicated_dir);
         saves = snapshot.saves.load(SeqCst);
         if result.is_ok() {
             break;
         }
-        plan = pair.plan();
+        plan = pair.build_resync_plan();
         if rng.one_in(2) && skipped_save == 0 {
             // Simulate a killed engine, which keeps only its on-disk state.
             let reopened = PreResyncSnapshot::open(
-                &open(&pair.secondary_root.join(META_DIR)),
+                &open_directory(&pair.secondary_root.join(META_DIR)),
                 BOOT,
                 || Ok(()),
             )
@@ -151,16 +152,19 @@ fn run_history(seed: u64, skipped_save: u64) -> Outcome {
     pair.secondary.objects.set_snapshot_writer(None);
     drop(snapshot);
     // A second rollback must change nothing.
-    for _ in 0..1 + rng.below(2) {
-        let root = open(&pair.secondary_root);
-        if let Err(err) = roll_back(root.as_fd(), &open(&pair.secondary_root.join(META_DIR))) {
+    for _ in 0..1 + rng.next_below(2) {
+        let root = open_directory(&pair.secondary_root);
+        if let Err(err) = roll_back(
+            root.as_fd(),
+            &open_directory(&pair.secondary_root.join(META_DIR)),
+        ) {
             return Outcome {
                 differences: vec![format!("rollback failed: {err}")],
                 saves,
             };
         }
     }
-    let differences = differences(before.path(), &pair.secondary_root);
+    let differences = diff_trees(before.path(), &pair.secondary_root);
     clear_flags(before.path());
     if !differences.is_empty() && skipped_save == 0 {
         eprintln!("{}", primary.history.borrow().join("\n"));
@@ -170,8 +174,8 @@ fn run_history(seed: u64, skipped_save: u64) -> Outcome {
 
 #[test]
 fn rollback_restores_the_original_tree() {
-    for seed in seeds(120) {
-        let found = run_history(seed, 0).differences;
+    for seed in select_seeds(120) {
+        let found = run_history_and_roll_back(seed, 0).differences;
         assert!(
             found.is_empty(),
             "repeat with UNDERSTUDY_SEED={seed}:\n{}",
@@ -184,10 +188,10 @@ fn rollback_restores_the_original_tree() {
 /// an interruption.
 #[test]
 fn sequentially_rewritten_file_is_saved_ahead() {
-    use crate::resync::tests::workload::{create, fallocate, write};
+    use crate::resync::tests::workload::{create_file, fallocate, write};
     const MIB: u64 = 1 << 20;
     let mut pair = Pair::new(1024);
-    create(&pair.primary, "large").unwrap();
+    create_file(&pair.primary, "large").unwrap();
     let fill = |pair: &Pair, byte| {
         (0..24).for_each(|at| {
             write(&pair.primary, "large", at * MIB, &vec![byte; MIB as usize]).unwrap()
@@ -202,25 +206,26 @@ fn sequentially_rewritten_file_is_saved_ahead() {
         2 * MIB,
     )
     .unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair.disconnect_replicas();
     fill(&pair, 2);
     let snapshot = take_snapshot(&pair, u64::MAX);
-    let before = copy_of(&pair.secondary_root);
-    let plan = pair.plan();
+    let before = copy_tree_to_temp_dir(&pair.secondary_root);
+    let plan = pair.build_resync_plan();
     pair.run_session(plan, &|| (), Some(12)).unwrap_err();
     assert!(
-        !differences(before.path(), &pair.secondary_root).is_empty(),
+        !diff_trees(before.path(), &pair.secondary_root).is_empty(),
         "the resync was interrupted before it changed anything"
     );
     pair.secondary.objects.set_snapshot_writer(None);
     drop(snapshot);
     roll_back(
-        open(&pair.secondary_root).as_fd(),
-        &open(&pair.secondary_root.join(META_DIR)),
+        open_directory(&pair.secondary_root).as_fd(),
+        &open_directory(&pair.secondary_root.join(META_DIR)),
     )
     .unwrap();
-    let found = differences(before.path(), &pair.secondary_root);
+    let found = diff_trees(before.path(), &pair.secondary_root);
     assert!(found.is_empty(), "{found:?}");
 }
 
@@ -228,7 +233,7 @@ fn sequentially_rewritten_file_is_saved_ahead() {
 /// Its content stayed pending forever, and the session failed.
 #[test]
 fn file_removed_during_resync_is_not_left_pending() {
-    use crate::resync::tests::workload::{mkdir, put_file, remove};
+    use crate::resync::tests::workload::{create_file_with_content, mkdir, remove};
     let mut pair = Pair::new(1024);
     let old = pair.secondary_root.join("old");
     for dir in [&old, &pair.secondary_root.join("dir")] {
@@ -237,20 +242,20 @@ fn file_removed_during_resync_is_not_left_pending() {
     std::fs::write(old.join("file"), "old").unwrap();
     std::fs::hard_link(old.join("file"), pair.secondary_root.join("dir/file")).unwrap();
     mkdir(&pair.primary, "dir").unwrap();
-    put_file(&pair.primary, "dir/file", b"new").unwrap();
+    create_file_with_content(&pair.primary, "dir/file", b"new").unwrap();
     let _snapshot = take_snapshot(&pair, u64::MAX);
-    let (volume, calls) = (pair.primary.clone(), std::cell::Cell::new(0));
+    let (replicated_dir, calls) = (pair.primary.clone(), std::cell::Cell::new(0));
     // The callback runs after the entries of the root, then after those of the directory.
     let between = || {
         calls.set(calls.get() + 1);
         if calls.get() == 2 {
-            remove(&volume, "dir/file").unwrap();
+            remove(&replicated_dir, "dir/file").unwrap();
         }
     };
-    pair.run_session(Plan::everything(), &between, None)
+    pair.run_session(Plan::compare_everything(), &between, None)
         .unwrap();
     pair.secondary.objects.set_snapshot_writer(None);
-    assert!(calls.get() >= 2 && pair.differences().is_empty());
+    assert!(calls.get() >= 2 && pair.diff_replicas().is_empty());
 }
 
 /// Negative control: omitting one save must cause a difference in some histories. It need not in
@@ -259,11 +264,15 @@ fn file_removed_during_resync_is_not_left_pending() {
 fn skipped_save_is_detected() {
     let (mut tried, mut found) = (0, 0);
     for seed in 0..12 {
-        let saves = run_history(seed, 0).saves;
+        let saves = run_history_and_roll_back(seed, 0).saves;
         for number in [1, 2, 3, saves / 3, saves / 2, saves.saturating_sub(1)] {
             if number > 0 {
                 tried += 1;
-                found += usize::from(!run_history(seed, number).differences.is_empty());
+                found += usize::from(
+                    !run_history_and_roll_back(seed, number)
+                        .differences
+                        .is_empty(),
+                );
             }
         }
     }
@@ -280,16 +289,17 @@ fn resync_completes_after_snapshot_exceeds_budget() {
     let mut pair = Pair::new(1024);
     let primary = Workload::new(&pair.primary_root, 3);
     (0..60).for_each(|_| primary.run_random_op(&pair.primary));
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair.disconnect_replicas();
     (0..60).for_each(|_| primary.run_random_op(&pair.primary));
     let snapshot = take_snapshot(&pair, 2000);
-    let plan = pair.plan();
+    let plan = pair.build_resync_plan();
     pair.run_session(plan, &|| (), None).unwrap();
     pair.disconnect_replicas();
     pair.assert_equal("after a resync that exceeded the snapshot budget");
     assert!(!snapshot.is_active());
-    let meta_dir = open(&pair.secondary_root.join(META_DIR));
+    let meta_dir = open_directory(&pair.secondary_root.join(META_DIR));
     assert!(matches!(
         read_header(&meta_dir).unwrap().unwrap().stage,
         Stage::Abandoned(_)
@@ -299,7 +309,7 @@ fn resync_completes_after_snapshot_exceeds_budget() {
             .unwrap()
             .is_none()
     );
-    let root = open(&pair.secondary_root);
+    let root = open_directory(&pair.secondary_root);
     assert!(roll_back(root.as_fd(), &meta_dir).is_err());
     assert!(
         std::fs::metadata(pair.secondary_root.join(META_DIR).join("consistent/log"))
@@ -307,7 +317,7 @@ fn resync_completes_after_snapshot_exceeds_budget() {
             .len()
             <= 4096
     );
-    discard(&meta_dir).unwrap();
+    discard_snapshot(&meta_dir).unwrap();
     remove_discarded(&meta_dir).unwrap();
     assert!(read_header(&meta_dir).unwrap().is_none());
 }

@@ -1,7 +1,7 @@
 //! Admits a primary: checks its greeting, records the session durably before accepting it, and
 //! preserves the local data that its data will replace.
 
-use super::super::admission::{Admission, Local, Preserve, Sender, decide, has_data};
+use super::super::admission::{Admission, Local, Preserve, Sender, decide_admission, has_data};
 use super::{AdmittedPrimary, Secondary};
 use crate::activity_log::DirtySet;
 use crate::apply::{Exclude, read_directory};
@@ -22,14 +22,14 @@ use uuid::Uuid;
 
 impl Secondary {
     /// Decides whether to accept a connection, and returns the encoded response to its greeting.
-    pub(super) fn respond(
+    pub(super) fn respond_to_greeting(
         &self,
         from: SocketAddr,
         channel: Channel,
         hello: &[u8],
     ) -> Result<Vec<u8>, Refusal> {
         let hello: Hello = op::decode(hello)
-            .map_err(|err| refuse("protocol", format!("invalid greeting: {err}"), ""))?;
+            .map_err(|err| build_refusal("protocol", format!("invalid greeting: {err}"), ""))?;
         match (channel, hello) {
             (
                 Channel::Ordered,
@@ -48,7 +48,7 @@ impl Secondary {
                 // another session is running.
                 let _admission_guard = self.admission_lock.lock();
                 self.ensure_no_other_session(&sender)?;
-                let welcome = self.admit(&sender, lost_power)?;
+                let welcome = self.admit_primary(&sender, lost_power)?;
                 let compare = welcome.compare;
                 // Use the longer of the two timeouts, so that neither side times out sooner than it
                 // is configured to.
@@ -56,7 +56,7 @@ impl Secondary {
                     .max(self.options.peer_timeout);
                 let mut current = self.current.lock();
                 if self.restoring.load(SeqCst) {
-                    return Err(refuse(
+                    return Err(build_refusal(
                         "busy",
                         "its pre-resync snapshot is being restored",
                         "try again",
@@ -91,7 +91,11 @@ impl Secondary {
                     .as_ref()
                     .is_some_and(|current| current.session_id == session_id);
                 if !is_current {
-                    return Err(refuse("session", "the session has ended", "connect again"));
+                    return Err(build_refusal(
+                        "session",
+                        "the session has ended",
+                        "connect again",
+                    ));
                 }
                 Ok(op::encode(&Welcome {
                     reason: String::new(),
@@ -102,7 +106,7 @@ impl Secondary {
                     node: Uuid::nil(),
                 }))
             }
-            _ => Err(refuse(
+            _ => Err(build_refusal(
                 "protocol",
                 "the greeting does not match the type of the connection",
                 "run the same version on both nodes",
@@ -114,21 +118,21 @@ impl Secondary {
     /// sender reconnects, its old connection is dead and is closed.
     fn ensure_no_other_session(&self, sender: &Identity) -> Result<(), Refusal> {
         if self.quiesced.load(SeqCst) {
-            return Err(refuse(
+            return Err(build_refusal(
                 "sealed",
                 "this node no longer replicates that generation",
                 "replicate from this node, or wait until it is a secondary again",
             ));
         }
         if self.restoring.load(SeqCst) {
-            return Err(refuse(
+            return Err(build_refusal(
                 "busy",
                 "its pre-resync snapshot is being restored",
                 "try again",
             ));
         }
         if self.stopping.load(SeqCst) {
-            return Err(refuse(
+            return Err(build_refusal(
                 "stopping",
                 "this node is being stopped",
                 "start `understudy receive` again",
@@ -142,7 +146,7 @@ impl Secondary {
             };
             if existing.sender.node != sender.node || Instant::now() > deadline {
                 let reason = format!("it is already receiving from {}", existing.from);
-                return Err(refuse(
+                return Err(build_refusal(
                     "busy",
                     reason,
                     "a replica can have only one primary: stop the other one first",
@@ -158,7 +162,7 @@ impl Secondary {
 
     /// Accepts the sender if the admission rules allow it, and durably records that a resync is
     /// beginning.
-    fn admit(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
+    fn admit_primary(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
         let mut identity = self.identity.lock();
         let boot = boot_id().unwrap_or_default();
         let local = Local {
@@ -167,11 +171,11 @@ impl Secondary {
                 .as_ref()
                 .is_some_and(|local_identity| local_identity.has_lost_cache(&boot)),
             rebooted: identity.as_ref().is_some_and(|local_identity| {
-                local_identity.state_in(&boot).cache() == Some(Cache::Lost)
+                local_identity.state_in_boot(&boot).cache_state() == Some(Cache::Lost)
             }),
             identity: identity.clone(),
         };
-        let admission = decide(
+        let admission = decide_admission(
             &Sender {
                 identity: sender,
                 lost_power,
@@ -198,7 +202,7 @@ impl Secondary {
                         code: reason_code.into(),
                         compare,
                         session,
-                        next: self.next_id(),
+                        next: self.next_object_id(),
                         node: Uuid::nil(),
                     },
                     preserve,
@@ -217,7 +221,7 @@ impl Secondary {
             }
         };
         let record_failed = |err: String| {
-            refuse(
+            build_refusal(
                 "disk",
                 format!("it failed to record the new primary: {err}"),
                 "see its log",
@@ -251,7 +255,8 @@ impl Secondary {
             .cloned()
             .unwrap_or_else(|| Identity::join(sender, &self.options.name, &boot));
         next.session = welcome.session;
-        // Recorded in the same write as the session, which hides the evidence for it.
+        // Record the need for a conflict copy in the same write as the new session number, which
+        // overwrites the evidence of the conflict.
         if let Preserve::Conflict(scope) = preserve {
             next.require_conflict_copy(scope);
         }
@@ -321,7 +326,7 @@ impl Secondary {
                 refusal.hint
             );
             let (data, reason_code, cause) = (
-                self.data(),
+                self.data_state(),
                 refusal.code.clone(),
                 Some(Cause::PrimaryRefused),
             );
@@ -336,7 +341,7 @@ impl Secondary {
     }
 }
 
-fn refuse(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
+fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
     Refusal {
         reason: reason.into(),
         code: code.into(),
@@ -355,28 +360,27 @@ impl Secondary {
         compare: Compare,
         sender_dirty: &DirtySet,
     ) -> Result<(), String> {
-        conflict_copy::move_into_copy(session.objects().root(), &self.meta_dir, exclude).map_err(
-            |err| {
-                format!(
-                    "failed to move the directory's content into a conflict copy ({err}); no \
-                     data was lost: correct the error, or empty the directory manually"
-                )
-            },
-        )?;
+        conflict_copy::move_into_conflict_copy(session.objects().root(), &self.meta_dir, exclude)
+            .map_err(|err| {
+            format!(
+                "failed to move the directory's content into a conflict copy ({err}); no data \
+                 was lost: correct the error, or empty the directory manually"
+            )
+        })?;
         self.count_moved_in_background();
         self.preserve_conflicts(session.objects(), exclude, compare, sender_dirty)
     }
 
     /// Counts the content of moved conflict copies in the background, while the resync runs.
     fn count_moved_in_background(self: &Arc<Secondary>) {
-        if !conflict_copy::list(&self.meta_dir)
+        if !conflict_copy::list_copies(&self.meta_dir)
             .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
         {
             return;
         }
         let secondary = self.clone();
         let count = move || {
-            match conflict_copy::count_moved(&secondary.meta_dir) {
+            match conflict_copy::count_moved_content(&secondary.meta_dir) {
                 Ok(()) => {
                     tracing::warn!(
                         "the directory's previous content was saved as a conflict copy; see \

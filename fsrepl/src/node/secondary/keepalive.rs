@@ -3,7 +3,7 @@
 use super::Secondary;
 use crate::limits::RETRY_REPORT_DELAY;
 use crate::replica::keepalive::{Keepalive, PeerHealth, StallDetector};
-use crate::replica::mode::mtu_black_hole;
+use crate::replica::mode::describe_mtu_black_hole;
 use crate::replica::secondary::Session;
 use std::io;
 use std::sync::Arc;
@@ -11,35 +11,35 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 /// Starts monitoring `session`. The primary is considered lost after `timeout` of silence.
-pub(super) fn start(
+pub(super) fn spawn_monitor(
     secondary: Arc<Secondary>,
     session: Arc<Session>,
     timeout: Duration,
 ) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("pulse".into())
-        .spawn(move || monitor(&secondary, &session, timeout))
+        .spawn(move || monitor_session(&secondary, &session, timeout))
 }
 
-fn monitor(secondary: &Secondary, session: &Session, timeout: Duration) {
+fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) {
     let mut resync_reported = false;
-    let mut keepalive = Keepalive::new_responder(timeout, session.now());
+    let mut keepalive = Keepalive::new_responder(timeout, session.elapsed());
     let mut bulk_stall = StallDetector::new(timeout);
-    crate::sys::set_timer_slack(keepalive.slack());
+    crate::sys::set_timer_slack(keepalive.timer_slack());
     loop {
         let (last_received, last_sent) = session.last_received_and_sent();
-        let now = session.now();
+        let now = session.elapsed();
         if session.wait_for_end(
             bulk_stall.next_check_in(now, keepalive.next_check_in(now, last_received, last_sent)),
         ) {
             return;
         }
-        if !resync_reported && session.now() > RETRY_REPORT_DELAY {
+        if !resync_reported && session.elapsed() > RETRY_REPORT_DELAY {
             resync_reported = true;
             secondary.publish_resync_status();
         }
         let (last_received, last_sent) = session.last_received_and_sent();
-        let now = session.now();
+        let now = session.elapsed();
         match keepalive.tick(now, last_received, last_sent) {
             PeerHealth::Healthy => {}
             PeerHealth::KeepaliveDue => session.send_keepalive(),
@@ -75,7 +75,7 @@ fn monitor(secondary: &Secondary, session: &Session, timeout: Duration) {
         {
             continue;
         }
-        let (reason, _) = mtu_black_hole("the primary");
+        let (reason, _) = describe_mtu_black_hole("the primary");
         bulk.shutdown();
         if session.was_in_sync() {
             // While in sync, only a verify sends large responses on this connection.
@@ -84,7 +84,7 @@ fn monitor(secondary: &Secondary, session: &Session, timeout: Duration) {
                 "a response to the primary's query could not be delivered"
             );
         } else {
-            session.fail(&reason);
+            session.report_failure_to_primary(&reason);
             return session.close();
         }
     }

@@ -18,12 +18,13 @@ use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
-/// obligations themselves are on disk, so losing this state only causes another attempt.
+/// need for a conflict copy is recorded on disk, so losing this state only causes another attempt.
 #[derive(Default)]
 pub(super) enum CopyAttempt {
     #[default]
     NotFailed,
-    /// The primary reconnects every few seconds, and an attempt may copy gigabytes before it fails.
+    /// The attempt failed and is retried with a backoff, because the primary reconnects every few
+    /// seconds and an attempt may copy gigabytes before it fails.
     Failed {
         retry_at: Instant,
         free_bytes: u64,
@@ -37,14 +38,14 @@ pub(super) enum CopyAttempt {
 pub(super) enum StartupScan {
     #[default]
     NotRunning,
-    /// It is looking for modifications in these periods.
+    /// The scan is searching for modifications made in these periods, and has found none yet.
     NothingFound(Vec<Span>),
     ModificationsFound,
 }
 
 impl Secondary {
     /// Scans for out-of-band modifications in the background, and preserves what it finds.
-    pub fn start_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
+    pub fn start_out_of_band_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
         *self.scan.lock() = StartupScan::NothingFound(spans.clone());
         let secondary = self.clone();
         let scan = move || {
@@ -55,7 +56,7 @@ impl Secondary {
         thread.spawn(scan).map(drop)
     }
 
-    pub(super) fn note_modification(&self) {
+    pub(super) fn record_modification_found(&self) {
         let mut scan = self.scan.lock();
         if matches!(*scan, StartupScan::NothingFound(_)) {
             *scan = StartupScan::ModificationsFound;
@@ -78,7 +79,7 @@ impl Secondary {
         let scan = self.scan.lock().clone();
         let needs_result = match scan {
             StartupScan::NothingFound(spans) if compare == Compare::Changed => {
-                let dirty = self.activity_log.dirty().union(sender_dirty);
+                let dirty = self.activity_log.dirty_regions().union(sender_dirty);
                 out_of_band::is_any_modified(session.objects(), &dirty, &spans)
             }
             _ => true,
@@ -92,7 +93,7 @@ impl Secondary {
                 {
                     return Ok(());
                 }
-                _ if session.cause().is_some() => {
+                _ if session.end_cause().is_some() => {
                     return Err(
                         "the scan for files modified out of band has not finished; the resync is \
                          retried automatically"
@@ -130,13 +131,13 @@ impl Secondary {
                     Compare::Changed => scope,
                     Compare::Attributes | Compare::Content => ConflictScope::Everything,
                 };
-                self.attempt_copy(|| {
+                self.attempt_conflict_copy(|| {
                     self.copy_conflicts(objects, exclude, scope, sender_dirty, provenance)?;
                     Ok(crate::faults::step("conflict-copy-made")?)
                 })?;
             }
-            _ if identity.data() == DataState::Inconsistent => return Ok(()),
-            // The obligation was waived after this session had been admitted.
+            _ if identity.data_state() == DataState::Inconsistent => return Ok(()),
+            // An operator waived the conflict copy after this session had been admitted.
             ConflictCopy::NotRequired | ConflictCopy::Waived => {}
         }
         let boot = boot_id().unwrap_or_default();
@@ -155,7 +156,10 @@ impl Secondary {
 
     /// Runs `copy`, unless an operator has waived it, or it failed recently and no space has been
     /// freed since. Every conflict copy that blocks a resync goes through here.
-    pub(super) fn attempt_copy(&self, copy: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
+    pub(super) fn attempt_conflict_copy(
+        &self,
+        copy: impl FnOnce() -> io::Result<()>,
+    ) -> Result<(), String> {
         let free_bytes =
             || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
         match &*self.copy_attempt.lock() {
@@ -190,7 +194,7 @@ impl Secondary {
     }
 
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.
-    pub fn resync_blocked(&self) -> Option<String> {
+    pub fn resync_blocked_reason(&self) -> Option<String> {
         match &*self.copy_attempt.lock() {
             CopyAttempt::Failed { message, .. } => Some(message.clone()),
             CopyAttempt::NotFailed => self.declined.lock().clone(),
@@ -228,20 +232,23 @@ impl Secondary {
             (tree.generation, tree.session) == (provenance.generation, provenance.session)
                 && (scope != ConflictScope::Everything || tree.whole)
         };
-        if conflict_copy::list(&self.meta_dir)?.iter().any(is_done) {
+        if conflict_copy::list_copies(&self.meta_dir)?
+            .iter()
+            .any(is_done)
+        {
             // The manifest is visible, but the flush of its directory may have failed.
             return Ok(crate::sys::syncfs(&self.meta_dir)?);
         }
         let mut dirty = match scope {
-            ConflictScope::Changes => self.activity_log.dirty(),
-            ConflictScope::ChangesOfBoth => self.activity_log.dirty().union(sender_dirty),
+            ConflictScope::Changes => self.activity_log.dirty_regions(),
+            ConflictScope::ChangesOfBoth => self.activity_log.dirty_regions().union(sender_dirty),
             ConflictScope::Everything => DirtySet::everything(),
         };
         if !conflict_copy::has_dirty_objects(objects, &dirty) {
             return Ok(());
         }
-        // For a history of its own, a complete tree is more useful than single files, because an
-        // application can start on it. Unflushed writes do not justify that cost at every crash.
+        // If this replica has diverged, a complete tree is more useful than single files, because
+        // an application can start on it. Unflushed writes do not justify that cost at every crash.
         let budget = Budget::from_free_space(&self.root)?;
         if scope == ConflictScope::Changes
             && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
@@ -273,7 +280,7 @@ impl Secondary {
     /// Neither the copy nor the obligation could be written. The objects must not be reverted.
     pub(super) fn preserve_out_of_band_changes(&self, keys: &[RegionKey]) -> Result<(), String> {
         let copy = || {
-            let objects = self.objects()?;
+            let objects = self.get_or_open_objects()?;
             let dirty = DirtySet::new(keys.iter().copied(), objects.table.next_id());
             let provenance = Provenance {
                 generation: Uuid::nil(),

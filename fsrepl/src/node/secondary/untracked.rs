@@ -25,7 +25,7 @@ impl Secondary {
         unmodified: &[(ObjectId, ObjectId)],
     ) -> Result<(), String> {
         let mut preserved = self.preserved_request.lock();
-        // An incomplete first copy holds nothing that came from an application.
+        // A replica whose initial sync is incomplete holds nothing that came from an application.
         let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
         if *preserved == Some(request) || is_first_copy {
             return Ok(());
@@ -42,7 +42,7 @@ impl Secondary {
         self.preserve_selected(&exclude, reason, |_, stat| {
             !objects
                 .table
-                .by_inode(stat.st_ino)
+                .find_by_inode(stat.st_ino)
                 .is_some_and(is_unmodified)
         })?;
         *preserved = Some(request);
@@ -51,11 +51,14 @@ impl Secondary {
 
     /// Marks everything dirty if an exclude pattern was removed, and returns the removed patterns.
     /// Must be called before the primary can query this node's dirty regions.
-    pub(super) fn mark_newly_included(&self, patterns: &[String]) -> io::Result<Exclude> {
-        let removed = exclusions::removed_patterns(&self.meta_dir, patterns)?;
+    pub(super) fn mark_dirty_if_exclusions_removed(
+        &self,
+        patterns: &[String],
+    ) -> io::Result<Exclude> {
+        let removed = exclusions::find_removed_patterns(&self.meta_dir, patterns)?;
         if !removed.is_empty() {
-            let everything = Aspect::ALL.into_iter().map(RegionKey::all);
-            self.activity_log.begin().mark_keys(everything)?;
+            let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
+            self.activity_log.begin_op().mark_keys(everything)?;
         }
         Exclude::new(&removed).map_err(io::Error::other)
     }
@@ -69,9 +72,9 @@ impl Secondary {
     ) -> Result<(), String> {
         if !removed.is_empty() {
             let reason = "these local files are no longer excluded from replication";
-            self.preserve_selected(exclude, reason, |path, _| removed.covers_path(path))?;
+            self.preserve_selected(exclude, reason, |path, _| removed.is_path_excluded(path))?;
         }
-        exclusions::record(&self.meta_dir, exclude.patterns());
+        exclusions::record_patterns(&self.meta_dir, exclude.patterns());
         Ok(())
     }
 
@@ -81,7 +84,7 @@ impl Secondary {
         reason: &str,
         is_selected: impl Fn(&Path, &Stat) -> bool,
     ) -> Result<(), String> {
-        self.attempt_copy(|| {
+        self.attempt_conflict_copy(|| {
             let copy = conflict_copy::preserve_selected(
                 &self.root,
                 &self.meta_dir,

@@ -18,7 +18,7 @@ impl PrimaryShared {
     pub fn enter_degraded_mode(&self, reason: &str, code: &str) -> Result<(), Failure> {
         self.activity_log.set_out_of_sync();
         faults::point("alone-before-identity");
-        let (joined, superseded) = self.request_permission(reason, code)?;
+        let (joined, superseded) = self.request_permission_to_degrade(reason, code)?;
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
             let next = joined.unwrap_or_else(|| identity.record_intent(Uuid::new_v4()));
@@ -34,17 +34,17 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// Requests permission from the arbiter. Returns the generation to join, if another engine of
-    /// the module has started it, and the superseded generations.
+    /// Requests permission from the arbiter to continue degraded. Returns the generation to join,
+    /// if another engine of the module has started it, and the superseded generations.
     ///
-    /// The intent is durable before the request is sent, so a retry after a crash requests the same
-    /// generation.
-    fn request_permission(
+    /// The intent to start a generation is durable before the request is sent, so a retry after a
+    /// crash requests the same generation.
+    fn request_permission_to_degrade(
         &self,
         reason: &str,
         code: &str,
     ) -> Result<(Option<Uuid>, Vec<Uuid>), Failure> {
-        if self.arbiter.requires_intent() {
+        if self.arbiter.must_record_generation_intent() {
             self.store_identity(|identity| {
                 identity.record_intent(Uuid::new_v4());
             })?;
@@ -69,7 +69,7 @@ impl PrimaryShared {
             ArbiterDecision::Granted { .. } | ArbiterDecision::Joined { .. }
                 if self.fenced.load(SeqCst) =>
             {
-                Err(degraded_mode_refused(
+                Err(build_degraded_mode_refusal(
                     Cause::Cancelled,
                     "this node was instructed to stop serving",
                 ))
@@ -80,7 +80,7 @@ impl PrimaryShared {
                 superseded,
             } => Ok((Some(generation), superseded)),
             ArbiterDecision::Refused { cause, reason } => {
-                Err(degraded_mode_refused(cause, &reason))
+                Err(build_degraded_mode_refusal(cause, &reason))
             }
         }
     }
@@ -90,7 +90,8 @@ impl PrimaryShared {
     /// suspended until this engine has also started the new generation.
     pub fn request_new_generation(&self, from: Uuid) {
         *self.renew_from.lock() = Some(from);
-        self.primary.drop_peer(DIRECTORY_LOST, "directory_lost");
+        self.primary
+            .disconnect_peer(DIRECTORY_LOST, "directory_lost");
         // The supervisor may be sleeping between connection attempts.
         self.retry.set();
     }
@@ -98,7 +99,7 @@ impl PrimaryShared {
     /// Returns true if this replica must start a new generation before it may open a session.
     pub(super) fn needs_new_generation(&self) -> bool {
         let identity = self.identity.lock().clone();
-        self.is_new_generation_requested() || self.arbiter.has_leader_advanced(&identity)
+        self.is_new_generation_requested() || self.arbiter.has_leading_replica_advanced(&identity)
     }
 
     /// Returns true if a new generation was requested and has not been started yet.
@@ -124,7 +125,7 @@ impl PrimaryShared {
     }
 }
 
-fn degraded_mode_refused(cause: Cause, reason: &str) -> Failure {
+fn build_degraded_mode_refusal(cause: Cause, reason: &str) -> Failure {
     let hint = if cause == Cause::Superseded {
         "the peer is now the primary; this node becomes its secondary"
     } else {

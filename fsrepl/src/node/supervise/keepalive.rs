@@ -14,9 +14,10 @@ use crate::transport::{Link, TcpSendStats};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Starts monitoring session `epoch`. `links` are the ordered and the bulk connection.
-/// `resync_reason` is reported if the resync runs for some time, even if the previous one failed.
-pub(super) fn start(
+/// Starts the keepalive thread for replication session `epoch`. `links` are the ordered and the
+/// bulk connection. Once the resync has run for some time, `resync_reason` becomes the status text,
+/// replacing the error of a previous attempt.
+pub(super) fn spawn_session_monitor(
     shared: &Arc<PrimaryShared>,
     epoch: u32,
     links: [Arc<Link>; 2],
@@ -30,7 +31,7 @@ pub(super) fn start(
         links[1].shutdown();
     };
     if let Err(err) = spawn_named("pulse", monitor) {
-        shared.primary.drop_peer(
+        shared.primary.disconnect_peer(
             format!("failed to start the keepalive thread: {err}"),
             "internal",
         );
@@ -47,7 +48,7 @@ fn monitor_session(
     let timeout = shared.options.peer_timeout;
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
     let mut keepalive = Keepalive::new(timeout, primary.now());
-    crate::sys::set_timer_slack(keepalive.slack());
+    crate::sys::set_timer_slack(keepalive.timer_slack());
     let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.now());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
     let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
@@ -60,8 +61,8 @@ fn monitor_session(
             keepalive.next_check_in(now, last_received, last_sent),
             |pause, detector| detector.next_check_in(now, pause),
         ));
-        // Hold the lock, so that the resync cannot complete and set `PRIM` before this state is
-        // reported.
+        // Hold the progress lock, so that the resync cannot complete and set `PRIM` before `ALONE`
+        // is reported below.
         let running = shared.progress.lock();
         let progress = running.clone();
         if progress.is_some()
@@ -84,19 +85,19 @@ fn monitor_session(
                     "the secondary has been silent for {:.1} s",
                     silence.as_secs_f32()
                 );
-                primary.drop_peer(reason, PEER_SILENT);
+                primary.disconnect_peer(reason, PEER_SILENT);
             }
         }
         if congested != primary.is_congested() {
             congested = !congested;
             shared.status.notify_watchers();
         }
-        let acknowledged = primary.acknowledged();
+        let acknowledged = primary.last_acked_seq();
         if let Some(progress) = &progress
-            && let Some(stalled_for) = resync_watchdog.tick(now, acknowledged, progress)
+            && let Some(stalled_for) = resync_watchdog.check_for_stall(now, acknowledged, progress)
         {
-            let cause = progress.stall_cause(acknowledged);
-            primary.drop_peer(
+            let cause = progress.describe_stall_cause(acknowledged);
+            primary.disconnect_peer(
                 format!(
                     "the resync has made no progress for {:.0} s: {cause}",
                     stalled_for.as_secs_f32()
@@ -104,8 +105,8 @@ fn monitor_session(
                 RESYNC_STUCK,
             );
         }
-        // If nothing is received either, the silence timeout expires at the same time and is the
-        // better reason.
+        // If nothing is received either, the timeout for a silent secondary expires at the same
+        // time as the send stall, and is the better reason to report.
         let is_receiving = now.saturating_sub(last_received) < timeout / 2;
         if let Some((reason, code)) = detect_send_stall(
             shared,
@@ -115,13 +116,13 @@ fn monitor_session(
         )
         .filter(|_| is_receiving)
         {
-            primary.drop_peer(reason, code);
+            primary.disconnect_peer(reason, code);
         }
         let bytes_acked = links[0].send_stats().map_or(0, |stats| stats.bytes_acked);
-        // A resync has the longer timeout above, unless an application request is blocked behind
-        // its data.
+        // During a resync, the longer `RESYNC_STALL_TIMEOUT` applies instead, unless an application
+        // request is blocked behind resync data.
         let blocks_application =
-            primary.has_blocked_requests() || shared.volume.objects.locks.has_waiters();
+            primary.has_blocked_requests() || shared.replicated_dir.objects.locks.has_waiters();
         let is_waiting =
             (progress.is_none() || blocks_application) && primary.is_behind(acknowledged);
         if let Some(stalled_for) = apply_stall.tick(
@@ -135,9 +136,9 @@ fn monitor_session(
                  and its log",
                 stalled_for.as_secs_f32()
             );
-            primary.drop_peer(reason, PEER_STALLED);
+            primary.disconnect_peer(reason, PEER_STALLED);
         }
-        let flush = primary.oldest_flush();
+        let flush = primary.oldest_pending_flush();
         if let Some(stalled_for) = flush_stall.tick(
             now,
             keepalive.grace_start(),
@@ -148,7 +149,7 @@ fn monitor_session(
                 "the secondary has not completed a flush for {:.0} s: check its disk",
                 stalled_for.as_secs_f32()
             );
-            primary.drop_peer(reason, PEER_STALLED);
+            primary.disconnect_peer(reason, PEER_STALLED);
         }
     }
 }
@@ -172,8 +173,8 @@ fn detect_send_stall(
             "data sent to the secondary does not arrive".to_owned(),
             PATH_STALLED,
         );
-        return Some(shared.primary.refine_reason(&links[0], fallback));
+        return Some(shared.primary.refine_disconnect_reason(&links[0], fallback));
     }
     // Small packets still arrive on the ordered connection, which suggests an MTU problem.
-    (bulk_stalled && !ordered.has_unacked).then(|| mode::mtu_black_hole("the secondary"))
+    (bulk_stalled && !ordered.has_unacked).then(|| mode::describe_mtu_black_hole("the secondary"))
 }

@@ -14,7 +14,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::{self, Read, Write};
 use std::process::ExitCode;
 
-/// The first argument of a helper.
+/// The subcommand that makes the executable run as the writeback helper.
 pub(super) const COMMAND: &str = "writeback";
 /// The mode that starts writeback periodically, until standard input is closed.
 pub(super) const PERIODIC: &str = "periodic";
@@ -30,11 +30,11 @@ pub fn run_if_requested() -> Option<ExitCode> {
     let mut args = std::env::args_os().skip(1);
     args.next().filter(|command| command == COMMAND)?;
     let mode: fn(BorrowedFd<'_>) -> io::Result<()> = match args.next()?.to_str()? {
-        PERIODIC => run_periodically,
+        PERIODIC => write_back_periodically,
         ONCE => flush_listed_files,
         _ => return None,
     };
-    Some(match run(mode) {
+    Some(match run_helper(mode) {
         Ok(()) => ExitCode::SUCCESS,
         Err(err) => {
             let _ = writeln!(io::stderr(), "{err}");
@@ -43,10 +43,11 @@ pub fn run_if_requested() -> Option<ExitCode> {
     })
 }
 
-fn run(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
-    // Both modes also exit by themselves without the engine, but not if the process is stopped.
+fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
+    // The helper normally exits by itself when the engine is gone. The signal also ends a helper
+    // that is stopped (SIGSTOP).
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // The name would otherwise be `exe`.
+    // The process name would otherwise be `exe`, from `/proc/self/exe`.
     let _ = rustix::thread::set_name(c"understudy-wb");
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(io::stdout(), ".", flags, Mode::empty())
@@ -54,7 +55,7 @@ fn run(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
     mode(root.as_fd())
 }
 
-fn run_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
+fn write_back_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
     let interval = Timespec::try_from(WRITEBACK_INTERVAL).map_err(io::Error::other)?;
     let stdin = io::stdin();
     let mut lifeline = [PollFd::new(&stdin, PollFlags::IN)];
@@ -70,7 +71,8 @@ fn run_periodically(root: BorrowedFd<'_>) -> io::Result<()> {
 fn flush_listed_files(root: BorrowedFd<'_>) -> io::Result<()> {
     let mut list = Vec::new();
     io::stdin().read_to_end(&mut list)?;
-    // Starts all files at once, so that the loop does not pay a round trip for each.
+    // Start the writeback of all files at once, so that the loop does not wait for a round trip per
+    // file.
     let _ = sys::syncfs(root);
     let mut result = Ok(());
     let mut rest = list.as_slice();
@@ -87,8 +89,9 @@ fn flush_listed_files(root: BorrowedFd<'_>) -> io::Result<()> {
 /// does not flush the disks.
 fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
     // The two halves of the node ID, and the generation, which is always 0.
-    let words = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
-    let handle = Handle::from_parts(FUSE_HANDLE_TYPE, words.as_flattened()).ok_or(Errno::INVAL)?;
+    let handle_fields = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
+    let handle =
+        Handle::from_parts(FUSE_HANDLE_TYPE, handle_fields.as_flattened()).ok_or(Errno::INVAL)?;
     let file = match sys::open_by_handle(root, &handle, libc::O_RDONLY) {
         // The file has been deleted.
         Err(Errno::STALE | Errno::NOENT) => return Ok(()),
@@ -96,6 +99,6 @@ fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
     };
     // Before Linux 6.16, a page counts as written once it has been copied into a request. Only
     // `close` waits for those requests.
-    let written = sys::write_and_wait(&file);
+    let written = sys::write_back_and_wait(&file);
     written.and(sys::close(file))
 }

@@ -50,9 +50,9 @@ impl Table {
         }
     }
 
-    fn meta(&self) -> Meta {
+    fn snapshot_metadata(&self) -> Meta {
         Meta {
-            floor: self.floor(),
+            floor: self.id_high_water(),
             next: ObjectId(self.next.load(Relaxed)),
             incarnation: self.incarnation(),
         }
@@ -67,7 +67,7 @@ impl Table {
         if let Some(floor) = floor {
             self.reserve_ids_below(ObjectId(floor.0 + 1));
         }
-        let mut meta = self.meta();
+        let mut meta = self.snapshot_metadata();
         meta.floor = meta.floor.max(floor.unwrap_or(meta.floor));
         let changes = {
             let mut changes = self.changes.lock();
@@ -77,7 +77,7 @@ impl Table {
         };
         let (mut removed, mut put) = (Vec::new(), Vec::new());
         for (id, change) in changes {
-            match self.entries(id).read().get(&id.0) {
+            match self.entry_shard(id).read().get(&id.0) {
                 _ if change == EntryChange::Removed => removed.push(id),
                 Some(entry) if entry.is_persistent() => put.push((id, entry.clone())),
                 Some(_) => removed.push(id),
@@ -85,7 +85,7 @@ impl Table {
                 None => {}
             }
         }
-        match store.write(&Batch {
+        match store.write_batch(&Batch {
             removed: &removed,
             put: &put,
             meta,
@@ -96,7 +96,7 @@ impl Table {
                 self.floor.store(meta.floor.0, SeqCst);
                 self.stored_count
                     .store(store.len().unwrap_or(0) as i64, Relaxed);
-                self.drop_replaced(&replaced);
+                self.drop_replaced_objects(&replaced);
                 Ok(())
             }
             Err(err) => {
@@ -108,15 +108,15 @@ impl Table {
 
     /// Drops objects whose inode numbers were reused. They had been deleted, but a crash lost the
     /// record.
-    pub(super) fn drop_replaced(&self, replaced: &[ObjectId]) {
+    pub(super) fn drop_replaced_objects(&self, replaced: &[ObjectId]) {
         for id in replaced {
             let changes = self.changes.lock();
-            let mut shard = self.entries(*id).write();
+            let mut shard = self.entry_shard(*id).write();
             if !changes.has_change(*id) && shard.get(&id.0).is_some_and(Entry::is_persistent) {
                 shard.remove(&id.0);
                 self.count.fetch_sub(1, Relaxed);
             }
-            self.version(*id).fetch_add(1, SeqCst);
+            self.shard_version(*id).fetch_add(1, SeqCst);
         }
     }
 
@@ -133,7 +133,7 @@ impl Table {
                 .iter()
                 .filter(|(id, entry)| **id != ObjectId::ROOT.0 && entry.is_persistent())
             {
-                changes.record(ObjectId(*id), EntryChange::Put);
+                changes.record_change(ObjectId(*id), EntryChange::Put);
             }
         }
         match meta {
@@ -175,7 +175,7 @@ impl Table {
                         || !entry.is_persistent()
                         || changes.has_change(id);
                     if !retain {
-                        evicted_epochs.save(id, (entry.names_epoch, entry.content_epoch));
+                        evicted_epochs.save_epochs(id, (entry.names_epoch, entry.content_epoch));
                         dropped.push((entry.inode, id));
                     }
                     retain
@@ -203,7 +203,7 @@ impl Table {
     pub fn remove_above(&self, floor: ObjectId) -> io::Result<()> {
         let _writer = self.write_lock.lock();
         if let Some(store) = &self.store {
-            store.remove_above(floor)?;
+            store.remove_ids_above(floor)?;
             self.stored_count.store(store.len()? as i64, Relaxed);
         }
         self.drop_matching(|id| id.0 > floor.0);
@@ -216,7 +216,7 @@ impl Table {
         let _writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
-            store.clear(&self.meta())?;
+            store.clear(&self.snapshot_metadata())?;
             self.stored_count.store(0, Relaxed);
         }
         self.drop_matching(|id| id != ObjectId::ROOT);

@@ -35,7 +35,7 @@ impl Fixture {
 
     /// Simulates a kill and reopens the table. The file is copied first, because a clean close
     /// would make everything durable.
-    fn crash(&self, objects: Objects) -> Objects {
+    fn crash_and_reopen(&self, objects: Objects) -> Objects {
         let (database, saved) = (self.path("hidden/objects.redb"), self.path("hidden/saved"));
         std::fs::copy(&database, &saved).unwrap();
         drop(objects);
@@ -53,11 +53,11 @@ fn open_directory(path: &Path) -> OwnedFd {
     .unwrap()
 }
 
-fn id_of(objects: &Objects, name: &str) -> ObjectId {
+fn lookup_object_id(objects: &Objects, name: &str) -> ObjectId {
     let name = std::ffi::CString::new(name).unwrap();
     let stat = rustix::fs::statat(objects.root(), &*name, AtFlags::SYMLINK_NOFOLLOW).unwrap();
     objects
-        .identify(objects.root(), ObjectId::ROOT, &name, &stat)
+        .find_or_assign_id(objects.root(), ObjectId::ROOT, &name, &stat)
         .unwrap()
 }
 
@@ -70,7 +70,7 @@ fn fake_entry(inode: u64) -> Entry {
     }
 }
 
-fn ids(known: &[(ObjectId, Kind)]) -> Vec<u64> {
+fn extract_raw_ids(known: &[(ObjectId, Kind)]) -> Vec<u64> {
     known.iter().map(|(id, _)| id.0).collect()
 }
 
@@ -83,24 +83,27 @@ fn only_committed_entries_survive_crash() {
     std::fs::create_dir(fixture.path("directory")).unwrap();
     std::os::unix::fs::symlink("target", fixture.path("link")).unwrap();
     let names = ["old", "directory", "link"];
-    let before: Vec<_> = names.iter().map(|name| id_of(&objects, name)).collect();
+    let before: Vec<_> = names
+        .iter()
+        .map(|name| lookup_object_id(&objects, name))
+        .collect();
     let incarnation = Uuid::from_u128(7);
     objects.table.set_incarnation(incarnation);
     objects.table.commit(before[1]).unwrap();
     let next = objects.table.next_id();
     fixture.create_file("young");
-    let uncommitted = id_of(&objects, "young");
+    let uncommitted = lookup_object_id(&objects, "young");
     objects.table.maintain_with_limits(0, 0);
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
         names
             .iter()
-            .map(|name| id_of(&objects, name))
+            .map(|name| lookup_object_id(&objects, name))
             .collect::<Vec<_>>(),
         before
     );
     assert_eq!(
-        (objects.table.floor(), objects.table.incarnation()),
+        (objects.table.id_high_water(), objects.table.incarnation()),
         (before[1], incarnation)
     );
     assert_eq!(objects.table.next_id(), next);
@@ -114,10 +117,10 @@ fn only_committed_entries_survive_crash() {
     // The object is reachable by ID without a prior lookup by name.
     assert!(objects.stat(before[0]).is_ok());
     assert!(objects.table.get(uncommitted).is_none());
-    assert_eq!(id_of(&objects, "young"), next);
+    assert_eq!(lookup_object_id(&objects, "young"), next);
     objects.table.commit(ObjectId(3)).unwrap();
     assert_eq!(
-        objects.table.floor(),
+        objects.table.id_high_water(),
         before[1],
         "the ID high-water mark must not decrease"
     );
@@ -129,19 +132,22 @@ fn committed_removal_survives_crash() {
     let objects = fixture.open();
     fixture.create_file("here");
     fixture.create_file("gone");
-    let (present, removed) = (id_of(&objects, "here"), id_of(&objects, "gone"));
+    let (present, removed) = (
+        lookup_object_id(&objects, "here"),
+        lookup_object_id(&objects, "gone"),
+    );
     objects.table.commit(removed).unwrap();
     let inode = objects.table.get(removed).unwrap().inode;
     std::fs::remove_file(fixture.path("gone")).unwrap();
     objects.record_removal(removed, inode);
-    assert!(objects.table.get(removed).is_none() && objects.table.by_inode(inode).is_none());
+    assert!(objects.table.get(removed).is_none() && objects.table.find_by_inode(inode).is_none());
     assert_eq!(
-        ids(&objects.table.objects_in_range(present, removed)),
+        extract_raw_ids(&objects.table.objects_in_range(present, removed)),
         [present.0]
     );
     objects.table.commit(removed).unwrap();
-    let objects = fixture.crash(objects);
-    assert!(objects.table.get(removed).is_none() && objects.table.by_inode(inode).is_none());
+    let objects = fixture.crash_and_reopen(objects);
+    assert!(objects.table.get(removed).is_none() && objects.table.find_by_inode(inode).is_none());
     assert_eq!(objects.table.len(), 2);
 }
 
@@ -152,15 +158,18 @@ fn first_id_from_skips_gaps() {
     let objects = fixture.open();
     fixture.create_file("near");
     fixture.create_file("far");
-    let near = id_of(&objects, "near");
+    let near = lookup_object_id(&objects, "near");
     objects.table.reserve_ids_below(ObjectId(1 << 40));
-    let far = id_of(&objects, "far");
+    let far = lookup_object_id(&objects, "far");
     let next = |objects: &Objects| {
         [near, ObjectId(near.0 + 1), ObjectId(far.0 + 1)].map(|id| objects.table.first_id_from(id))
     };
     assert_eq!(next(&objects), [Some(near), Some(far), None]);
     objects.table.commit(far).unwrap();
-    assert_eq!(next(&fixture.crash(objects)), [Some(near), Some(far), None]);
+    assert_eq!(
+        next(&fixture.crash_and_reopen(objects)),
+        [Some(near), Some(far), None]
+    );
 }
 
 /// An unlinked file is reachable while it is open, and is unknown after a restart.
@@ -169,7 +178,7 @@ fn unlinked_object_is_not_persisted() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     fixture.create_file("file");
-    let id = id_of(&objects, "file");
+    let id = lookup_object_id(&objects, "file");
     objects.table.commit(id).unwrap();
     let pin = rustix::fs::open(fixture.path("file"), OFlags::PATH, Mode::empty()).unwrap();
     std::fs::remove_file(fixture.path("file")).unwrap();
@@ -178,7 +187,7 @@ fn unlinked_object_is_not_persisted() {
     objects.table.evict();
     assert!(objects.get_or_open(id).is_ok() && objects.table.get(id).is_some());
     assert!(objects.table.objects_in_range(id, id).is_empty());
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     assert!(objects.table.get(id).is_none());
 }
 
@@ -190,22 +199,26 @@ fn reused_inode_number_gets_new_id() {
     let objects = fixture.open();
     fixture.create_file("new");
     let stat = rustix::fs::statat(objects.root(), c"new", AtFlags::empty()).unwrap();
-    let old = objects.table.add(fake_entry(stat.st_ino)).unwrap();
+    let old = objects
+        .table
+        .insert_with_new_id(fake_entry(stat.st_ino))
+        .unwrap();
     objects.table.commit(old).unwrap();
-    let objects = fixture.crash(objects);
-    assert_eq!(objects.table.by_inode(stat.st_ino), Some(old));
-    let new = id_of(&objects, "new");
-    assert!(new > old && id_of(&objects, "new") == new);
+    let objects = fixture.crash_and_reopen(objects);
+    assert_eq!(objects.table.find_by_inode(stat.st_ino), Some(old));
+    let new = lookup_object_id(&objects, "new");
+    assert!(new > old && lookup_object_id(&objects, "new") == new);
     assert!(objects.table.get(old).is_none());
-    // The same applies if a new object is created with the inode number without a prior lookup.
-    let other = objects.table.add(fake_entry(77)).unwrap();
+    // The old entry is also dropped if a new object is created with its inode number without a
+    // prior lookup.
+    let other = objects.table.insert_with_new_id(fake_entry(77)).unwrap();
     objects.table.commit(other).unwrap();
-    let objects = fixture.crash(objects);
-    let third = objects.table.add(fake_entry(77)).unwrap();
+    let objects = fixture.crash_and_reopen(objects);
+    let third = objects.table.insert_with_new_id(fake_entry(77)).unwrap();
     objects.table.commit(third).unwrap();
-    assert_eq!(objects.table.by_inode(77), Some(third));
+    assert_eq!(objects.table.find_by_inode(77), Some(third));
     assert_eq!(
-        ids(&objects.table.objects_in_range(ObjectId::FIRST, third)),
+        extract_raw_ids(&objects.table.objects_in_range(ObjectId::FIRST, third)),
         [new.0, third.0]
     );
 }
@@ -217,17 +230,23 @@ fn id_can_be_rebound_to_another_file() {
     let id = ObjectId(500);
     objects.table.insert(id, fake_entry(1));
     objects.table.commit(id).unwrap();
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     objects.table.insert(id, fake_entry(2));
     assert_eq!(objects.table.get(id).unwrap().inode, 2);
     assert_eq!(
-        (objects.table.by_inode(1), objects.table.by_inode(2)),
+        (
+            objects.table.find_by_inode(1),
+            objects.table.find_by_inode(2)
+        ),
         (None, Some(id))
     );
     objects.table.commit(id).unwrap();
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
-        (objects.table.by_inode(1), objects.table.by_inode(2)),
+        (
+            objects.table.find_by_inode(1),
+            objects.table.find_by_inode(2)
+        ),
         (None, Some(id))
     );
     assert_eq!(objects.table.next_id(), ObjectId(501));
@@ -238,29 +257,34 @@ fn remove_above_applies_to_memory_and_disk() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     let all: Vec<_> = (1000..1100)
-        .map(|inode| objects.table.add(fake_entry(inode)).unwrap())
+        .map(|inode| objects.table.insert_with_new_id(fake_entry(inode)).unwrap())
         .collect();
     objects.table.commit(all[9]).unwrap();
-    let pending = objects.table.add(fake_entry(2000)).unwrap();
+    let pending = objects.table.insert_with_new_id(fake_entry(2000)).unwrap();
     let next = objects.table.next_id();
     objects.table.remove_above(all[9]).unwrap();
     let check = |objects: &Objects| {
         assert_eq!(
-            ids(&objects
-                .table
-                .objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))),
+            extract_raw_ids(
+                &objects
+                    .table
+                    .objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))
+            ),
             all[..10].iter().map(|id| id.0).collect::<Vec<_>>()
         );
         assert!(objects.table.get(all[10]).is_none() && objects.table.get(pending).is_none());
         assert_eq!(
-            (objects.table.by_inode(1009), objects.table.by_inode(1010)),
+            (
+                objects.table.find_by_inode(1009),
+                objects.table.find_by_inode(1010)
+            ),
             (Some(all[9]), None)
         );
         assert_eq!(objects.table.next_id(), next, "IDs must never be reused");
     };
     check(&objects);
     objects.table.commit(all[9]).unwrap();
-    check(&fixture.crash(objects));
+    check(&fixture.crash_and_reopen(objects));
 }
 
 #[test]
@@ -268,17 +292,17 @@ fn clear_keeps_only_root() {
     testbed::require_root();
     let fixture = Fixture::new();
     let objects = fixture.open();
-    let id = objects.table.add(fake_entry(5)).unwrap();
+    let id = objects.table.insert_with_new_id(fake_entry(5)).unwrap();
     objects.table.commit(id).unwrap();
     objects.clear().unwrap();
     assert!(
         objects.table.get(id).is_none()
-            && objects.table.by_inode(5).is_none()
+            && objects.table.find_by_inode(5).is_none()
             && objects.stat(ObjectId::ROOT).is_ok()
     );
-    assert_eq!(objects.table.floor(), ObjectId(0));
+    assert_eq!(objects.table.id_high_water(), ObjectId(0));
     objects.table.commit(ObjectId(0)).unwrap();
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
         (objects.table.len(), objects.table.next_id()),
         (1, ObjectId(id.0 + 1))
@@ -291,20 +315,20 @@ fn range_query_merges_memory_and_disk() {
     let objects = fixture.open();
     let table = &objects.table;
     let all: Vec<_> = (1..=20_000)
-        .map(|inode| table.add(fake_entry(inode)).unwrap())
+        .map(|inode| table.insert_with_new_id(fake_entry(inode)).unwrap())
         .collect();
     table.commit(all[0]).unwrap();
     let (first, last) = (all[0], *all.last().unwrap());
-    let uncommitted = table.add(fake_entry(30_000)).unwrap();
+    let uncommitted = table.insert_with_new_id(fake_entry(30_000)).unwrap();
     table.remove(all[3]);
-    table.set_local(all[4]);
+    table.mark_excluded(all[4]);
     table.maintain_with_limits(0, 0);
     table.remove(all[5]);
     for range in [
         (first, ObjectId(first.0 + 255)),
         (first, ObjectId(u64::MAX)),
     ] {
-        let known = ids(&table.objects_in_range(range.0, range.1));
+        let known = extract_raw_ids(&table.objects_in_range(range.0, range.1));
         assert_eq!(known[..4], [all[0].0, all[1].0, all[2].0, all[6].0]);
         assert_eq!(
             known.len(),
@@ -312,7 +336,7 @@ fn range_query_merges_memory_and_disk() {
         );
     }
     assert_eq!(
-        ids(&table.objects_in_range(last, uncommitted)),
+        extract_raw_ids(&table.objects_in_range(last, uncommitted)),
         [last.0, uncommitted.0]
     );
     assert_eq!(table.len(), 1 + 19_998);
@@ -326,9 +350,9 @@ fn eviction_bounds_memory_and_preserves_entries() {
     let objects = fixture.open();
     let table = &objects.table;
     let many = 3 * OBJECTS_IN_MEMORY as u64;
-    let first = table.add(fake_entry(1)).unwrap();
+    let first = table.insert_with_new_id(fake_entry(1)).unwrap();
     for inode in 2..=many {
-        let id = table.add(fake_entry(inode)).unwrap();
+        let id = table.insert_with_new_id(fake_entry(inode)).unwrap();
         table.update(id, |entry| {
             entry.content_epoch = 3 + u32::from(inode.is_multiple_of(2))
         });
@@ -338,20 +362,20 @@ fn eviction_bounds_memory_and_preserves_entries() {
             <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4 + OBJECTS_PENDING_MAX
     );
     table.update(first, |entry| entry.lookups = 1);
-    table.set_local(ObjectId(first.0 + 1));
+    table.mark_excluded(ObjectId(first.0 + 1));
     table.commit(first).unwrap();
     assert!(table.count.load(Relaxed) <= OBJECTS_IN_MEMORY);
     assert!(
-        table.entries(first).read().contains_key(&first.0),
+        table.entry_shard(first).read().contains_key(&first.0),
         "an entry that the kernel references must not be evicted"
     );
     assert!(
-        table.is_local(ObjectId(first.0 + 1)),
+        table.is_excluded(ObjectId(first.0 + 1)),
         "the local flag exists only in memory and must not be evicted"
     );
     let odd = |inode: u64| !inode.is_multiple_of(2);
     for inode in (3..=many).step_by(101) {
-        let id = table.by_inode(inode).unwrap();
+        let id = table.find_by_inode(inode).unwrap();
         assert_eq!(id.0, first.0 + inode - 1);
         let epoch = table.with_entry(id, |entry| entry.content_epoch).unwrap();
         // The epochs of earlier sessions need not be preserved.
@@ -361,7 +385,7 @@ fn eviction_bounds_memory_and_preserves_entries() {
         );
     }
     for inode in 3..=many {
-        assert!(table.by_inode(inode).is_some());
+        assert!(table.find_by_inode(inode).is_some());
     }
     assert!(
         table.count.load(Relaxed) <= 2 * OBJECTS_IN_MEMORY + OBJECTS_IN_MEMORY / 4,
@@ -374,10 +398,10 @@ fn eviction_bounds_memory_and_preserves_entries() {
 fn close_of_evicted_entry_invalidates_descriptor() {
     let fixture = Fixture::new();
     let objects = fixture.open();
-    let id = objects.table.add(fake_entry(9)).unwrap();
+    let id = objects.table.insert_with_new_id(fake_entry(9)).unwrap();
     objects.table.commit(id).unwrap();
     let before = objects.table.get(id).unwrap().close_count;
-    objects.table.drop_replaced(&[id]);
+    objects.table.drop_replaced_objects(&[id]);
     objects.table.record_close(id);
     assert_ne!(objects.table.get(id).unwrap().close_count, before);
 }
@@ -396,21 +420,27 @@ fn corrupt_table_is_renamed_and_recreated() {
         let fixture = Fixture::new();
         let objects = fixture.open();
         fixture.create_file("file");
-        objects.table.commit(id_of(&objects, "file")).unwrap();
+        objects
+            .table
+            .commit(lookup_object_id(&objects, "file"))
+            .unwrap();
         drop(objects);
         let mut bytes = std::fs::read(fixture.path(database)).unwrap();
         damage(&mut bytes);
         std::fs::write(fixture.path(database), bytes).unwrap();
         let objects = fixture.open();
         assert_eq!(
-            (objects.table.floor(), objects.table.len()),
+            (objects.table.id_high_water(), objects.table.len()),
             (ObjectId(0), 1),
             "damage {number}"
         );
         assert!(fixture.path("hidden/objects.redb.damaged").exists());
-        let id = id_of(&objects, "file");
+        let id = lookup_object_id(&objects, "file");
         objects.table.commit(id).unwrap();
-        assert_eq!(id_of(&fixture.crash(objects), "file"), id);
+        assert_eq!(
+            lookup_object_id(&fixture.crash_and_reopen(objects), "file"),
+            id
+        );
     }
 }
 
@@ -419,7 +449,7 @@ fn corrupt_table_is_renamed_and_recreated() {
 fn table_of_another_directory_is_discarded() {
     let (fixture, copy) = (Fixture::new(), Fixture::new());
     let objects = fixture.open();
-    let id = objects.table.add(fake_entry(9)).unwrap();
+    let id = objects.table.insert_with_new_id(fake_entry(9)).unwrap();
     objects.table.commit(id).unwrap();
     drop(objects);
     std::fs::copy(
@@ -455,9 +485,9 @@ fn failed_write_keeps_cached_entries() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     let table = &objects.table;
-    let old = table.add(fake_entry(1)).unwrap();
+    let old = table.insert_with_new_id(fake_entry(1)).unwrap();
     table.commit(old).unwrap();
-    let uncommitted = table.add(fake_entry(2)).unwrap();
+    let uncommitted = table.insert_with_new_id(fake_entry(2)).unwrap();
     table.maintain_with_limits(0, 0);
     table.remove(old);
     // Simulate a failed `write_pending`: the write has begun, and all non-durable data is lost.
@@ -468,16 +498,16 @@ fn failed_write_keeps_cached_entries() {
     );
     assert!(table.get(old).is_none() && table.get(uncommitted).is_some());
     table.commit(uncommitted).unwrap();
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     assert!(objects.table.get(old).is_none() && objects.table.get(uncommitted).is_some());
-    assert_eq!(objects.table.by_inode(2), Some(uncommitted));
+    assert_eq!(objects.table.find_by_inode(2), Some(uncommitted));
 }
 
 /// On a full disk, small commits still succeed. A commit that fails succeeds once space is
 /// available.
 #[test]
 fn full_disk_loses_no_entries() {
-    crate::sys::in_private_mounts(|| {
+    crate::sys::run_in_private_mount_namespace(|| {
         let fixture = Fixture::new();
         let size = c"size=24m";
         rustix::mount::mount(
@@ -491,34 +521,34 @@ fn full_disk_loses_no_entries() {
         std::fs::create_dir(fixture.path("hidden")).unwrap();
         let objects = fixture.open();
         let table = &objects.table;
-        let old = table.add(fake_entry(70_000)).unwrap();
+        let old = table.insert_with_new_id(fake_entry(70_000)).unwrap();
         table.commit(old).unwrap();
         let filler = std::fs::write(fixture.path("filler"), vec![1; 32 << 20]);
         assert_eq!(filler.unwrap_err().kind(), io::ErrorKind::StorageFull);
         let few = (2..100)
-            .map(|inode| table.add(fake_entry(inode)).unwrap())
+            .map(|inode| table.insert_with_new_id(fake_entry(inode)).unwrap())
             .last()
             .unwrap();
         table.commit(few).unwrap();
         let many = (100..50_000)
-            .map(|inode| table.add(fake_entry(inode)).unwrap())
+            .map(|inode| table.insert_with_new_id(fake_entry(inode)).unwrap())
             .last()
             .unwrap();
         assert!(table.commit(many).is_err());
-        assert_eq!(table.floor(), few);
+        assert_eq!(table.id_high_water(), few);
         assert_eq!(
-            (table.by_inode(70_000), table.by_inode(49_999)),
+            (table.find_by_inode(70_000), table.find_by_inode(49_999)),
             (Some(old), Some(many))
         );
         table.remove(old);
         std::fs::remove_file(fixture.path("filler")).unwrap();
         table.commit(many).unwrap();
-        let objects = fixture.crash(objects);
+        let objects = fixture.crash_and_reopen(objects);
         assert_eq!(
             (
-                objects.table.floor(),
-                objects.table.by_inode(70_000),
-                objects.table.by_inode(49_999)
+                objects.table.id_high_water(),
+                objects.table.find_by_inode(70_000),
+                objects.table.find_by_inode(49_999)
             ),
             (many, None, Some(many))
         );
@@ -543,19 +573,21 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
                     let mut owned = Vec::new();
                     for number in 0..6000 {
                         let inode = (worker << 32) + number;
-                        let id = table.add(fake_entry(inode)).unwrap();
-                        assert_eq!(table.by_inode(inode), Some(id));
+                        let id = table.insert_with_new_id(fake_entry(inode)).unwrap();
+                        assert_eq!(table.find_by_inode(inode), Some(id));
                         owned.push((inode, id));
                         if number % 3 == 0 {
                             let (inode, id) =
                                 owned.swap_remove((number as usize * 7919) % owned.len());
                             table.unlink_inode(inode, id);
                             table.remove(id);
-                            assert!(table.get(id).is_none() && table.by_inode(inode).is_none());
+                            assert!(
+                                table.get(id).is_none() && table.find_by_inode(inode).is_none()
+                            );
                         }
                         if let Some((inode, id)) = owned.get(number as usize / 2) {
                             assert_eq!(table.with_entry(*id, |entry| entry.inode), Some(*inode));
-                            assert_eq!(table.by_inode(*inode), Some(*id));
+                            assert_eq!(table.find_by_inode(*inode), Some(*id));
                         }
                     }
                     owned
@@ -582,7 +614,7 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
         finished.store(true, SeqCst);
         all.sort_unstable();
         assert_eq!(
-            ids(&table.objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))),
+            extract_raw_ids(&table.objects_in_range(ObjectId::FIRST, ObjectId(u64::MAX))),
             all
         );
         table.commit(ObjectId(0)).unwrap();
@@ -604,7 +636,10 @@ fn benchmark_object_table() {
     let inode = |number: u64| number + number / 11 * 5;
     measure("100,000 inserts", &|objects| {
         for number in 1..=100_000 {
-            objects.table.add(fake_entry(inode(number))).unwrap();
+            objects
+                .table
+                .insert_with_new_id(fake_entry(inode(number)))
+                .unwrap();
         }
     });
     measure("commit", &|objects| {
@@ -628,7 +663,7 @@ fn benchmark_object_table() {
                 assert!(
                     objects
                         .table
-                        .by_inode(inode(number * 7919 % 100_000 + 1))
+                        .find_by_inode(inode(number * 7919 % 100_000 + 1))
                         .is_some()
                 )
             });
@@ -636,7 +671,10 @@ fn benchmark_object_table() {
     );
     measure("900,000 more inserts, with periodic writes", &|objects| {
         for number in 100_001..=1_000_000 {
-            objects.table.add(fake_entry(inode(number))).unwrap();
+            objects
+                .table
+                .insert_with_new_id(fake_entry(inode(number)))
+                .unwrap();
             if number % 5000 == 0 {
                 objects.table.maintain();
             }
@@ -667,7 +705,7 @@ fn benchmark_object_table() {
             >> 20
     );
     let start = std::time::Instant::now();
-    let objects = fixture.crash(objects);
+    let objects = fixture.crash_and_reopen(objects);
     eprintln!(
         "open after a crash, including the file copy: {:?}",
         start.elapsed()
@@ -682,15 +720,15 @@ fn exhausted_ids_are_not_reused() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     objects.table.reserve_ids_below(ObjectId(MAX_OBJECT_ID - 1));
-    let last = objects.table.add(fake_entry(1)).unwrap();
+    let last = objects.table.insert_with_new_id(fake_entry(1)).unwrap();
     assert_eq!(
-        (last, objects.table.add(fake_entry(2))),
+        (last, objects.table.insert_with_new_id(fake_entry(2))),
         (ObjectId(MAX_OBJECT_ID - 1), Err(Errno::OVERFLOW))
     );
     fixture.create_file("found");
     let stat = rustix::fs::statat(objects.root(), c"found", AtFlags::empty()).unwrap();
     assert_eq!(
-        objects.identify(objects.root(), ObjectId::ROOT, c"found", &stat),
+        objects.find_or_assign_id(objects.root(), ObjectId::ROOT, c"found", &stat),
         Err(Errno::OVERFLOW)
     );
     assert_eq!(objects.table.get(last).unwrap().inode, 1);
@@ -702,13 +740,13 @@ fn exhausted_ids_are_not_reused() {
 fn table_with_out_of_range_id_is_recreated() {
     let fixture = Fixture::new();
     let objects = fixture.open();
-    objects.table.add(fake_entry(1)).unwrap();
+    objects.table.insert_with_new_id(fake_entry(1)).unwrap();
     objects.table.next.store(u64::MAX - 1, Relaxed);
     objects.table.commit(ObjectId(20)).unwrap();
     drop(objects);
     let objects = fixture.open();
     assert_eq!(
-        (objects.table.floor(), objects.table.next_id()),
+        (objects.table.id_high_water(), objects.table.next_id()),
         (ObjectId(0), ObjectId::FIRST)
     );
 }

@@ -36,7 +36,8 @@ impl Primary {
         self.last_received.store(self.now_micros(), SeqCst);
         let mut completed = Vec::new();
         let result = self.process_frames(link, reader, &mut completed);
-        // Also after an invalid frame: these requests are no longer tracked anywhere else.
+        // Complete the requests even after an invalid frame, because they are no longer tracked
+        // anywhere else.
         for done in completed {
             done(Ok(()));
         }
@@ -103,7 +104,7 @@ impl Primary {
             Some(err) => (format!("sending failed: {err}"), "connection_lost"),
             None => read_error.into_reason(),
         };
-        self.refine_reason(queue.link(), reason)
+        self.refine_disconnect_reason(queue.link(), reason)
     }
 
     /// Waits until the secondary has applied `seq`. Returns false if the connection closes first.

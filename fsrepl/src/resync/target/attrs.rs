@@ -2,7 +2,7 @@
 
 use super::{ResyncTarget, decode_body};
 use crate::apply::remote::{ApplyError, Incoming, with_context};
-use crate::apply::{update_owner_and_mode, xattr_names};
+use crate::apply::{list_xattr_names, update_owner_and_mode};
 use crate::id::ObjectId;
 use crate::objects::{Kind, Objects, OpenObject, flags, mtime, set_mtime};
 use crate::op::SyncMeta;
@@ -18,7 +18,10 @@ impl ResyncTarget {
         let _guard = objects.locks.lock_one(op.object);
         self.clear_locking_flags(objects, op.object)?;
         let object = with_context("resync", objects.get_or_open(op.object))?;
-        with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
+        with_context(
+            "pre-resync snapshot",
+            objects.snapshot_before_attribute_change(&*object),
+        )?;
         let mut stat = with_context(
             "resync",
             rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH),
@@ -29,7 +32,7 @@ impl ResyncTarget {
             let fd = with_context("truncate", object.writable_fd())?;
             with_context(
                 "pre-resync snapshot",
-                objects.before_size(&*object, stat.st_size as u64, size),
+                objects.snapshot_before_resize(&*object, stat.st_size as u64, size),
             )?;
             with_context("resync", crate::faults::step("apply-truncate"))?;
             with_context("truncate", rustix::fs::ftruncate(fd, size))?;
@@ -39,7 +42,7 @@ impl ResyncTarget {
             "resync",
             update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
         )?;
-        if set_xattrs(&object, &meta)? || owner_changed {
+        if sync_xattrs(&object, &meta)? || owner_changed {
             // Setting an ACL changes the mode, and changing the owner may clear a set-ID bit, so
             // the primary's mode is applied last.
             stat = with_context(
@@ -51,22 +54,22 @@ impl ResyncTarget {
                 update_owner_and_mode(object.as_fd(), &stat, meta.uid, meta.gid, meta.mode),
             )?;
         }
-        // Write the time immediately instead of lazily: most resynchronised objects are not
-        // modified again soon.
-        objects.times.take(op.object);
+        // Write the modification time immediately instead of lazily: most resynchronised objects
+        // are not modified again soon.
+        objects.times.take_pending_mtime(op.object);
         if was_truncated || mtime(&stat) != op.mtime {
             with_context("utimens", set_mtime(object.as_fd(), op.mtime))?;
         }
         if let Some(expected) = meta
             .flags
             .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
-            && flags::set(&object, expected)
+            && flags::set_flags(&object, expected)
         {
             objects.close(op.object);
         }
         self.cleared_flags.lock().remove(&op.object.0);
         if object.kind != Kind::Directory {
-            self.pending.lock().resolve(op.object);
+            self.pending.lock().mark_resolved(op.object);
         }
         Ok(())
     }
@@ -83,14 +86,17 @@ impl ResyncTarget {
             return Ok(());
         }
         let object = with_context("resync", objects.get_or_open(id))?;
-        let current = flags::get(&object).unwrap_or(0);
+        let current = flags::get_flags(&object).unwrap_or(0);
         if current & flags::LOCKING == 0 {
             return Ok(());
         }
-        with_context("pre-resync snapshot", objects.before_attributes(&*object))?;
+        with_context(
+            "pre-resync snapshot",
+            objects.snapshot_before_attribute_change(&*object),
+        )?;
         // Mark the object durably first, so that its attributes are resent after an interruption.
         self.mark_dirty(std::iter::once((id, Kind::Special)))?;
-        if flags::set(&object, current & !flags::LOCKING) {
+        if flags::set_flags(&object, current & !flags::LOCKING) {
             objects.close(id);
             self.cleared_flags.lock().entry(id.0).or_insert(current);
         }
@@ -108,7 +114,7 @@ impl ResyncTarget {
             };
             // Write the pending time first, because these flags prevent setting it.
             with_context("resync", objects.write_mtime_locked(id))?;
-            if flags::set(&object, current) {
+            if flags::set_flags(&object, current) {
                 objects.close(id);
             }
         }
@@ -117,9 +123,9 @@ impl ResyncTarget {
 }
 
 /// Makes the extended attributes equal to the primary's. Returns true if any changed.
-fn set_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
+fn sync_xattrs(object: &OpenObject, meta: &SyncMeta) -> Result<bool, ApplyError> {
     let mut changed = false;
-    for name in with_context("xattr", xattr_names(object.as_fd()))? {
+    for name in with_context("xattr", list_xattr_names(object.as_fd()))? {
         if !meta
             .xattrs
             .iter()

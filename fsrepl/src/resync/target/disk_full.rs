@@ -35,7 +35,7 @@ impl ResyncTarget {
         if op.kind != kind::SYNC_NAMES {
             return Ok(());
         }
-        match self.park_surplus(objects, op) {
+        match self.park_surplus_entries(objects, op) {
             // The directory is missing, possibly because there was no space to create it.
             Err(error) if is_tree_mismatch(&error) => {
                 self.unlisted.clear();
@@ -53,19 +53,24 @@ impl ResyncTarget {
         })
     }
 
-    /// Processes one part of a directory by parking its surplus entries, without creating anything.
-    fn park_surplus(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
-        credentials::as_root();
+    /// Processes one batch of a directory listing by setting aside (parking) the entries that the
+    /// primary does not have, without creating anything.
+    fn park_surplus_entries(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
+        credentials::switch_to_root();
         let part: SyncNames = decode_body(op.body)?;
         let dir = with_context("resync", objects.get_or_open(op.object))?;
         if op.flags & op::FIRST != 0 {
-            self.begin_directory(objects, op.object, &dir)?;
+            self.begin_directory_comparison(objects, op.object, &dir)?;
         }
         for (_, create) in &part.entries {
             self.unlisted.remove(&create.name[..]);
         }
         if op.flags & op::MORE == 0 {
-            self.park_unlisted(objects, &dir)?;
+            self.park_unlisted_entries(objects, &dir)?;
             dir.invalidate_entries();
         }
         Ok(())
@@ -82,7 +87,7 @@ impl ResyncTarget {
                 .snapshot_writer()
                 .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
         )?;
-        self.purge(objects)?;
+        self.purge_parked_objects(objects)?;
         with_context("purge", std::mem::take(&mut self.purger).wait())
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn is_tree_mismatch(error: &ApplyError) -> bool {
 
 impl ResyncTarget {
     /// Applies one frame of an application operation or of resync content.
-    pub fn apply_live(
+    pub fn apply_live_op(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -55,15 +55,15 @@ impl ResyncTarget {
         let mut touched = FlushSet::Nothing;
         self.defer_no_space_error(objects, op, |target| {
             target.tolerate_mismatch(objects, &affected, |target| {
-                touched = target.try_apply(objects, op)?;
+                touched = target.try_apply_live_op(objects, op)?;
                 Ok(())
             })
         })?;
         Ok(touched)
     }
 
-    /// Runs `operation` on objects that the primary considers in sync. On a mismatch, marks
-    /// `affected` as suspect instead of failing.
+    /// Runs `operation` on objects that the primary considers in sync. If the local tree does not
+    /// match, marks `affected` to be sent again instead of failing.
     pub(super) fn tolerate_mismatch(
         &mut self,
         objects: &Objects,
@@ -95,12 +95,16 @@ impl ResyncTarget {
         Ok(())
     }
 
-    fn try_apply(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+    fn try_apply_live_op(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<FlushSet, ApplyError> {
         match op.kind {
             kind::WRITE | kind::FALLOCATE | kind::SETATTR => {
                 let at_end = |size: u64| op.offset == size;
                 let live = objects.get_or_open(op.object).ok();
-                let appends = live.filter(|live| live.append_only());
+                let appends = live.filter(|live| live.is_append_only());
                 // An append-only file is written at its end, regardless of the offset.
                 if let Some(live) = appends
                     && !rustix::fs::fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
@@ -120,7 +124,7 @@ impl ResyncTarget {
             kind::UNLINK => {
                 let outcome = self.apply_unlink(objects, op)?;
                 if objects.table.with_entry(op.object, |_| ()).is_none() {
-                    self.pending.lock().resolve(op.object);
+                    self.pending.lock().mark_resolved(op.object);
                 }
                 Ok(outcome)
             }
@@ -161,7 +165,7 @@ impl ResyncTarget {
                 ..
             })
         ) {
-            self.unlock_names(objects, &[&decode_body(op.body)?])?;
+            self.clear_locking_flags_of_entries(objects, &[&decode_body(op.body)?])?;
             outcome = apply(objects, op);
         }
         match outcome {
@@ -211,16 +215,20 @@ impl ResyncTarget {
             Err(ApplyError::System {
                 err: Errno::PERM, ..
             }) => {
-                self.unlock_names(objects, &[&from, &to])?;
+                self.clear_locking_flags_of_entries(objects, &[&from, &to])?;
                 apply(objects, op)
             }
             other => other,
         }
     }
 
-    /// Clears locking flags that are set on this node but not on the primary. The correct flags are
-    /// restored with the object's attributes or at the end of the resync.
-    fn unlock_names(&mut self, objects: &Objects, names: &[&Name]) -> Result<(), ApplyError> {
+    /// Clears immutable and append-only flags that are set on this node but not on the primary. The
+    /// correct flags are restored with the object's attributes or at the end of the resync.
+    fn clear_locking_flags_of_entries(
+        &mut self,
+        objects: &Objects,
+        names: &[&Name],
+    ) -> Result<(), ApplyError> {
         for name in names {
             self.clear_locking_flags(objects, name.parent)?;
             let dir = with_context("unlock", objects.get_or_open(name.parent))?;
@@ -235,19 +243,19 @@ impl ResyncTarget {
             {
                 with_context(
                     "pre-resync snapshot",
-                    objects.before_unlocking([object.as_fd()]),
+                    objects.snapshot_before_clearing_flags([object.as_fd()]),
                 )?;
-                flags::set_fd(
+                flags::set_flags_by_fd(
                     object.as_fd(),
-                    flags::get_fd(object.as_fd()).unwrap_or(0) & !flags::LOCKING,
+                    flags::get_flags_by_fd(object.as_fd()).unwrap_or(0) & !flags::LOCKING,
                 );
             }
         }
         Ok(())
     }
 
-    /// Parks a directory whose surplus entries have not been compared yet, so that an UNLINK or
-    /// RENAME can succeed.
+    /// Moves a directory whose surplus entries have not been compared yet to the parking directory,
+    /// so that an UNLINK or RENAME can succeed.
     fn park_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
         let dir = with_context("park", objects.get_or_open(name.parent))?;
         let path = validate_name_in(dir.id, &name.name)?;
@@ -255,8 +263,10 @@ impl ResyncTarget {
             "park",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
-        self.park(objects, &dir, &path, stat.st_ino)?;
-        objects.times.set(name.parent, name.parent_mtime);
+        self.park_entry(objects, &dir, &path, stat.st_ino)?;
+        objects
+            .times
+            .set_pending_mtime(name.parent, name.parent_mtime);
         Ok(())
     }
 }

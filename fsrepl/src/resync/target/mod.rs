@@ -21,9 +21,9 @@ use crate::apply::remote::{
 use crate::apply::{Exclude, META_DIR, read_directory};
 use crate::faults::point;
 use crate::id::ObjectId;
-use crate::objects::flags::retry_unlocked;
+use crate::objects::flags::retry_with_locking_flags_cleared;
 use crate::objects::trees::{
-    list_names, open_directory, open_file_or_dir, parent_and_name, remove_tree,
+    find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree,
 };
 use crate::objects::{Entry, Kind, Objects, OpenObject, flags, mtime, set_mtime};
 use crate::op::{self, Create, Name, SyncNames, kind};
@@ -62,7 +62,7 @@ pub struct ResyncTarget {
     /// True once SYNC_PURGE has arrived. No more surplus entries can be found after that.
     names_complete: bool,
     /// The operation that ran out of space before SYNC_PURGE. The session will fail, and until then
-    /// it only parks surplus entries.
+    /// it only sets aside entries that the primary does not have.
     out_of_space: Option<(&'static str, Errno)>,
     /// The original inode flags of objects whose immutable or append-only flag was cleared and has
     /// not been restored yet.
@@ -138,7 +138,7 @@ fn id_of_entry(
     path: &CStr,
     inode: u64,
 ) -> Option<ObjectId> {
-    let id = objects.table.by_inode(inode)?;
+    let id = objects.table.find_by_inode(inode)?;
     let handle = sys::name_to_handle(dir, path).ok()?;
     objects
         .table
@@ -204,7 +204,7 @@ impl ResyncTarget {
         {
             let inode =
                 rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
-            // The ID in the name now belongs to another object or to none.
+            // The object ID in the parked entry's name now belongs to another object or to none.
             if id_of_entry(objects, target.parked.as_fd(), name, inode)
                 .is_none_or(|id| parked_name(id) != *name)
             {
@@ -220,23 +220,27 @@ impl ResyncTarget {
         objects: &Objects,
         op: &Incoming<'_>,
     ) -> Result<(), ApplyError> {
-        crate::objects::credentials::as_root();
+        crate::objects::credentials::switch_to_root();
         self.names_complete |= op.kind == kind::SYNC_PURGE;
-        self.defer_no_space_error(objects, op, |target| target.dispatch(objects, op))
+        self.defer_no_space_error(objects, op, |target| target.dispatch_resync_op(objects, op))
     }
 
-    fn dispatch(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    fn dispatch_resync_op(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
         match op.kind {
             // A missing directory is handled like any other unconfirmed object: the primary resends
             // it, or reports that it has been removed there too.
             kind::SYNC_NAMES => self.tolerate_mismatch(objects, &[op.object], |target| {
-                target.apply_names(objects, op)
+                target.apply_directory_listing(objects, op)
             }),
             kind::PARK => self.apply_park(objects, op),
             kind::PLACE => self.apply_place(objects, op),
             kind::SYNC_PURGE => {
                 point("purge-before");
-                self.purge(objects)?;
+                self.purge_parked_objects(objects)?;
                 point("purge-after");
                 Ok(())
             }
@@ -244,7 +248,7 @@ impl ResyncTarget {
                 target.apply_attributes(objects, op)
             }),
             kind::SYNC_GONE => {
-                self.pending.lock().resolve(op.object);
+                self.pending.lock().mark_resolved(op.object);
                 Ok(())
             }
             other => Err(ApplyError::ProtocolError(format!(
@@ -253,13 +257,14 @@ impl ResyncTarget {
         }
     }
 
-    /// Handles SYNC_DONE. No existing object may still be pending, and all parked objects are
-    /// purged. Returns the purge, which may still be running.
-    pub fn complete(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
+    /// Handles SYNC_DONE. Fails if the primary has not sent an object that exists here and is still
+    /// pending. Deletes all objects left in the parking directory, and returns a handle to that
+    /// deletion, which may still be running.
+    pub fn complete_resync(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
         self.check_deferred_error()?;
-        self.purge(objects)?;
+        self.purge_parked_objects(objects)?;
         self.restore_locking_flags(objects)?;
-        let still_pending = self.pending.lock().remaining();
+        let still_pending = self.pending.lock().pending_ids();
         if !still_pending.is_empty() {
             // A pending object may itself be surplus, so wait until the purge has removed it.
             self.purger.thread.take().map_or(Ok(()), |thread| {
@@ -291,11 +296,15 @@ impl ResyncTarget {
     }
 
     /// Applies one batch of a directory's entries (SYNC_NAMES).
-    fn apply_names(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    fn apply_directory_listing(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
         let part: SyncNames = decode_body(op.body)?;
         let dir = with_context("resync", objects.get_or_open(op.object))?;
         if op.flags & op::FIRST != 0 {
-            self.begin_directory(objects, op.object, &dir)?;
+            self.begin_directory_comparison(objects, op.object, &dir)?;
         }
         self.save_changing_entries(objects, &dir, &part.entries)?;
         let unknown_objects = part
@@ -308,16 +317,21 @@ impl ResyncTarget {
             self.place_object(objects, &dir, *id, create, 0)?;
         }
         if op.flags & op::MORE == 0 {
-            self.park_unlisted(objects, &dir)?;
+            self.park_unlisted_entries(objects, &dir)?;
             dir.invalidate_entries();
-            objects.times.set(op.object, op.mtime);
-            self.pending.lock().resolve(op.object);
+            objects.times.set_pending_mtime(op.object, op.mtime);
+            self.pending.lock().mark_resolved(op.object);
         }
         Ok(())
     }
 
-    /// Parks the entries that the primary has not listed, after the last batch of the directory.
-    fn park_unlisted(&mut self, objects: &Objects, dir: &OpenObject) -> Result<(), ApplyError> {
+    /// Moves the entries that the primary has not listed to the parking directory, after the last
+    /// batch of the directory listing.
+    fn park_unlisted_entries(
+        &mut self,
+        objects: &Objects,
+        dir: &OpenObject,
+    ) -> Result<(), ApplyError> {
         let surplus: Vec<CString> = self
             .unlisted
             .keys()
@@ -325,14 +339,14 @@ impl ResyncTarget {
             .collect();
         with_context(
             "pre-resync snapshot",
-            objects.before_names(dir, surplus.iter().map(CString::as_c_str)),
+            objects.snapshot_before_name_changes(dir, surplus.iter().map(CString::as_c_str)),
         )?;
         for (name, _) in std::mem::take(&mut self.unlisted) {
             let path = validate_component(&name)?;
             // The entry may have been moved in the meantime, when its object was placed under
             // another name.
             if let Some(stat) = stat_entry(dir, &path)? {
-                self.park(objects, dir, &path, stat.st_ino)?;
+                self.park_entry(objects, dir, &path, stat.st_ino)?;
             }
         }
         Ok(())
@@ -359,24 +373,24 @@ impl ResyncTarget {
         }
         with_context(
             "pre-resync snapshot",
-            objects.before_names(dir, changing.iter().map(CString::as_c_str)),
+            objects.snapshot_before_name_changes(dir, changing.iter().map(CString::as_c_str)),
         )
     }
 
-    fn begin_directory(
+    fn begin_directory_comparison(
         &mut self,
         objects: &Objects,
         id: ObjectId,
         dir: &OpenObject,
     ) -> Result<(), ApplyError> {
-        if flags::get(dir).unwrap_or(0) & flags::LOCKING != 0 {
+        if flags::get_flags(dir).unwrap_or(0) & flags::LOCKING != 0 {
             self.clear_locking_flags(objects, id)?;
         }
         let present = with_context("resync", read_directory(dir))?;
         self.unlisted = present
             .into_iter()
             .filter(|entry| !(id == ObjectId::ROOT && entry.name == META_DIR))
-            .filter(|entry| !self.exclude.matches(dir.as_fd(), &entry.name))
+            .filter(|entry| !self.exclude.is_entry_excluded(dir.as_fd(), &entry.name))
             .map(|entry| (entry.name.as_bytes().to_vec(), entry.inode))
             .collect();
         Ok(())
@@ -397,8 +411,8 @@ impl ResyncTarget {
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
         with_context("resync", crate::faults::step("resync-mark"))?;
-        let op = activity_log.begin();
-        op.mark_keys(objects.map(|(id, kind)| RegionKey::object(aspect(kind), id)))
+        let op = activity_log.begin_op();
+        op.mark_keys(objects.map(|(id, kind)| RegionKey::for_object(aspect(kind), id)))
             .map_err(|err| {
                 tracing::error!(%err, "failed to write the activity log");
                 ApplyError::System {
@@ -428,17 +442,24 @@ impl ResyncTarget {
         }
         if self.has_object(objects, id, create)? {
             if let Some(stat) = present {
-                self.park(objects, dir, &path, stat.st_ino)?;
+                self.park_entry(objects, dir, &path, stat.st_ino)?;
             }
-            return self.place_existing(objects, dir, id, expected_kind, &path, misplaced_ancestor);
+            return self.place_existing_object(
+                objects,
+                dir,
+                id,
+                expected_kind,
+                &path,
+                misplaced_ancestor,
+            );
         }
         self.mark_dirty(std::iter::once((id, expected_kind)))?;
         if let Some(stat) = present {
-            if self.try_adopt(objects, dir, id, create, &path, &stat)? {
+            if self.try_adopt_existing_entry(objects, dir, id, create, &path, &stat)? {
                 self.pending.lock().mark_suspect(id);
                 return Ok(());
             }
-            self.park(objects, dir, &path, stat.st_ino)?;
+            self.park_entry(objects, dir, &path, stat.st_ino)?;
         }
         self.pending.lock().mark_created(id);
         create_object(objects, dir, id, create)
@@ -485,7 +506,7 @@ impl ResyncTarget {
         Ok(false)
     }
 
-    fn place_existing(
+    fn place_existing_object(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -508,32 +529,38 @@ impl ResyncTarget {
                 .map(AsFd::as_fd)
                 .chain([dir.as_fd()])
                 .collect();
-            with_context("pre-resync snapshot", objects.before_name(dir, path))?;
             with_context(
                 "pre-resync snapshot",
-                objects.before_unlocking(fds.iter().copied()),
+                objects.snapshot_before_name_change(dir, path),
+            )?;
+            with_context(
+                "pre-resync snapshot",
+                objects.snapshot_before_clearing_flags(fds.iter().copied()),
             )?;
             with_context(
                 "place",
-                retry_unlocked(&fds, || {
+                retry_with_locking_flags_cleared(&fds, || {
                     rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
             )?;
         } else {
             // The object's other name is removed when the directory that contains it is compared.
             let object = with_context("place", objects.open_for_metadata(id))?;
-            with_context("pre-resync snapshot", objects.before_name(dir, path))?;
+            with_context(
+                "pre-resync snapshot",
+                objects.snapshot_before_name_change(dir, path),
+            )?;
             let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
             match link() {
                 Err(Errno::PERM) => {
                     let opened = with_context("place", objects.get_or_open(id))?;
                     with_context(
                         "pre-resync snapshot",
-                        objects.before_unlocking([opened.as_fd(), dir.as_fd()]),
+                        objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
                     )?;
                     with_context(
                         "place",
-                        retry_unlocked(&[opened.as_fd(), dir.as_fd()], link),
+                        retry_with_locking_flags_cleared(&[opened.as_fd(), dir.as_fd()], link),
                     )?;
                 }
                 other => with_context("place", other)?,
@@ -576,15 +603,15 @@ impl ResyncTarget {
         path: &CStr,
     ) -> Sys<()> {
         let opened = objects.get_or_open(id)?;
-        let (old_parent, name) = parent_and_name(&*opened)?;
-        objects.before_name(&old_parent, &name)?;
-        objects.before_name(dir, path)?;
-        objects.before_unlocking([opened.as_fd(), old_parent.as_fd(), dir])?;
+        let (old_parent, name) = find_parent_and_name(&*opened)?;
+        objects.snapshot_before_name_change(&old_parent, &name)?;
+        objects.snapshot_before_name_change(dir, path)?;
+        objects.snapshot_before_clearing_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
         // Preserve the old parent's modification time: if the name is excluded, the parent may
         // already have its final time.
         let _times_guard = objects.times.pause_writeback();
         let time = mtime(&rustix::fs::fstat(&old_parent)?);
-        retry_unlocked(&[opened.as_fd(), old_parent.as_fd(), dir], || {
+        retry_with_locking_flags_cleared(&[opened.as_fd(), old_parent.as_fd(), dir], || {
             rustix::fs::renameat(&old_parent, &*name, dir, path)?;
             set_mtime(old_parent.as_fd(), time)
         })
@@ -599,7 +626,7 @@ impl ResyncTarget {
 
     /// Adopts the existing entry as object `id` if it has the right type and no other ID. Returns
     /// true if it was adopted.
-    fn try_adopt(
+    fn try_adopt_existing_entry(
         &self,
         objects: &Objects,
         dir: &OpenObject,
@@ -636,7 +663,7 @@ impl ResyncTarget {
 
     /// Moves an entry of `dir` to the parking directory. An object with an ID is parked under that
     /// ID.
-    fn park(
+    fn park_entry(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -647,7 +674,7 @@ impl ResyncTarget {
             Some(id) => parked_name(id),
             None => self.next_anonymous_name(),
         };
-        self.park_as(objects, dir, path, &parked_as)
+        self.park_entry_as(objects, dir, path, &parked_as)
     }
 
     fn next_anonymous_name(&mut self) -> CString {
@@ -661,12 +688,12 @@ impl ResyncTarget {
         let other = self.next_anonymous_name();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
-        retry_unlocked(&fds, || {
+        retry_with_locking_flags_cleared(&fds, || {
             rustix::fs::renameat(&self.parked, parked_as, &self.parked, &*other)
         })
     }
 
-    fn park_as(
+    fn park_entry_as(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -683,25 +710,30 @@ impl ResyncTarget {
         }
         let entry = with_context("park", open_file_or_dir(dir.as_fd(), path))?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
-        with_context("pre-resync snapshot", objects.before_name(dir, path))?;
         with_context(
             "pre-resync snapshot",
-            objects.before_unlocking(fds.iter().copied()),
+            objects.snapshot_before_name_change(dir, path),
         )?;
-        let mut moved = retry_unlocked(&fds, || {
+        with_context(
+            "pre-resync snapshot",
+            objects.snapshot_before_clearing_flags(fds.iter().copied()),
+        )?;
+        let mut moved = retry_with_locking_flags_cleared(&fds, || {
             crate::faults::step("resync-park")?;
             rustix::fs::renameat(dir, path, &self.parked, parked_as)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
             self.reclaim_space(objects)?;
-            moved = retry_unlocked(&fds, || {
+            moved = retry_with_locking_flags_cleared(&fds, || {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
         with_context("park", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
-        match retry_unlocked(&fds, || rustix::fs::unlinkat(dir, path, AtFlags::empty())) {
+        match retry_with_locking_flags_cleared(&fds, || {
+            rustix::fs::unlinkat(dir, path, AtFlags::empty())
+        }) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
             Err(err) => with_context("park", Err(err)),
         }
@@ -712,14 +744,16 @@ impl ResyncTarget {
         let name: Name = decode_body(op.body)?;
         self.tolerate_mismatch(objects, &[name.parent], |target| {
             let dir = with_context("park", objects.get_or_open(name.parent))?;
-            target.park_as(
+            target.park_entry_as(
                 objects,
                 &dir,
                 &validate_name_in(dir.id, &name.name)?,
                 &parked_name(op.object),
             )?;
             dir.invalidate_entries();
-            objects.times.set(name.parent, name.parent_mtime);
+            objects
+                .times
+                .set_pending_mtime(name.parent, name.parent_mtime);
             Ok(())
         })
     }
@@ -731,13 +765,16 @@ impl ResyncTarget {
             let dir = with_context("place", objects.get_or_open(create.parent))?;
             target.place_object(objects, &dir, op.object, &create, op.offset)?;
             dir.invalidate_entries();
-            objects.times.set(create.parent, create.parent_mtime);
+            objects
+                .times
+                .set_pending_mtime(create.parent, create.parent_mtime);
             Ok(())
         })
     }
 
-    /// Removes all parked objects. They are surplus once every entry has been placed.
-    fn purge(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+    /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
+    /// are objects that the primary does not have.
+    fn purge_parked_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         let mut names = with_context("purge", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
@@ -799,7 +836,7 @@ impl ResyncTarget {
             }
         }
         self.purger
-            .enqueue(move |stop| snapshot.account_trees(&taken, stop))
+            .enqueue(move |stop| snapshot.charge_trees_to_budget(&taken, stop))
     }
 
     /// Creates a new parking directory and moves the old one into it as `old_name`.

@@ -39,7 +39,7 @@ impl PendingObjects {
 
     /// Removes an object whose names, or content and attributes, have arrived, or which no longer
     /// exists.
-    pub fn resolve(&mut self, id: ObjectId) {
+    pub fn mark_resolved(&mut self, id: ObjectId) {
         self.empty.remove(id);
         self.suspect.remove(id);
         self.unreported.remove(id);
@@ -70,9 +70,9 @@ impl PendingObjects {
     }
 
     /// Returns all pending objects.
-    pub fn remaining(&self) -> Vec<ObjectId> {
-        let mut remaining = self.empty.sorted();
-        remaining.extend(self.suspect.sorted());
+    pub fn pending_ids(&self) -> Vec<ObjectId> {
+        let mut remaining = self.empty.to_sorted_vec();
+        remaining.extend(self.suspect.to_sorted_vec());
         remaining
     }
 }
@@ -96,7 +96,7 @@ mod tests {
             [range(1, 2, true), range(3, 3, false), range(4, 5, true)]
         );
         assert!(pending.take_unreported().is_empty());
-        (1..=4).for_each(|id| pending.resolve(ObjectId(id)));
-        assert_eq!(pending.remaining(), [ObjectId(5)]);
+        (1..=4).for_each(|id| pending.mark_resolved(ObjectId(id)));
+        assert_eq!(pending.pending_ids(), [ObjectId(5)]);
     }
 }

@@ -77,7 +77,7 @@ fn read_xattrs(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
         .collect()
 }
 
-fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
+fn scan_tree(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
     let mut seen = BTreeMap::new();
     let mut first_links: BTreeMap<u64, PathBuf> = BTreeMap::new();
     let mut pending = vec![root.to_owned()];
@@ -92,7 +92,7 @@ fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
                 .collect();
             inside.retain(|inner| {
                 *inner != root.join(".understudy")
-                    && !exclude.covers_path(inner.strip_prefix(root).unwrap())
+                    && !exclude.is_path_excluded(inner.strip_prefix(root).unwrap())
             });
             inside.sort();
             pending.extend(inside.into_iter().rev());
@@ -155,13 +155,13 @@ fn scan(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
 }
 
 /// Returns one line per difference between the trees.
-pub fn differences(left: &Path, right: &Path) -> Vec<String> {
-    differences_excluding(&Exclude::default(), left, right)
+pub fn diff_trees(left: &Path, right: &Path) -> Vec<String> {
+    diff_trees_excluding(&Exclude::default(), left, right)
 }
 
-/// Like [`differences`], but ignores excluded paths.
-pub fn differences_excluding(exclude: &Exclude, left: &Path, right: &Path) -> Vec<String> {
-    let (left, right) = (scan(left, exclude), scan(right, exclude));
+/// Like [`diff_trees`], but ignores excluded paths.
+pub fn diff_trees_excluding(exclude: &Exclude, left: &Path, right: &Path) -> Vec<String> {
+    let (left, right) = (scan_tree(left, exclude), scan_tree(right, exclude));
     let mut lines: Vec<String> = right
         .keys()
         .filter(|name| !left.contains_key(*name))

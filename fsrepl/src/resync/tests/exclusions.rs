@@ -2,17 +2,19 @@
 
 use super::pair::Pair;
 use super::workload::{
-    create, find, link, mkdir, put_file, remove, rename, set_flags, write, xattr,
+    create_file, create_file_with_content, link, lookup_path, mkdir, remove, rename, set_flags,
+    set_or_remove_xattr, write,
 };
 use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::op::kind;
 use crate::resync::Plan;
 
 /// Returns an in-sync pair that excludes temporary files and the contents of `cache`.
-fn in_sync_pair(prepare: impl FnOnce(&Pair)) -> Pair {
-    let mut pair = Pair::excluding(1024, &["/**/*.tmp", "/cache/**"]);
+fn create_in_sync_pair(prepare: impl FnOnce(&Pair)) -> Pair {
+    let mut pair = Pair::with_exclusions(1024, &["/**/*.tmp", "/cache/**"]);
     prepare(&pair);
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair
 }
 
@@ -30,7 +32,7 @@ fn assert_equal_after_resync(pair: &mut Pair, context: &str) {
         pair.take_disconnected(),
         "{context}: the secondary was not disconnected"
     );
-    let plan = pair.plan();
+    let plan = pair.build_resync_plan();
     assert!(!plan.dirty.is_everything(), "{context}");
     pair.run_session(plan, &|| (), None).unwrap();
     pair.disconnect_replicas();
@@ -40,15 +42,16 @@ fn assert_equal_after_resync(pair: &mut Pair, context: &str) {
 /// Regression test: this failed with `EXDEV`, which no program expects within one directory.
 #[test]
 fn rename_from_excluded_name_replicates_the_file() {
-    let pair = in_sync_pair(|pair| put_file(&pair.primary, "x", b"old").unwrap());
+    let pair =
+        create_in_sync_pair(|pair| create_file_with_content(&pair.primary, "x", b"old").unwrap());
     let v = &pair.primary;
-    put_file(v, "x.tmp", &vec![7; 3 << 20]).unwrap();
-    xattr(v, "x.tmp", "user.one", Some(b"value")).unwrap();
+    create_file_with_content(v, "x.tmp", &vec![7; 3 << 20]).unwrap();
+    set_or_remove_xattr(v, "x.tmp", "user.one", Some(b"value")).unwrap();
     set_flags(v, "x.tmp", 0x40).unwrap();
     rename(v, "x.tmp", "x", 0).unwrap();
     write(v, "x", 5, b"and then").unwrap();
     // A target name that does not exist yet, and an object that is not a regular file.
-    put_file(v, "new.tmp", b"new").unwrap();
+    create_file_with_content(v, "new.tmp", b"new").unwrap();
     rename(v, "new.tmp", "new", libc::RENAME_NOREPLACE).unwrap();
     super::workload::create_object(v, "link.tmp", libc::S_IFLNK | 0o777, Some("x")).unwrap();
     rename(v, "link.tmp", "link", 0).unwrap();
@@ -57,9 +60,10 @@ fn rename_from_excluded_name_replicates_the_file() {
 
 #[test]
 fn exchange_with_excluded_name_is_replicated() {
-    let pair = in_sync_pair(|pair| put_file(&pair.primary, "x", b"old").unwrap());
+    let pair =
+        create_in_sync_pair(|pair| create_file_with_content(&pair.primary, "x", b"old").unwrap());
     let v = &pair.primary;
-    put_file(v, "x.tmp", b"new").unwrap();
+    create_file_with_content(v, "x.tmp", b"new").unwrap();
     rename(v, "x.tmp", "x", libc::RENAME_EXCHANGE).unwrap();
     write(v, "x.tmp", 0, b"nobody hears of it").unwrap();
     rename(v, "x", "x.tmp", libc::RENAME_EXCHANGE).unwrap();
@@ -70,9 +74,9 @@ fn exchange_with_excluded_name_is_replicated() {
 /// Mimics mail delivery: write a temporary file, link it, and remove the first name.
 #[test]
 fn file_is_replicated_while_any_link_is_included() {
-    let pair = in_sync_pair(|_| ());
+    let pair = create_in_sync_pair(|_| ());
     let v = &pair.primary;
-    put_file(v, "mail.tmp", b"mail").unwrap();
+    create_file_with_content(v, "mail.tmp", b"mail").unwrap();
     link(v, "mail.tmp", "mail").unwrap();
     remove(v, "mail.tmp").unwrap();
     write(v, "mail", 4, b" arrived").unwrap();
@@ -88,8 +92,8 @@ fn file_is_replicated_while_any_link_is_included() {
 
 #[test]
 fn rename_to_excluded_name_removes_file_on_secondary() {
-    let pair = in_sync_pair(|pair| {
-        put_file(&pair.primary, "x", b"old").unwrap();
+    let pair = create_in_sync_pair(|pair| {
+        create_file_with_content(&pair.primary, "x", b"old").unwrap();
         mkdir(&pair.primary, "cache").unwrap();
     });
     rename(&pair.primary, "x", "cache/x", 0).unwrap();
@@ -104,27 +108,29 @@ fn rename_to_excluded_name_removes_file_on_secondary() {
 /// `uptodate`.
 #[test]
 fn renaming_excluded_directory_replicates_its_contents() {
-    let mut pair = in_sync_pair(|pair| {
+    let mut pair = create_in_sync_pair(|pair| {
         let v = &pair.primary;
         ["cache", "cache/deep"]
             .iter()
             .for_each(|dir| mkdir(v, dir).unwrap());
-        put_file(v, "cache/deep/file", b"content").unwrap();
-        put_file(v, "cache/large", &vec![7; 5 << 20]).unwrap();
+        create_file_with_content(v, "cache/deep/file", b"content").unwrap();
+        create_file_with_content(v, "cache/large", &vec![7; 5 << 20]).unwrap();
     });
     let v = pair.primary.clone();
     rename(&v, "cache", "data", 0).unwrap();
     write(&v, "data/deep/file", 0, b"CON").unwrap();
-    create(&v, "data/deep/new").unwrap();
+    create_file(&v, "data/deep/new").unwrap();
     assert_equal_after_resync(&mut pair, "cache became data");
     assert!(pair.secondary_root.join("data/deep/new").exists());
     // Rename it back, after a session has made the pair a mirror again.
-    pair.run_session(pair.plan(), &|| (), None).unwrap();
+    pair.run_session(pair.build_resync_plan(), &|| (), None)
+        .unwrap();
     rename(&v, "data", "cache", 0).unwrap();
     write(&v, "cache/deep/file", 0, b"nobody hears of it").unwrap();
     assert_equal_after_resync(&mut pair, "data became cache");
     // The secondary's old copy of the directory is still there, but it is stale.
-    pair.run_session(pair.plan(), &|| (), None).unwrap();
+    pair.run_session(pair.build_resync_plan(), &|| (), None)
+        .unwrap();
     rename(&v, "cache", "data", 0).unwrap();
     assert_equal_after_resync(&mut pair, "cache became data again");
 }
@@ -133,11 +139,11 @@ fn renaming_excluded_directory_replicates_its_contents() {
 /// caused a full comparison.
 #[test]
 fn directory_with_excluded_entries_can_be_removed_and_replaced() {
-    let mut pair = in_sync_pair(|pair| {
+    let mut pair = create_in_sync_pair(|pair| {
         ["data", "other", "new"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
-        put_file(&pair.primary, "data/file", b"content").unwrap();
+        create_file_with_content(&pair.primary, "data/file", b"content").unwrap();
     });
     std::fs::write(
         pair.secondary_root.join("other/mine.tmp"),
@@ -151,7 +157,8 @@ fn directory_with_excluded_entries_can_be_removed_and_replaced() {
     rename(&v, "empty", "new", 0).unwrap();
     rename(&v, "data", "cache", 0).unwrap();
     assert!(pair.take_disconnected());
-    pair.run_session(pair.plan(), &|| (), None).unwrap();
+    pair.run_session(pair.build_resync_plan(), &|| (), None)
+        .unwrap();
     remove(&v, "cache/file").unwrap();
     remove(&v, "cache").unwrap();
     assert_equal_without_resync(&pair, "removed");
@@ -159,14 +166,15 @@ fn directory_with_excluded_entries_can_be_removed_and_replaced() {
 
 #[test]
 fn excluded_tree_and_large_file_need_a_resync() {
-    let mut pair = in_sync_pair(|_| ());
+    let mut pair = create_in_sync_pair(|_| ());
     let v = pair.primary.clone();
     mkdir(&v, "tree.tmp").unwrap();
-    put_file(&v, "tree.tmp/file", b"content").unwrap();
+    create_file_with_content(&v, "tree.tmp/file", b"content").unwrap();
     rename(&v, "tree.tmp", "tree", 0).unwrap();
     assert_equal_after_resync(&mut pair, "a tree");
-    pair.run_session(pair.plan(), &|| (), None).unwrap();
-    let large = create(&v, "large.tmp").unwrap();
+    pair.run_session(pair.build_resync_plan(), &|| (), None)
+        .unwrap();
+    let large = create_file(&v, "large.tmp").unwrap();
     super::workload::setattr(
         &v,
         "large.tmp",
@@ -178,17 +186,17 @@ fn excluded_tree_and_large_file_need_a_resync() {
     .unwrap();
     write(&v, "large.tmp", 9 << 20, b"content").unwrap();
     rename(&v, "large.tmp", "large", 0).unwrap();
-    assert_eq!(find(&v, "large"), Ok(large));
+    assert_eq!(lookup_path(&v, "large"), Ok(large));
     assert_equal_after_resync(&mut pair, "a large file");
 }
 
 /// The resync has already passed the directory and considers it in sync.
 #[test]
 fn rename_from_excluded_name_during_resync_is_replicated() {
-    let mut pair = in_sync_pair(|pair| {
-        put_file(&pair.primary, "x", b"old").unwrap();
-        put_file(&pair.primary, "y", b"other").unwrap();
-        put_file(&pair.primary, "x.tmp", &vec![7; 300_000]).unwrap();
+    let mut pair = create_in_sync_pair(|pair| {
+        create_file_with_content(&pair.primary, "x", b"old").unwrap();
+        create_file_with_content(&pair.primary, "y", b"other").unwrap();
+        create_file_with_content(&pair.primary, "x.tmp", &vec![7; 300_000]).unwrap();
     });
     pair.disconnect_replicas();
     write(&pair.primary, "y", 0, b"behind").unwrap();
@@ -199,7 +207,9 @@ fn rename_from_excluded_name_during_resync_is_replicated() {
             rename(&v, "x.tmp", "x", 0).unwrap();
         }
     };
-    let stats = pair.run_session(pair.plan(), &between, None).unwrap();
+    let stats = pair
+        .run_session(pair.build_resync_plan(), &between, None)
+        .unwrap();
     assert!(
         saved.get() && stats.kinds.contains_key(&kind::PLACE),
         "{stats:?}"

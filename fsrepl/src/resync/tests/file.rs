@@ -33,7 +33,7 @@ enum Op {
     Size(u64),
 }
 
-fn apply(file: &mut Vec<u8>, op: &Op) {
+fn apply_op(file: &mut Vec<u8>, op: &Op) {
     match op {
         Op::Write(at, data) => {
             let end = *at as usize + data.len();
@@ -50,7 +50,7 @@ fn apply(file: &mut Vec<u8>, op: &Op) {
 
 /// Returns the offset of the first [`COMPARE_FINE`] block at or after `at` that is a hole (if
 /// `hole` is true) or data.
-fn seek(file: &[u8], at: u64, hole: bool) -> u64 {
+fn seek_data_or_hole(file: &[u8], at: u64, hole: bool) -> u64 {
     let parts = std::iter::successors(Some(at), |at| Some((at / FINE + 1) * FINE))
         .take_while(|at| *at < file.len() as u64);
     let is_hole =
@@ -87,37 +87,37 @@ struct Model {
 
 impl Model {
     fn random_content(&mut self, length: u64) -> Vec<u8> {
-        let byte = self.rng.below(4) as u8;
+        let byte = self.rng.next_below(4) as u8;
         vec![byte; length as usize]
     }
 
-    fn one_of(&mut self, of: [u64; 3]) -> u64 {
-        of[self.rng.below(3) as usize]
+    fn choose_one_of(&mut self, of: [u64; 3]) -> u64 {
+        of[self.rng.next_below(3) as usize]
     }
 
-    fn send(&mut self, op: Op) {
+    fn queue_op(&mut self, op: Op) {
         self.in_flight.push_back(op);
     }
 
-    fn deliver(&mut self, count: usize) {
+    fn deliver_queued_ops(&mut self, count: usize) {
         let count = count.min(self.in_flight.len());
         self.in_flight
             .drain(..count)
-            .for_each(|op| apply(&mut self.secondary, &op));
+            .for_each(|op| apply_op(&mut self.secondary, &op));
     }
 
     /// Runs one random application operation.
     fn run_random_op(&mut self) {
         let size = self.primary.len() as u64;
-        let unit = self.one_of([1, FINE, BLOCK]);
-        let at = self.rng.below((size + BLOCK).min(MAX_FILE_SIZE)) / unit * unit;
-        let max_length = self.one_of([100, FINE, 3 * BLOCK]);
-        let length = 1 + self.rng.below(max_length);
-        let op = match self.rng.below(10) {
+        let unit = self.choose_one_of([1, FINE, BLOCK]);
+        let at = self.rng.next_below((size + BLOCK).min(MAX_FILE_SIZE)) / unit * unit;
+        let max_length = self.choose_one_of([100, FINE, 3 * BLOCK]);
+        let length = 1 + self.rng.next_below(max_length);
+        let op = match self.rng.next_below(10) {
             0..6 => Op::Write(at, self.random_content(length)),
             6 | 7 => Op::Punch(at, at + length),
-            8 => Op::Size(self.rng.below(MAX_FILE_SIZE)),
-            _ => return self.shift(at),
+            8 => Op::Size(self.rng.next_below(MAX_FILE_SIZE)),
+            _ => return self.collapse_or_insert_range(at),
         };
         let touched = match &op {
             Op::Write(at, data) => *at..at + data.len() as u64,
@@ -126,22 +126,22 @@ impl Model {
         };
         self.marks
             .extend(touched.start / EXTENT..=touched.end / EXTENT);
-        apply(&mut self.primary, &op);
+        apply_op(&mut self.primary, &op);
         self.grown += (self.primary.len() as u64).saturating_sub(size);
         let replicated = match (&op, self.replication) {
             (_, Replication::Nothing) => None,
             (_, Replication::All) => Some(op),
             (Op::Write(at, data), _) => self
                 .cursors
-                .replicated_length(ID, *at, data.len())
+                .count_bytes_before_cursor(ID, *at, data.len())
                 .map(|sent| Op::Write(*at, data[..sent].to_vec())),
             _ => self.cursors.record_layout_change(ID).then_some(op),
         };
-        replicated.into_iter().for_each(|op| self.send(op));
+        replicated.into_iter().for_each(|op| self.queue_op(op));
     }
 
     /// Collapses or inserts a range, which makes the whole file dirty.
-    fn shift(&mut self, at: u64) {
+    fn collapse_or_insert_range(&mut self, at: u64) {
         let at = (at as usize).min(self.primary.len());
         if self.rng.one_in(2) {
             self.primary
@@ -154,39 +154,41 @@ impl Model {
         self.cursors.set(ID, None);
     }
 
-    fn digests(&self, from: u64, length: u64, block: usize) -> (u64, Bytes) {
+    fn compute_secondary_digests(&self, from: u64, length: u64, block: usize) -> (u64, Bytes) {
         let end = self.secondary.len().min((from + length) as usize);
         let of = |block: &[u8]| {
             if is_zero(block) {
                 HOLE
             } else {
-                digest::block_digest(block)
+                digest::compute_block_digest(block)
             }
         };
         let digests: Vec<_> = self.secondary[end.min(from as usize)..end]
             .chunks(block)
             .map(of)
             .collect();
-        (self.secondary.len() as u64, digest::pack(&digests))
+        (self.secondary.len() as u64, digest::pack_digests(&digests))
     }
 
-    fn write(&mut self, from: u64, to: u64) {
+    fn send_primary_bytes(&mut self, from: u64, to: u64) {
         let data = self.primary[from as usize..to as usize].to_vec();
-        self.send(Op::Write(from, data));
+        self.queue_op(Op::Write(from, data));
     }
 
     fn send_range(&mut self, file: &mut FileSync, (from, to): Range) {
-        let data = seek(&self.primary, from, false).min(to);
+        let data = seek_data_or_hole(&self.primary, from, false).min(to);
         if data > from && file.remote_may_have_data(from) {
-            self.send(Op::Punch(from, data));
+            self.queue_op(Op::Punch(from, data));
         }
-        let until = seek(&self.primary, data, true).min(to).min(data + CHUNK);
-        self.write(data, until);
+        let until = seek_data_or_hole(&self.primary, data, true)
+            .min(to)
+            .min(data + CHUNK);
+        self.send_primary_bytes(data, until);
         self.examined += until - from;
         file.record_sent(until);
     }
 
-    fn compare(&mut self, file: &mut FileSync, (from, to): Range) {
+    fn compare_range(&mut self, file: &mut FileSync, (from, to): Range) {
         let until = to.min(from + CHUNK);
         let (mut differing, mut unsure) = (Vec::new(), Vec::new());
         for at in (from..until).step_by(COMPARE_BLOCK) {
@@ -209,19 +211,19 @@ impl Model {
         for (at, end, hole) in differing {
             if hole {
                 if file.needs_hole_punch(at, end - at) {
-                    self.send(Op::Punch(at, end));
+                    self.queue_op(Op::Punch(at, end));
                 }
-            } else if file.is_refined(at) {
+            } else if file.has_fine_digests(at) {
                 let data = &self.primary[at as usize..end as usize];
                 let primary: Vec<_> = data
                     .chunks(COMPARE_FINE)
-                    .map(digest::block_digest)
+                    .map(digest::compute_block_digest)
                     .collect();
-                file.differing_ranges(at, &primary)
+                file.find_differing_ranges(at, &primary)
                     .into_iter()
-                    .for_each(|(from, to)| self.write(from, to.min(end)));
+                    .for_each(|(from, to)| self.send_primary_bytes(from, to.min(end)));
             } else {
-                self.write(at, end);
+                self.send_primary_bytes(at, end);
             }
         }
     }
@@ -252,26 +254,26 @@ impl Model {
         };
         (self.examined, self.grown) = (0, 0);
         // Queries are answered after all operations sent before the file was listed.
-        self.deliver(usize::MAX);
+        self.deliver_queued_ops(usize::MAX);
         let (mut ahead, mut last) = (VecDeque::new(), false);
         loop {
             while ahead.len() < 3 && !last {
                 let mut part = file.take_part(
                     ID,
-                    CHUNK * (1 + self.rng.below(4)),
-                    |at| seek(&self.primary, at, false),
-                    |at| seek(&self.primary, at, true),
+                    CHUNK * (1 + self.rng.next_below(4)),
+                    |at| seek_data_or_hole(&self.primary, at, false),
+                    |at| seek_data_or_hole(&self.primary, at, true),
                 );
                 last = part.is_last;
-                let late = self.rng.below(5) as usize;
-                self.deliver(late);
+                let late = self.rng.next_below(5) as usize;
+                self.deliver_queued_ops(late);
                 // The engine sometimes skips the query.
                 if !self.rng.one_in(8) {
                     let ranges = part.ranges.iter().filter(|(from, to)| to > from);
                     ranges.for_each(|(from, to)| {
-                        part.remote.record(
+                        part.remote.record_response(
                             *from,
-                            &self.digests(*from, to - from, COMPARE_BLOCK),
+                            &self.compute_secondary_digests(*from, to - from, COMPARE_BLOCK),
                             COMPARE_BLOCK,
                         )
                     });
@@ -288,28 +290,28 @@ impl Model {
                 }
                 let next = file.next_action(self.primary.len() as u64, self.cursors.get(ID));
                 match next {
-                    NextAction::Compare(range) => self.compare(&mut file, range),
+                    NextAction::Compare(range) => self.compare_range(&mut file, range),
                     NextAction::Send(range) => self.send_range(&mut file, range),
                     NextAction::Refine => {
-                        let late = self.rng.below(5) as usize;
-                        self.deliver(late);
+                        let late = self.rng.next_below(5) as usize;
+                        self.deliver_queued_ops(late);
                         let digests: Vec<_> = file
                             .blocks_to_refine
                             .iter()
-                            .map(|at| self.digests(*at, BLOCK, COMPARE_FINE))
+                            .map(|at| self.compute_secondary_digests(*at, BLOCK, COMPARE_FINE))
                             .collect();
                         file.add_fine_digests(digests.iter());
                     }
                     NextAction::Wait => {}
                     NextAction::Finish => {
-                        self.send(Op::Size(self.primary.len() as u64));
+                        self.queue_op(Op::Size(self.primary.len() as u64));
                         self.cursors.set(ID, None);
                         self.replication = Replication::All;
                         return true;
                     }
                     NextAction::Restart => return false,
                 }
-                self.cursors.set(ID, file.cursor());
+                self.cursors.set(ID, file.resync_cursor());
                 // Each byte is compared once, and once more if finer digests were requested.
                 assert!(
                     self.examined <= 2 * (size.max(self.marks.len() as u64 * EXTENT) + self.grown),
@@ -326,7 +328,7 @@ impl Model {
 
 fn run_history(seed: u64) {
     let mut rng = Rng(seed);
-    let size = rng.below(MAX_FILE_SIZE) as usize;
+    let size = rng.next_below(MAX_FILE_SIZE) as usize;
     let mut model = Model {
         primary: (0..size)
             .step_by(COMPARE_FINE)
@@ -344,7 +346,7 @@ fn run_history(seed: u64) {
     };
     model.secondary.clone_from(&model.primary);
     for _ in 0..3 {
-        (0..model.rng.below(12)).for_each(|_| model.run_random_op());
+        (0..model.rng.next_below(12)).for_each(|_| model.run_random_op());
         let mut passes = 0;
         while !model.run_pass() {
             passes += 1;
@@ -353,13 +355,13 @@ fn run_history(seed: u64) {
                 // The session is lost, along with the operations in flight.
                 model.cursors.set(ID, None);
                 model.replication = Replication::Nothing;
-                let arrived = model.rng.below(10) as usize;
-                model.deliver(arrived);
+                let arrived = model.rng.next_below(10) as usize;
+                model.deliver_queued_ops(arrived);
                 model.in_flight.clear();
-                (0..model.rng.below(5)).for_each(|_| model.run_random_op());
+                (0..model.rng.next_below(5)).for_each(|_| model.run_random_op());
             }
         }
-        model.deliver(usize::MAX);
+        model.deliver_queued_ops(usize::MAX);
         let differs = || {
             model
                 .primary

@@ -1,6 +1,6 @@
 //! Two replicas connected by an in-memory queue that stands in for the ordered stream.
 
-use super::compare::{clear_flags, differences_excluding};
+use super::compare::{clear_flags, diff_trees_excluding};
 use crate::activity_log::{ActivityLog, DirtySet, Limits};
 use crate::apply::remote::{ApplyError, Incoming, apply};
 use crate::apply::{Completion, Exclude, META_DIR, ReplicatedDir, ReplicationSink, ResyncState};
@@ -62,7 +62,7 @@ pub struct Pipe {
 
 impl Pipe {
     /// Returns the number of operations of this kind since the last session began.
-    pub fn count(&self, kind: u8) -> u64 {
+    pub fn count_ops_of_kind(&self, kind: u8) -> u64 {
         self.state.lock().kinds.get(&kind).copied().unwrap_or(0)
     }
 
@@ -83,11 +83,11 @@ impl Pipe {
         let lag = self.lag.load(SeqCst);
         if state.seq - state.applied > lag {
             let to = state.seq - lag / 2;
-            self.apply_to(state, to);
+            self.apply_queued_up_to(state, to);
         }
     }
 
-    fn apply_to(&self, state: &mut State, seq: Seq) {
+    fn apply_queued_up_to(&self, state: &mut State, seq: Seq) {
         let secondary = self.secondary.lock().clone();
         let objects = &secondary.objects;
         while state.applied < seq && state.error.is_none() {
@@ -118,7 +118,7 @@ impl Pipe {
             }
             let outcome = match (op.kind, &mut state.target) {
                 (30..=34 | 36, Some(target)) => target.apply_resync_op(objects, &op),
-                (_, Some(target)) => target.apply_live(objects, &op).map(drop),
+                (_, Some(target)) => target.apply_live_op(objects, &op).map(drop),
                 (_, None) => apply(objects, &op).map(drop),
             };
             state.error = outcome.err();
@@ -153,7 +153,7 @@ impl ResyncStream for Arc<Pipe> {
 
     fn wait_applied(&self, seq: Seq) -> bool {
         let mut state = self.state.lock();
-        self.apply_to(&mut state, seq);
+        self.apply_queued_up_to(&mut state, seq);
         state.error.is_none()
     }
 
@@ -187,7 +187,7 @@ impl ReplicationSink for Pipe {
         let mut state = self.state.lock();
         let seq = state.seq;
         if state.mirror {
-            self.apply_to(&mut state, seq);
+            self.apply_queued_up_to(&mut state, seq);
         }
         state.disconnected |= state.mirror || state.session.is_some();
         (state.session, state.mirror) = (None, false);
@@ -215,7 +215,7 @@ impl BulkChannel for TestBulkChannel<'_> {
             "operation {after} does not belong to this session, so the secondary would wait \
              forever"
         );
-        self.pipe.apply_to(&mut state, after);
+        self.pipe.apply_queued_up_to(&mut state, after);
         if state.error.is_some() {
             return Err("the secondary has failed".into());
         }
@@ -239,10 +239,10 @@ impl BulkChannel for TestBulkChannel<'_> {
                 return Err("this query is not supported by the test pair".into());
             }
             QueryRequest::Details(ids) => {
-                QueryResult::Details(verify::details_response(objects, ids))
+                QueryResult::Details(verify::build_details_response(objects, ids))
             }
             QueryRequest::Entries { dir, after } => {
-                QueryResult::Entries(verify::entries_response(objects, *dir, after))
+                QueryResult::Entries(verify::build_entries_response(objects, *dir, after))
             }
             QueryRequest::Blocks {
                 direct,
@@ -250,7 +250,7 @@ impl BulkChannel for TestBulkChannel<'_> {
                 ranges,
             } => QueryResult::Blocks(digest::compute_digests(objects, *direct, *block, ranges)),
             QueryRequest::Data(id, from) => {
-                QueryResult::Data(verify::data_response(objects, *id, *from))
+                QueryResult::Data(verify::build_data_response(objects, *id, *from))
             }
         };
         self.responses.push_back(QueryResponse {
@@ -301,7 +301,7 @@ pub struct Pair {
     exclude: Exclude,
     epoch: u32,
     /// The ID high-water mark when both replicas were last in sync.
-    pub floor: ObjectId,
+    pub id_high_water: ObjectId,
 }
 
 fn create_replica(
@@ -321,7 +321,7 @@ fn create_replica(
     resync_state.supports_staging.store(true, SeqCst);
     let objects = Objects::new(dir).unwrap();
     if sink.is_none() {
-        objects.init_unnamed_dir(open(&meta_dir)).unwrap();
+        objects.init_unnamed_dir(open_directory(&meta_dir)).unwrap();
     }
     Arc::new(ReplicatedDir {
         writeback_error: Default::default(),
@@ -335,33 +335,34 @@ fn create_replica(
     })
 }
 
-fn open(dir: &std::path::Path) -> rustix::fd::OwnedFd {
+fn open_directory(dir: &std::path::Path) -> rustix::fd::OwnedFd {
     rustix::fs::open(dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap()
 }
 
 /// Clears all dirty regions of `activity_log`.
-fn clear_activity_log(activity_log: &ActivityLog, seq: Seq, floor: ObjectId) {
+fn clear_activity_log(activity_log: &ActivityLog, seq: Seq, id_high_water: ObjectId) {
     activity_log.set_in_sync(seq);
     for _ in 0..crate::limits::ACTIVITY_LOG_IDLE_CUTS + 2 {
-        activity_log.end_epoch(floor);
+        activity_log.end_epoch(id_high_water);
         activity_log.advance_stable(u64::MAX).unwrap();
     }
     activity_log.set_out_of_sync();
     assert!(
-        activity_log.dirty().is_empty() && activity_log.dirty().id_high_water == floor,
+        activity_log.dirty_regions().is_empty()
+            && activity_log.dirty_regions().id_high_water == id_high_water,
         "{:?}",
-        activity_log.dirty()
+        activity_log.dirty_regions()
     );
 }
 
 impl Pair {
     /// Creates two empty replicas whose activity logs have `slots` slots.
     pub fn new(slots: usize) -> Pair {
-        Pair::excluding(slots, &[])
+        Pair::with_exclusions(slots, &[])
     }
 
     /// Like [`Pair::new`], with `patterns` excluded from replication.
-    pub fn excluding(slots: usize, patterns: &[&str]) -> Pair {
+    pub fn with_exclusions(slots: usize, patterns: &[&str]) -> Pair {
         testbed::require_root();
         let exclude = Exclude::new(
             &patterns
@@ -384,7 +385,7 @@ impl Pair {
             &primary_root,
             Some(pipe.clone()),
             slots,
-            &exclude.rooted_at(&primary_root),
+            &exclude.with_root(&primary_root),
         );
         Pair {
             _temp: temp,
@@ -396,7 +397,7 @@ impl Pair {
             slots,
             exclude,
             epoch: 0,
-            floor: ObjectId(0),
+            id_high_water: ObjectId(0),
         }
     }
 
@@ -405,18 +406,21 @@ impl Pair {
     }
 
     /// Returns a resync plan from the dirty regions of both replicas.
-    pub fn plan(&self) -> Plan {
-        let mut plan = Plan::changed(
-            &Self::activity_log(&self.primary).dirty(),
-            &Self::activity_log(&self.secondary).dirty(),
+    pub fn build_resync_plan(&self) -> Plan {
+        let mut plan = Plan::from_dirty_regions(
+            &Self::activity_log(&self.primary).dirty_regions(),
+            &Self::activity_log(&self.secondary).dirty_regions(),
         );
-        plan.dirty = plan.dirty.union(&DirtySet::new([], self.floor));
+        plan.dirty = plan.dirty.union(&DirtySet::new([], self.id_high_water));
         plan
     }
 
     /// Discards the IDs that the secondary assigned while it acted as a primary.
     pub fn forget_secondary_ids(&self) {
-        self.secondary.objects.forget_above(self.floor).unwrap();
+        self.secondary
+            .objects
+            .forget_ids_above(self.id_high_water)
+            .unwrap();
     }
 
     /// Runs one resync session. `between` is called at every interleaving point, and the connection
@@ -438,7 +442,7 @@ impl Pair {
         let target = ResyncTarget::new(
             &self.secondary.objects,
             &meta_dir,
-            self.exclude.rooted_at(&self.secondary_root),
+            self.exclude.with_root(&self.secondary_root),
             self.secondary.activity_log.clone(),
         )
         .unwrap();
@@ -498,18 +502,18 @@ impl Pair {
             };
             return Err(err);
         }
-        self.pipe.apply_to(&mut state, seq);
+        self.pipe.apply_queued_up_to(&mut state, seq);
         assert!(state.error.is_none(), "{:?}", state.error);
         let target = state.target.take().unwrap();
         stats.mismatches = target.mismatches;
         target
-            .complete(&self.secondary.objects)
+            .complete_resync(&self.secondary.objects)
             .unwrap()
             .wait()
             .unwrap();
         drop(state);
-        self.floor = ObjectId(self.primary.objects.table.next_id().0 - 1);
-        clear_activity_log(Self::activity_log(&self.primary), seq, self.floor);
+        self.id_high_water = ObjectId(self.primary.objects.table.next_id().0 - 1);
+        clear_activity_log(Self::activity_log(&self.primary), seq, self.id_high_water);
         let meta_dir = rustix::fs::open(
             self.secondary_root.join(META_DIR),
             OFlags::RDONLY | OFlags::DIRECTORY,
@@ -519,7 +523,7 @@ impl Pair {
         // Give the secondary the empty activity log that it has when in sync.
         let activity_log =
             Arc::new(ActivityLog::create(meta_dir, Limits { slots: self.slots }).unwrap());
-        clear_activity_log(&activity_log, seq, self.floor);
+        clear_activity_log(&activity_log, seq, self.id_high_water);
         self.restart_secondary(activity_log);
         Ok(stats)
     }
@@ -552,9 +556,11 @@ impl Pair {
         }
         // A promoted node assigns IDs above the high-water mark (`node/primary.rs`). The highest ID
         // that it knows can be lower, because unnamed files have IDs but are not replicated.
-        objects.table.reserve_ids_below(ObjectId(self.floor.0 + 1));
         objects
-            .init_unnamed_dir(open(&self.secondary_root.join(META_DIR)))
+            .table
+            .reserve_ids_below(ObjectId(self.id_high_water.0 + 1));
+        objects
+            .init_unnamed_dir(open_directory(&self.secondary_root.join(META_DIR)))
             .unwrap();
         objects.reset_staging_dir().unwrap();
         objects
@@ -583,7 +589,7 @@ impl Pair {
     pub fn disconnect_replicas(&self) {
         let mut state = self.pipe.state.lock();
         let seq = state.seq;
-        self.pipe.apply_to(&mut state, seq);
+        self.pipe.apply_queued_up_to(&mut state, seq);
         assert!(
             state.error.is_none(),
             "the secondary failed to apply a mirrored operation: {:?}",
@@ -593,14 +599,14 @@ impl Pair {
     }
 
     /// Returns the differences between the trees.
-    pub fn differences(&self) -> Vec<String> {
+    pub fn diff_replicas(&self) -> Vec<String> {
         self.primary.objects.write_pending_mtimes(0);
         self.secondary.objects.write_pending_mtimes(0);
-        differences_excluding(&self.exclude, &self.primary_root, &self.secondary_root)
+        diff_trees_excluding(&self.exclude, &self.primary_root, &self.secondary_root)
     }
 
     pub fn assert_equal(&self, context: &str) {
-        let lines = self.differences();
+        let lines = self.diff_replicas();
         assert!(lines.is_empty(), "{context}:\n{}", lines.join("\n"));
         let meta_dir = self.secondary_root.join(META_DIR);
         assert_eq!(

@@ -8,7 +8,7 @@ use super::workload::{Rng, Workload};
 use crate::resync::Plan;
 use std::sync::atomic::Ordering::SeqCst;
 
-fn seeds(default_count: u64) -> Vec<u64> {
+fn select_seeds(default_count: u64) -> Vec<u64> {
     let number = |name: &str| {
         std::env::var(name)
             .ok()
@@ -44,8 +44,8 @@ impl Drop for HistoryPrinter {
 
 fn run_history(seed: u64, scenario: Scenario) {
     let mut rng = Rng(seed);
-    let slots = [16, 64, 1024][rng.below(3) as usize];
-    let mut pair = Pair::excluding(slots, scenario.exclude);
+    let slots = [16, 64, 1024][rng.next_below(3) as usize];
+    let mut pair = Pair::with_exclusions(slots, scenario.exclude);
     let primary = Workload::new(&pair.primary_root, rng.next_u64());
     let secondary = Workload {
         history: primary.history.clone(),
@@ -53,20 +53,20 @@ fn run_history(seed: u64, scenario: Scenario) {
     };
     let _printer = HistoryPrinter(primary.history.clone());
     let note = |text: String| primary.history.borrow_mut().push(text);
-    (0..rng.below(60)).for_each(|_| primary.run_random_op(&pair.primary));
+    (0..rng.next_below(60)).for_each(|_| primary.run_random_op(&pair.primary));
     let mut secondary_changed = false;
-    let mut plan = Plan::everything();
+    let mut plan = Plan::compare_everything();
     plan.hash = rng.one_in(2);
-    for session in 0..1 + rng.below(4) {
+    for session in 0..1 + rng.next_below(4) {
         note(format!(
             "session {session}, dirty regions: {}",
-            pair.plan().dirty.len()
+            pair.build_resync_plan().dirty.len()
         ));
         pair.pipe
             .lag
-            .store([0, 3, 50][rng.below(3) as usize], SeqCst);
+            .store([0, 3, 50][rng.next_below(3) as usize], SeqCst);
         loop {
-            let cut = (scenario.interruptions && rng.one_in(2)).then(|| rng.below(60));
+            let cut = (scenario.interruptions && rng.one_in(2)).then(|| rng.next_below(60));
             let volume = pair.primary.clone();
             let live = std::cell::RefCell::new(Rng(rng.next_u64()));
             let between = || {
@@ -76,7 +76,7 @@ fn run_history(seed: u64, scenario: Scenario) {
                 }
             };
             let outcome = pair.run_session(
-                std::mem::replace(&mut plan, Plan::everything()),
+                std::mem::replace(&mut plan, Plan::compare_everything()),
                 &between,
                 cut,
             );
@@ -90,12 +90,12 @@ fn run_history(seed: u64, scenario: Scenario) {
                         && scenario.exclude.is_empty();
                     assert!(!expect_no_mismatch || stats.mismatches == 0, "{stats:?}");
                     // Run a few more operations while the pair is in sync.
-                    (0..rng.below(5)).for_each(|_| primary.run_random_op(&pair.primary));
+                    (0..rng.next_below(5)).for_each(|_| primary.run_random_op(&pair.primary));
                     if !pair.take_disconnected() {
                         break;
                     }
                     note("secondary disconnected".into());
-                    plan = pair.plan();
+                    plan = pair.build_resync_plan();
                 }
                 Err(err) => {
                     assert!(
@@ -103,21 +103,21 @@ fn run_history(seed: u64, scenario: Scenario) {
                         "the session failed: {err}"
                     );
                     note(format!("interrupted: {err}"));
-                    plan = pair.plan();
+                    plan = pair.build_resync_plan();
                 }
             }
         }
         pair.disconnect_replicas();
         pair.assert_equal("after the session");
         note("disconnected".into());
-        (0..rng.below(40)).for_each(|_| primary.run_random_op(&pair.primary));
+        (0..rng.next_below(40)).for_each(|_| primary.run_random_op(&pair.primary));
         secondary_changed = scenario.secondary_changes && rng.one_in(2);
         if secondary_changed {
             note("on the secondary:".into());
-            (0..rng.below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
+            (0..rng.next_below(25)).for_each(|_| secondary.run_random_op(&pair.secondary));
             pair.forget_secondary_ids();
         }
-        plan = pair.plan();
+        plan = pair.build_resync_plan();
     }
 }
 
@@ -127,7 +127,7 @@ pub fn for_each_seed(
     default_count: u64,
     history: impl Fn(u64) + std::panic::RefUnwindSafe,
 ) {
-    for seed in seeds(default_count) {
+    for seed in select_seeds(default_count) {
         let result = std::panic::catch_unwind(|| history(seed));
         if let Err(panic) = result {
             eprintln!("{test_name}: repeat with UNDERSTUDY_SEED={seed}");
@@ -136,13 +136,13 @@ pub fn for_each_seed(
     }
 }
 
-fn run(test_name: &str, default_count: u64, scenario: Scenario) {
+fn run_scenario_for_all_seeds(test_name: &str, default_count: u64, scenario: Scenario) {
     for_each_seed(test_name, default_count, |seed| run_history(seed, scenario));
 }
 
 #[test]
 fn changes_on_one_side() {
-    run(
+    run_scenario_for_all_seeds(
         "changes_on_one_side",
         500,
         Scenario {
@@ -156,7 +156,7 @@ fn changes_on_one_side() {
 
 #[test]
 fn changes_on_both_sides() {
-    run(
+    run_scenario_for_all_seeds(
         "changes_on_both_sides",
         500,
         Scenario {
@@ -170,7 +170,7 @@ fn changes_on_both_sides() {
 
 #[test]
 fn application_runs_during_resync() {
-    run(
+    run_scenario_for_all_seeds(
         "application_runs_during_resync",
         500,
         Scenario {
@@ -184,7 +184,7 @@ fn application_runs_during_resync() {
 
 #[test]
 fn interrupted_sessions_converge() {
-    run(
+    run_scenario_for_all_seeds(
         "interrupted_sessions_converge",
         500,
         Scenario {
@@ -202,7 +202,7 @@ fn interrupted_sessions_converge() {
 #[test]
 fn renames_across_exclusion_boundary() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
-    run(
+    run_scenario_for_all_seeds(
         "renames_across_exclusion_boundary",
         500,
         Scenario {
@@ -219,7 +219,7 @@ fn renames_across_exclusion_boundary() {
 #[test]
 fn renames_across_exclusion_boundary_during_resync() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
-    run(
+    run_scenario_for_all_seeds(
         "renames_across_exclusion_boundary_during_resync",
         320,
         Scenario {

@@ -2,8 +2,9 @@
 
 use super::pair::{Pair, SessionStats};
 use super::workload::{
-    DEFAULT_ACL, NO_CHANGES, acl, create, create_object, fallocate, find, link, mkdir, put_file,
-    remove, rename, set_flags, setattr, write, xattr,
+    DEFAULT_ACL, NO_CHANGES, create_file, create_file_with_content, create_object, encode_acl,
+    fallocate, link, lookup_path, mkdir, remove, rename, set_flags, set_or_remove_xattr, setattr,
+    write,
 };
 use crate::apply::SetAttrRequest;
 use crate::op::kind;
@@ -23,17 +24,17 @@ fn run_idle_session(pair: &mut Pair, plan: Plan) -> SessionStats {
 }
 
 /// Returns two equal replicas that have just been disconnected.
-fn disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
+fn create_disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
     let mut pair = Pair::new(SLOTS);
     prepare(&pair);
-    run_idle_session(&mut pair, Plan::everything());
+    run_idle_session(&mut pair, Plan::compare_everything());
     pair.assert_equal("after the first session");
     pair
 }
 
 /// Runs an incremental resync and asserts that the trees are equal.
 fn resync_and_compare(pair: &mut Pair) -> SessionStats {
-    let plan = pair.plan();
+    let plan = pair.build_resync_plan();
     assert!(!plan.dirty.is_everything());
     let stats = run_idle_session(pair, plan);
     pair.assert_equal("after the second session");
@@ -42,13 +43,15 @@ fn resync_and_compare(pair: &mut Pair) -> SessionStats {
 
 #[test]
 fn rename_resends_no_content_or_entries() {
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         let v = &pair.primary;
         ["from", "to", "from/many", "a"]
             .iter()
             .for_each(|dir| mkdir(v, dir).unwrap());
-        (0..600).for_each(|n| put_file(v, &format!("from/many/file {n}"), b"something").unwrap());
-        put_file(v, "from/large", &vec![7; 20 << 20]).unwrap();
+        (0..600).for_each(|n| {
+            create_file_with_content(v, &format!("from/many/file {n}"), b"something").unwrap()
+        });
+        create_file_with_content(v, "from/large", &vec![7; 20 << 20]).unwrap();
     });
     rename(&pair.primary, "from/many", "to/many", 0).unwrap();
     rename(&pair.primary, "from/large", "to/large", 0).unwrap();
@@ -59,7 +62,9 @@ fn rename_resends_no_content_or_entries() {
 /// Nothing is sent before the first query, so it must not wait for any operation.
 #[test]
 fn session_without_dirty_directories_queries_immediately() {
-    let mut pair = disconnected_pair(|pair| put_file(&pair.primary, "slot", b"before").unwrap());
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file_with_content(&pair.primary, "slot", b"before").unwrap()
+    });
     write(&pair.primary, "slot", 0, b"behind").unwrap();
     let stats = resync_and_compare(&mut pair);
     assert!(
@@ -70,9 +75,9 @@ fn session_without_dirty_directories_queries_immediately() {
 
 #[test]
 fn in_place_changes_are_sent_as_blocks() {
-    let mut pair = disconnected_pair(|pair| {
-        put_file(&pair.primary, "large", &vec![7; 24 << 20]).unwrap();
-        put_file(&pair.primary, "other", &vec![8; 1 << 20]).unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file_with_content(&pair.primary, "large", &vec![7; 24 << 20]).unwrap();
+        create_file_with_content(&pair.primary, "other", &vec![8; 1 << 20]).unwrap();
     });
     for at in [0, 100_000, 9 << 20, (9 << 20) + 70_000, (24 << 20) - 3] {
         write(&pair.primary, "large", at, b"new").unwrap();
@@ -88,10 +93,10 @@ fn in_place_changes_are_sent_as_blocks() {
 #[test]
 fn resync_cost_is_independent_of_tree_size() {
     let stats = [100, 2000].map(|files| {
-        let mut pair = disconnected_pair(|pair| {
+        let mut pair = create_disconnected_pair(|pair| {
             (0..files / 50).for_each(|dir| mkdir(&pair.primary, &format!("dir {dir}")).unwrap());
             (0..files).for_each(|n| {
-                put_file(
+                create_file_with_content(
                     &pair.primary,
                     &format!("dir {}/file {n}", n / 50),
                     &[1; 3000],
@@ -100,7 +105,7 @@ fn resync_cost_is_independent_of_tree_size() {
             });
         });
         write(&pair.primary, "dir 1/file 60", 100, b"new").unwrap();
-        put_file(&pair.primary, "dir 0/born", b"new").unwrap();
+        create_file_with_content(&pair.primary, "dir 0/born", b"new").unwrap();
         resync_and_compare(&mut pair)
     });
     assert_eq!(stats[0].kinds, stats[1].kinds);
@@ -111,17 +116,17 @@ fn resync_cost_is_independent_of_tree_size() {
 
 #[test]
 fn swapped_and_cyclic_renames_are_resynced() {
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         let v = &pair.primary;
         for dir in ["a", "b", "c", "a/in a", "b/in b", "c/in c"] {
             mkdir(v, dir).unwrap();
         }
-        put_file(v, "a/one", b"one").unwrap();
-        put_file(v, "a/two", b"two").unwrap();
-        put_file(v, "becomes a directory", b"").unwrap();
+        create_file_with_content(v, "a/one", b"one").unwrap();
+        create_file_with_content(v, "a/two", b"two").unwrap();
+        create_file_with_content(v, "becomes a directory", b"").unwrap();
         mkdir(v, "becomes a file").unwrap();
-        put_file(v, "becomes a file/gone", b"").unwrap();
-        put_file(v, "shared", b"shared").unwrap();
+        create_file_with_content(v, "becomes a file/gone", b"").unwrap();
+        create_file_with_content(v, "shared", b"shared").unwrap();
         link(v, "shared", "a/shared").unwrap();
     });
     let v = pair.primary.clone();
@@ -134,7 +139,7 @@ fn swapped_and_cyclic_renames_are_resynced() {
     rename(&v, "a", "c/in b/b/in a/a", 0).unwrap();
     remove(&v, "becomes a directory").unwrap();
     mkdir(&v, "becomes a directory").unwrap();
-    put_file(&v, "becomes a directory/new", b"new").unwrap();
+    create_file_with_content(&v, "becomes a directory/new", b"new").unwrap();
     remove(&v, "becomes a file/gone").unwrap();
     remove(&v, "becomes a file").unwrap();
     create_object(&v, "becomes a file", libc::S_IFIFO | 0o600, None).unwrap();
@@ -149,11 +154,11 @@ fn swapped_and_cyclic_renames_are_resynced() {
 #[test]
 fn inverted_directory_nesting_is_resynced() {
     // Each directory must leave its ancestor before it can become that ancestor's parent.
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         ["a", "a/b", "a/b/c"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
-        put_file(&pair.primary, "a/b/c/file", b"file").unwrap();
+        create_file_with_content(&pair.primary, "a/b/c/file", b"file").unwrap();
     });
     rename(&pair.primary, "a/b/c", "c", 0).unwrap();
     rename(&pair.primary, "a/b", "c/b", 0).unwrap();
@@ -165,14 +170,18 @@ fn inverted_directory_nesting_is_resynced() {
 fn live_move_into_stale_descendant_succeeds() {
     // Y is in sync, and so is the root that X leaves. On the secondary, however, Y is still inside
     // X.
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         ["first", "x", "x/y", "z"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
     });
     rename(&pair.primary, "x/y", "z/y", 0).unwrap();
-    create(&pair.primary, "first/file").unwrap();
-    let (plan, volume, moved) = (pair.plan(), pair.primary.clone(), Cell::new(false));
+    create_file(&pair.primary, "first/file").unwrap();
+    let (plan, volume, moved) = (
+        pair.build_resync_plan(),
+        pair.primary.clone(),
+        Cell::new(false),
+    );
     let between = || {
         if !moved.replace(true) {
             rename(&volume, "x", "z/y/x", 0).unwrap();
@@ -188,40 +197,40 @@ fn live_move_into_stale_descendant_succeeds() {
 }
 
 /// Returns a pair whose secondary has lost a directory that the plan considers in sync.
-fn pair_with_lost_directory() -> Pair {
-    let pair = disconnected_pair(|pair| {
+fn create_pair_with_lost_directory() -> Pair {
+    let pair = create_disconnected_pair(|pair| {
         ["known", "known/below", "known/below/deep"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
         for name in ["known/a", "known/below/b", "known/below/deep/c"] {
-            put_file(&pair.primary, name, &[3; 10_000]).unwrap();
+            create_file_with_content(&pair.primary, name, &[3; 10_000]).unwrap();
         }
-        put_file(&pair.primary, "file", b"file").unwrap();
+        create_file_with_content(&pair.primary, "file", b"file").unwrap();
     });
     fs::remove_dir_all(pair.secondary_root.join("known")).unwrap();
-    create(&pair.primary, "new").unwrap();
+    create_file(&pair.primary, "new").unwrap();
     pair
 }
 
 #[test]
 fn recreated_objects_are_sent_in_full() {
-    let mut pair = pair_with_lost_directory();
+    let mut pair = create_pair_with_lost_directory();
     let stats = resync_and_compare(&mut pair);
     assert_eq!(stats.content, 30_000, "{stats:?}");
 }
 
 #[test]
 fn operations_on_recreated_objects_keep_the_session() {
-    let mut pair = pair_with_lost_directory();
-    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let mut pair = create_pair_with_lost_directory();
+    let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
         step.set(step.get() + 1);
         if step.get() == 1 {
             remove(&volume, "known/a").unwrap();
             rename(&volume, "known/below/b", "b", 0).unwrap();
             write(&volume, "known/below/deep/c", 5000, b"live").unwrap();
-            xattr(&volume, "known/below", "user.one", Some(b"live")).unwrap();
-            put_file(&volume, "known/below/new", b"live").unwrap();
+            set_or_remove_xattr(&volume, "known/below", "user.one", Some(b"live")).unwrap();
+            create_file_with_content(&volume, "known/below/new", b"live").unwrap();
             link(&volume, "known/below/deep/c", "known/c").unwrap();
         }
     };
@@ -234,8 +243,8 @@ fn operations_on_recreated_objects_keep_the_session() {
 #[test]
 fn recreated_objects_stay_dirty_after_interruption() {
     for cut in 2..12 {
-        let mut pair = pair_with_lost_directory();
-        let plan = pair.plan();
+        let mut pair = create_pair_with_lost_directory();
+        let plan = pair.build_resync_plan();
         let outcome = pair.run_session(plan, &|| (), Some(cut));
         assert!(
             matches!(outcome, Err(ResyncError::Connection | ResyncError::Bulk(_))),
@@ -247,23 +256,23 @@ fn recreated_objects_stay_dirty_after_interruption() {
 
 #[test]
 fn changes_on_the_secondary_are_reverted() {
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         ["a", "b", "a/inner"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
-        put_file(&pair.primary, "a/file", &[1; 50_000]).unwrap();
-        put_file(&pair.primary, "a/inner/moved", &[2; 50_000]).unwrap();
-        put_file(&pair.primary, "b/removed", &[3; 50_000]).unwrap();
+        create_file_with_content(&pair.primary, "a/file", &[1; 50_000]).unwrap();
+        create_file_with_content(&pair.primary, "a/inner/moved", &[2; 50_000]).unwrap();
+        create_file_with_content(&pair.primary, "b/removed", &[3; 50_000]).unwrap();
     });
-    let there = pair.secondary.clone();
-    mkdir(&there, "a/surplus").unwrap();
-    put_file(&there, "a/surplus/file", b"surplus").unwrap();
-    rename(&there, "a/inner/moved", "a/surplus/moved", 0).unwrap();
-    rename(&there, "a/inner", "a/surplus/inner", 0).unwrap();
-    remove(&there, "b/removed").unwrap();
-    write(&there, "a/file", 20_000, b"surplus").unwrap();
+    let secondary = pair.secondary.clone();
+    mkdir(&secondary, "a/surplus").unwrap();
+    create_file_with_content(&secondary, "a/surplus/file", b"surplus").unwrap();
+    rename(&secondary, "a/inner/moved", "a/surplus/moved", 0).unwrap();
+    rename(&secondary, "a/inner", "a/surplus/inner", 0).unwrap();
+    remove(&secondary, "b/removed").unwrap();
+    write(&secondary, "a/file", 20_000, b"surplus").unwrap();
     setattr(
-        &there,
+        &secondary,
         "a/file",
         SetAttrRequest {
             size: Some(30_000),
@@ -271,7 +280,7 @@ fn changes_on_the_secondary_are_reverted() {
         },
     )
     .unwrap();
-    drop(there);
+    drop(secondary);
     pair.forget_secondary_ids();
     let stats = resync_and_compare(&mut pair);
     // One 4 KiB block, the tail of the file, and the removed file.
@@ -284,9 +293,9 @@ fn changes_on_the_secondary_are_reverted() {
 
 #[test]
 fn untracked_change_needs_a_full_comparison() {
-    let mut pair = disconnected_pair(|pair| {
-        put_file(&pair.primary, "file", &[1; 10_000]).unwrap();
-        put_file(&pair.primary, "other", b"other").unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file_with_content(&pair.primary, "file", &[1; 10_000]).unwrap();
+        create_file_with_content(&pair.primary, "other", b"other").unwrap();
     });
     let path = pair.primary_root.join("file");
     let before = fs::metadata(&path).unwrap().modified().unwrap();
@@ -297,17 +306,17 @@ fn untracked_change_needs_a_full_comparison() {
         .unwrap()
         .set_modified(before)
         .unwrap();
-    create(&pair.primary, "new").unwrap();
-    let plan = pair.plan();
+    create_file(&pair.primary, "new").unwrap();
+    let plan = pair.build_resync_plan();
     run_idle_session(&mut pair, plan);
-    assert_eq!(pair.differences().len(), 1, "{:?}", pair.differences());
+    assert_eq!(pair.diff_replicas().len(), 1, "{:?}", pair.diff_replicas());
     // Size and modification time are equal, so only a content comparison finds the change.
-    let mut plan = Plan::everything();
+    let mut plan = Plan::compare_everything();
     plan.hash = false;
     assert_eq!(run_idle_session(&mut pair, plan).content, 0);
-    assert_eq!(pair.differences().len(), 1);
+    assert_eq!(pair.diff_replicas().len(), 1);
     assert_eq!(
-        run_idle_session(&mut pair, Plan::everything()).content,
+        run_idle_session(&mut pair, Plan::compare_everything()).content,
         10_000
     );
     pair.assert_equal("after a full comparison");
@@ -316,8 +325,8 @@ fn untracked_change_needs_a_full_comparison() {
 #[test]
 fn resync_preserves_holes() {
     let sparse = 64 << 20;
-    let mut pair = disconnected_pair(|pair| {
-        create(&pair.primary, "sparse").unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file(&pair.primary, "sparse").unwrap();
         setattr(
             &pair.primary,
             "sparse",
@@ -328,7 +337,7 @@ fn resync_preserves_holes() {
         )
         .unwrap();
         write(&pair.primary, "sparse", 30 << 20, &[1; 100_000]).unwrap();
-        put_file(&pair.primary, "dense", &vec![5; 3 << 20]).unwrap();
+        create_file_with_content(&pair.primary, "dense", &vec![5; 3 << 20]).unwrap();
     });
     let same = |pair: &Pair| {
         for name in ["sparse", "dense"] {
@@ -359,8 +368,8 @@ fn resync_preserves_holes() {
 fn mostly_changed_file_needs_few_queries() {
     const MIB: usize = 1 << 20;
     let (size, changed) = (160 * MIB, 120 * MIB);
-    let mut pair = disconnected_pair(|pair| {
-        create(&pair.primary, "dense").unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file(&pair.primary, "dense").unwrap();
         (0..size / MIB).for_each(|number| {
             write(&pair.primary, "dense", (number * MIB) as u64, &vec![1; MIB]).unwrap()
         });
@@ -384,18 +393,18 @@ fn mostly_changed_file_needs_few_queries() {
 #[test]
 fn file_immutable_only_on_secondary_is_resynced() {
     use crate::objects::flags;
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
-        put_file(&pair.primary, "dir/file", &[1; 10_000]).unwrap();
-        put_file(&pair.primary, "dir/other", &[1; 10_000]).unwrap();
+        create_file_with_content(&pair.primary, "dir/file", &[1; 10_000]).unwrap();
+        create_file_with_content(&pair.primary, "dir/other", &[1; 10_000]).unwrap();
     });
     for name in ["dir/file", "dir/other", "dir"] {
-        let id = find(&pair.secondary, name).unwrap();
+        let id = lookup_path(&pair.secondary, name).unwrap();
         let live = pair.secondary.objects.get_or_open(id).unwrap();
         let mut data = vec![0; 8];
         data[..4].copy_from_slice(&flags::LOCKING.to_ne_bytes());
         pair.secondary
-            .inode_flags(id, crate::sys::SET_FLAGS, data, |result| {
+            .get_or_set_inode_flags(id, crate::sys::SET_FLAGS, data, |result| {
                 drop(result.unwrap())
             });
         drop(live);
@@ -410,27 +419,27 @@ fn file_immutable_only_on_secondary_is_resynced() {
 #[test]
 fn live_unlink_removes_entry_immutable_on_secondary() {
     use crate::objects::flags;
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         ["dir", "dir/inner"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
-        put_file(&pair.primary, "dir/file", b"file").unwrap();
-        put_file(&pair.primary, "other", b"other").unwrap();
+        create_file_with_content(&pair.primary, "dir/file", b"file").unwrap();
+        create_file_with_content(&pair.primary, "other", b"other").unwrap();
     });
-    for plan in [None, Some(Plan::everything())] {
+    for plan in [None, Some(Plan::compare_everything())] {
         for name in ["dir/file", "dir/inner"] {
             // Set the flags out of band, so that nothing is marked as dirty.
             let live = pair
                 .secondary
                 .objects
-                .get_or_open(find(&pair.secondary, name).unwrap())
+                .get_or_open(lookup_path(&pair.secondary, name).unwrap())
                 .unwrap();
-            assert!(flags::set(&live, flags::LOCKING));
+            assert!(flags::set_flags(&live, flags::LOCKING));
             pair.secondary.objects.close(live.id);
         }
         write(&pair.primary, "other", 0, b"OTHER").unwrap();
         let (plan, volume, step) = (
-            plan.unwrap_or_else(|| pair.plan()),
+            plan.unwrap_or_else(|| pair.build_resync_plan()),
             pair.primary.clone(),
             Cell::new(0),
         );
@@ -440,15 +449,15 @@ fn live_unlink_removes_entry_immutable_on_secondary() {
                 .table
                 .with_entry(id, |entry| entry.names_epoch)
         };
-        let dir = find(&volume, "dir").unwrap();
+        let dir = lookup_path(&volume, "dir").unwrap();
         let between = || {
             if session(dir) == session(crate::id::ObjectId::ROOT) && step.replace(1) == 0 {
                 remove(&volume, "dir/file").unwrap();
                 remove(&volume, "dir/inner").unwrap();
                 mkdir(&volume, "dir/inner").unwrap();
-                put_file(&volume, "dir/inner/new", b"new").unwrap();
+                create_file_with_content(&volume, "dir/inner/new", b"new").unwrap();
                 remove(&volume, "dir/inner/new").unwrap();
-                put_file(&volume, "dir/file", b"again").unwrap();
+                create_file_with_content(&volume, "dir/file", b"again").unwrap();
             }
         };
         let stats = pair.run_session(plan, &between, None).unwrap();
@@ -463,21 +472,21 @@ fn live_unlink_removes_entry_immutable_on_secondary() {
 /// secondary.
 #[test]
 fn objects_created_under_stale_default_acl_are_resynced() {
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         // This file is resynced first, so the directory is still stale when the application
         // continues.
-        put_file(&pair.primary, "other", b"other").unwrap();
+        create_file_with_content(&pair.primary, "other", b"other").unwrap();
         mkdir(&pair.primary, "dir").unwrap();
-        xattr(&pair.primary, "dir", DEFAULT_ACL, Some(&acl(1))).unwrap();
+        set_or_remove_xattr(&pair.primary, "dir", DEFAULT_ACL, Some(&encode_acl(1))).unwrap();
     });
-    xattr(&pair.secondary, "dir", DEFAULT_ACL, Some(&acl(2))).unwrap();
+    set_or_remove_xattr(&pair.secondary, "dir", DEFAULT_ACL, Some(&encode_acl(2))).unwrap();
     write(&pair.primary, "other", 0, b"OTHER").unwrap();
-    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
         if step.replace(1) == 0 {
             mkdir(&volume, "dir/inner").unwrap();
-            put_file(&volume, "dir/inner/deep", b"deep").unwrap();
-            put_file(&volume, "dir/file", b"file").unwrap();
+            create_file_with_content(&volume, "dir/inner/deep", b"deep").unwrap();
+            create_file_with_content(&volume, "dir/file", b"file").unwrap();
         }
     };
     let stats = pair.run_session(plan, &between, None).unwrap();
@@ -496,11 +505,11 @@ fn objects_created_under_stale_default_acl_are_resynced() {
 /// name, but their directory is not dirty and the secondary lacks their IDs.
 #[test]
 fn clean_parent_of_file_above_high_water_is_listed() {
-    let mut pair = disconnected_pair(|pair| {
+    let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
-        put_file(&pair.primary, "dir/file", b"file").unwrap();
+        create_file_with_content(&pair.primary, "dir/file", b"file").unwrap();
     });
-    pair.floor = find(&pair.primary, "dir").unwrap();
+    pair.id_high_water = lookup_path(&pair.primary, "dir").unwrap();
     pair.forget_secondary_ids();
     write(&pair.primary, "dir/file", 0, b"FILE").unwrap();
     resync_and_compare(&mut pair);
@@ -511,19 +520,19 @@ fn clean_parent_of_file_above_high_water_is_listed() {
 #[test]
 fn live_rename_does_not_move_a_stale_object() {
     use crate::objects::flags::LOCKING;
-    let mut pair = disconnected_pair(|pair| {
-        put_file(&pair.primary, "other", b"other").unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file_with_content(&pair.primary, "other", b"other").unwrap();
         ["from", "to"]
             .iter()
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
-        put_file(&pair.primary, "from/name", b"old").unwrap();
+        create_file_with_content(&pair.primary, "from/name", b"old").unwrap();
     });
     set_flags(&pair.secondary, "from", LOCKING).unwrap();
     write(&pair.primary, "other", 0, b"OTHER").unwrap();
-    let (plan, volume, step) = (pair.plan(), pair.primary.clone(), Cell::new(0));
+    let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
         if step.replace(1) == 0 {
-            create(&volume, "from/new").unwrap();
+            create_file(&volume, "from/new").unwrap();
             rename(&volume, "from/new", "from/name", 0).unwrap();
             rename(&volume, "from/name", "to/name", 0).unwrap();
         }
@@ -541,8 +550,8 @@ fn live_rename_does_not_move_a_stale_object() {
 fn data_shifted_between_two_passes_is_sent() {
     const BLOCK: u64 = 4096;
     for (at, shifts) in (0..80).map(|n| (n / 2, n % 2 == 0)) {
-        let mut pair = disconnected_pair(|pair| {
-            put_file(&pair.primary, "a", &[1; 100]).unwrap();
+        let mut pair = create_disconnected_pair(|pair| {
+            create_file_with_content(&pair.primary, "a", &[1; 100]).unwrap();
             write(&pair.primary, "a", 632 * BLOCK, &vec![2; 160_000]).unwrap();
             ["b", "c"]
                 .iter()
@@ -573,7 +582,7 @@ fn data_shifted_between_two_passes_is_sent() {
         };
         let plan = Plan {
             hash: true,
-            ..Plan::everything()
+            ..Plan::compare_everything()
         };
         pair.run_session(plan, &between, None).unwrap();
         pair.disconnect_replicas();
@@ -586,8 +595,8 @@ fn data_shifted_between_two_passes_is_sent() {
 #[test]
 fn file_truncated_and_extended_during_resync_converges() {
     const MIB: u64 = 1 << 20;
-    let mut pair = disconnected_pair(|pair| {
-        create(&pair.primary, "large").unwrap();
+    let mut pair = create_disconnected_pair(|pair| {
+        create_file(&pair.primary, "large").unwrap();
         (0..24).for_each(|at| {
             write(
                 &pair.primary,
@@ -599,7 +608,7 @@ fn file_truncated_and_extended_during_resync_converges() {
         });
     });
     let (volume, step) = (pair.primary.clone(), Cell::new(0));
-    let id = find(&volume, "large").unwrap();
+    let id = lookup_path(&volume, "large").unwrap();
     let size = |mib: u64| {
         setattr(
             &volume,
@@ -626,7 +635,7 @@ fn file_truncated_and_extended_during_resync_converges() {
         }
         _ => {}
     };
-    pair.run_session(Plan::everything(), &between, None)
+    pair.run_session(Plan::compare_everything(), &between, None)
         .unwrap();
     pair.disconnect_replicas();
     assert_eq!(step.get(), 2);

@@ -2,8 +2,8 @@
 
 use super::pair::Pair;
 use super::workload::{
-    DEFAULT_ACL, NO_CHANGES, ROOT, acl, find, link_id, mkdir, put_file, run_to_completion, tmpfile,
-    write, write_id, xattr,
+    DEFAULT_ACL, NO_CHANGES, ROOT, create_file_with_content, create_tmpfile, encode_acl,
+    link_by_id, lookup_path, mkdir, run_to_completion, set_or_remove_xattr, write, write_by_id,
 };
 use crate::apply::{META_DIR, SetAttrRequest};
 use crate::limits::MAX_STAGED_RENAME_BYTES;
@@ -13,10 +13,11 @@ use rustix::io::Errno;
 use std::ffi::OsStr;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
-fn in_sync() -> Pair {
+fn create_in_sync_pair() -> Pair {
     let mut pair = Pair::new(1024);
-    put_file(&pair.primary, "existing", b"old").unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    create_file_with_content(&pair.primary, "existing", b"old").unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     pair
 }
 
@@ -32,53 +33,54 @@ fn assert_replicated(pair: &Pair) {
 #[test]
 fn a_large_file_does_not_disconnect_the_secondary() {
     for during_resync in [false, true] {
-        let mut pair = in_sync();
+        let mut pair = create_in_sync_pair();
         let volume = pair.primary.clone();
-        let id = tmpfile(&volume, "").unwrap();
-        write_id(&volume, id, MAX_STAGED_RENAME_BYTES, b"the end").unwrap();
+        let id = create_tmpfile(&volume, "").unwrap();
+        write_by_id(&volume, id, MAX_STAGED_RENAME_BYTES, b"the end").unwrap();
         if during_resync {
             pair.disconnect_replicas();
             write(&volume, "existing", 0, b"new").unwrap();
             let link = || {
-                if find(&volume, "large").is_err() {
-                    link_id(&volume, id, "large").unwrap();
+                if lookup_path(&volume, "large").is_err() {
+                    link_by_id(&volume, id, "large").unwrap();
                 }
             };
-            pair.run_session(pair.plan(), &link, None).unwrap();
+            pair.run_session(pair.build_resync_plan(), &link, None)
+                .unwrap();
         } else {
-            link_id(&volume, id, "large").unwrap();
+            link_by_id(&volume, id, "large").unwrap();
         }
-        assert_eq!(find(&volume, "large"), Ok(id));
+        assert_eq!(lookup_path(&volume, "large"), Ok(id));
         assert_replicated(&pair);
     }
 }
 
 #[test]
 fn a_failed_link_discards_the_staged_copy_and_can_be_repeated() {
-    let pair = in_sync();
-    let id = tmpfile(&pair.primary, "").unwrap();
-    write_id(&pair.primary, id, 0, b"first").unwrap();
-    assert_eq!(link_id(&pair.primary, id, "existing"), Err(Errno::EXIST));
-    write_id(&pair.primary, id, 5, b" and second").unwrap();
-    link_id(&pair.primary, id, "new").unwrap();
+    let pair = create_in_sync_pair();
+    let id = create_tmpfile(&pair.primary, "").unwrap();
+    write_by_id(&pair.primary, id, 0, b"first").unwrap();
+    assert_eq!(link_by_id(&pair.primary, id, "existing"), Err(Errno::EXIST));
+    write_by_id(&pair.primary, id, 5, b" and second").unwrap();
+    link_by_id(&pair.primary, id, "new").unwrap();
     assert_replicated(&pair);
 }
 
 /// The writeback of a mapping is not serialised with `linkat` by the kernel.
 #[test]
 fn writes_during_the_link_are_replicated() {
-    let pair = in_sync();
-    let id = tmpfile(&pair.primary, "").unwrap();
-    write_id(&pair.primary, id, 0, &vec![1; 32 << 20]).unwrap();
+    let pair = create_in_sync_pair();
+    let id = create_tmpfile(&pair.primary, "").unwrap();
+    write_by_id(&pair.primary, id, 0, &vec![1; 32 << 20]).unwrap();
     let (volume, linked) = (&pair.primary, AtomicBool::new(false));
     std::thread::scope(|threads| {
         threads.spawn(|| {
             // Each write has an offset of its own, so no later one hides its loss.
             for offset in (0..1 << 20).take_while(|_| !linked.load(SeqCst)) {
-                write_id(volume, id, offset, &[2]).unwrap();
+                write_by_id(volume, id, offset, &[2]).unwrap();
             }
         });
-        link_id(volume, id, "new").unwrap();
+        link_by_id(volume, id, "new").unwrap();
         linked.store(true, SeqCst);
     });
     assert_replicated(&pair);
@@ -86,15 +88,15 @@ fn writes_during_the_link_are_replicated() {
 
 #[test]
 fn the_secondary_flushes_only_a_file_that_was_flushed_before_the_link() {
-    let pair = in_sync();
+    let pair = create_in_sync_pair();
     for (name, flushes) in [("not-flushed", 0), ("flushed", 1)] {
-        let id = tmpfile(&pair.primary, "").unwrap();
-        write_id(&pair.primary, id, 0, b"content").unwrap();
+        let id = create_tmpfile(&pair.primary, "").unwrap();
+        write_by_id(&pair.primary, id, 0, b"content").unwrap();
         if flushes > 0 {
             run_to_completion(|done| pair.primary.fsync(id, true, done)).unwrap();
         }
-        link_id(&pair.primary, id, name).unwrap();
-        assert_eq!(pair.pipe.count(kind::FSYNC), flushes);
+        link_by_id(&pair.primary, id, name).unwrap();
+        assert_eq!(pair.pipe.count_ops_of_kind(kind::FSYNC), flushes);
     }
 }
 
@@ -102,8 +104,8 @@ fn the_secondary_flushes_only_a_file_that_was_flushed_before_the_link() {
 /// capabilities.
 #[test]
 fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
-    let pair = in_sync();
-    let id = tmpfile(&pair.primary, "").unwrap();
+    let pair = create_in_sync_pair();
+    let id = create_tmpfile(&pair.primary, "").unwrap();
     let size = SetAttrRequest {
         size: Some(1 << 20),
         ..NO_CHANGES
@@ -115,7 +117,7 @@ fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
         .concat();
     let name = OsStr::new("security.capability");
     run_to_completion(|done| pair.primary.setxattr(ROOT, id, name, Some(&value), 0, done)).unwrap();
-    link_id(&pair.primary, id, "program").unwrap();
+    link_by_id(&pair.primary, id, "program").unwrap();
     assert_replicated(&pair);
 }
 
@@ -128,15 +130,21 @@ fn a_staged_file_inherits_nothing_on_the_secondary() {
     rustix::fs::setxattr(
         &staging,
         DEFAULT_ACL,
-        &acl(7),
+        &encode_acl(7),
         rustix::fs::XattrFlags::empty(),
     )
     .unwrap();
     mkdir(&pair.primary, "shared").unwrap();
-    xattr(&pair.primary, "shared", DEFAULT_ACL, Some(&acl(8))).unwrap();
-    pair.run_session(Plan::everything(), &|| (), None).unwrap();
+    set_or_remove_xattr(&pair.primary, "shared", DEFAULT_ACL, Some(&encode_acl(8))).unwrap();
+    pair.run_session(Plan::compare_everything(), &|| (), None)
+        .unwrap();
     for (dir, name) in [("", "shared/without-acl"), ("shared", "with-acl")] {
-        link_id(&pair.primary, tmpfile(&pair.primary, dir).unwrap(), name).unwrap();
+        link_by_id(
+            &pair.primary,
+            create_tmpfile(&pair.primary, dir).unwrap(),
+            name,
+        )
+        .unwrap();
     }
     assert_replicated(&pair);
 }

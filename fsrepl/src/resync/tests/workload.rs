@@ -28,12 +28,12 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    pub fn below(&mut self, end: u64) -> u64 {
+    pub fn next_below(&mut self, end: u64) -> u64 {
         self.next_u64() % end
     }
 
     pub fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
+        self.next_below(n) == 0
     }
 }
 
@@ -48,13 +48,13 @@ pub fn run_to_completion<T: Send + 'static>(
 }
 
 /// Simulates the kernel's FORGET for an unlinked file that is not open.
-fn forget(volume: &ReplicatedDir, id: ObjectId) {
+fn forget_if_unlinked(volume: &ReplicatedDir, id: ObjectId) {
     if volume.objects.is_orphan(id) {
-        volume.objects.forget(id);
+        volume.objects.release_if_orphan(id);
     }
 }
 
-pub fn find(volume: &ReplicatedDir, path: &str) -> Sys<ObjectId> {
+pub fn lookup_path(volume: &ReplicatedDir, path: &str) -> Sys<ObjectId> {
     Path::new(path)
         .iter()
         .try_fold(ObjectId::ROOT, |parent, name| {
@@ -62,11 +62,14 @@ pub fn find(volume: &ReplicatedDir, path: &str) -> Sys<ObjectId> {
         })
 }
 
-fn split(volume: &ReplicatedDir, path: &str) -> Sys<(ObjectId, std::ffi::OsString)> {
+fn resolve_parent_and_name(
+    volume: &ReplicatedDir,
+    path: &str,
+) -> Sys<(ObjectId, std::ffi::OsString)> {
     let path = Path::new(path);
     let name = path.file_name().ok_or(Errno::INVAL)?.to_owned();
     Ok((
-        find(volume, path.parent().unwrap().to_str().unwrap())?,
+        lookup_path(volume, path.parent().unwrap().to_str().unwrap())?,
         name,
     ))
 }
@@ -77,7 +80,7 @@ pub fn create_object(
     mode: u32,
     target: Option<&str>,
 ) -> Sys<ObjectId> {
-    let (parent, name) = split(volume, path)?;
+    let (parent, name) = resolve_parent_and_name(volume, path)?;
     let new = NewObject {
         parent,
         name: &name,
@@ -93,15 +96,15 @@ pub fn mkdir(volume: &ReplicatedDir, path: &str) -> Sys<()> {
     create_object(volume, path, libc::S_IFDIR | 0o755, None).map(drop)
 }
 
-pub fn create(volume: &ReplicatedDir, path: &str) -> Sys<ObjectId> {
+pub fn create_file(volume: &ReplicatedDir, path: &str) -> Sys<ObjectId> {
     create_object(volume, path, libc::S_IFREG | 0o644, None)
 }
 
 pub fn write(volume: &ReplicatedDir, path: &str, offset: u64, data: &[u8]) -> Sys<()> {
-    write_id(volume, find(volume, path)?, offset, data)
+    write_by_id(volume, lookup_path(volume, path)?, offset, data)
 }
 
-pub fn write_id(volume: &ReplicatedDir, id: ObjectId, offset: u64, data: &[u8]) -> Sys<()> {
+pub fn write_by_id(volume: &ReplicatedDir, id: ObjectId, offset: u64, data: &[u8]) -> Sys<()> {
     for (index, chunk) in data.chunks(1 << 20).enumerate() {
         run_to_completion(|done| {
             volume.write(
@@ -117,42 +120,47 @@ pub fn write_id(volume: &ReplicatedDir, id: ObjectId, offset: u64, data: &[u8]) 
     Ok(())
 }
 
-pub fn put_file(volume: &ReplicatedDir, path: &str, data: &[u8]) -> Sys<()> {
-    create(volume, path)?;
+pub fn create_file_with_content(volume: &ReplicatedDir, path: &str, data: &[u8]) -> Sys<()> {
+    create_file(volume, path)?;
     write(volume, path, 0, data)
 }
 
 pub fn remove(volume: &ReplicatedDir, path: &str) -> Sys<()> {
-    let (parent, name) = split(volume, path)?;
+    let (parent, name) = resolve_parent_and_name(volume, path)?;
     let (id, stat) = volume.lookup(parent, &name)?;
     let directory = stat.st_mode & libc::S_IFMT == libc::S_IFDIR;
     run_to_completion(|done| volume.unlink(parent, &name, directory, done))?;
-    forget(volume, id);
+    forget_if_unlinked(volume, id);
     Ok(())
 }
 
 pub fn rename(volume: &ReplicatedDir, from: &str, to: &str, flags: u32) -> Sys<()> {
-    let ((from_dir, from_name), (to_dir, to_name)) = (split(volume, from)?, split(volume, to)?);
+    let ((from_dir, from_name), (to_dir, to_name)) = (
+        resolve_parent_and_name(volume, from)?,
+        resolve_parent_and_name(volume, to)?,
+    );
     let replaced = volume.lookup(to_dir, &to_name).ok();
     run_to_completion(|done| {
         volume.rename((from_dir, &from_name), (to_dir, &to_name), flags, done)
     })?;
-    replaced.into_iter().for_each(|(id, _)| forget(volume, id));
+    replaced
+        .into_iter()
+        .for_each(|(id, _)| forget_if_unlinked(volume, id));
     Ok(())
 }
 
 pub fn link(volume: &ReplicatedDir, from: &str, to: &str) -> Sys<()> {
-    link_id(volume, find(volume, from)?, to)
+    link_by_id(volume, lookup_path(volume, from)?, to)
 }
 
 /// Creates an unnamed file in `dir`, as `O_TMPFILE` does.
-pub fn tmpfile(volume: &ReplicatedDir, dir: &str) -> Sys<ObjectId> {
-    let (id, _) = volume.tmpfile(ROOT, find(volume, dir)?, 0o666, 0o022)?;
+pub fn create_tmpfile(volume: &ReplicatedDir, dir: &str) -> Sys<ObjectId> {
+    let (id, _) = volume.tmpfile(ROOT, lookup_path(volume, dir)?, 0o666, 0o022)?;
     Ok(id)
 }
 
-pub fn link_id(volume: &ReplicatedDir, id: ObjectId, to: &str) -> Sys<()> {
-    let (parent, name) = split(volume, to)?;
+pub fn link_by_id(volume: &ReplicatedDir, id: ObjectId, to: &str) -> Sys<()> {
+    let (parent, name) = resolve_parent_and_name(volume, to)?;
     run_to_completion(|done| volume.link(id, parent, &name, done)).map(drop)
 }
 
@@ -163,12 +171,12 @@ pub fn fallocate(
     offset: u64,
     length: u64,
 ) -> Sys<()> {
-    let id = find(volume, path)?;
+    let id = lookup_path(volume, path)?;
     run_to_completion(|done| volume.fallocate(ROOT, id, offset, length, mode, done))
 }
 
 pub fn setattr(volume: &ReplicatedDir, path: &str, request: SetAttrRequest) -> Sys<()> {
-    let id = find(volume, path)?;
+    let id = lookup_path(volume, path)?;
     run_to_completion(|done| volume.setattr(ROOT, id, request, done)).map(drop)
 }
 
@@ -181,28 +189,34 @@ pub const NO_CHANGES: SetAttrRequest = SetAttrRequest {
     sets_mtime: false,
 };
 
-pub fn xattr(volume: &ReplicatedDir, path: &str, name: &str, value: Option<&[u8]>) -> Sys<()> {
-    let id = find(volume, path)?;
+pub fn set_or_remove_xattr(
+    volume: &ReplicatedDir,
+    path: &str,
+    name: &str,
+    value: Option<&[u8]>,
+) -> Sys<()> {
+    let id = lookup_path(volume, path)?;
     run_to_completion(|done| volume.setxattr(ROOT, id, OsStr::new(name), value, 0, done))
 }
 
 /// Sets inode flags like chattr(1). The root is rejected, because it contains the metadata
 /// directory.
 pub fn set_flags(volume: &ReplicatedDir, path: &str, flags: u32) -> Sys<()> {
-    let id = find(volume, path)?;
+    let id = lookup_path(volume, path)?;
     if id == ObjectId::ROOT {
         return Err(Errno::INVAL);
     }
     let mut data = vec![0; 8];
     data[..4].copy_from_slice(&flags.to_ne_bytes());
-    run_to_completion(|done| volume.inode_flags(id, crate::sys::SET_FLAGS, data, done)).map(drop)
+    run_to_completion(|done| volume.get_or_set_inode_flags(id, crate::sys::SET_FLAGS, data, done))
+        .map(drop)
 }
 
 /// The extended attribute that holds a directory's default ACL, which new entries inherit.
 pub const DEFAULT_ACL: &str = "system.posix_acl_default";
 
 /// Returns an encoded ACL with an entry for `user`.
-pub fn acl(user: u32) -> Vec<u8> {
+pub fn encode_acl(user: u32) -> Vec<u8> {
     // Tag, permissions and ID of the owner, named user, group, mask and other entries.
     let entries = [
         (0x01_u16, 7_u16, u32::MAX),
@@ -284,7 +298,7 @@ impl Workload {
         let mut rng = self.rng.borrow_mut();
         let (directories, others) = list_paths(&self.root);
         let any = |rng: &mut Rng| {
-            let index = rng.below((directories.len() + others.len()) as u64) as usize;
+            let index = rng.next_below((directories.len() + others.len()) as u64) as usize;
             directories
                 .iter()
                 .chain(&others)
@@ -292,11 +306,12 @@ impl Workload {
                 .unwrap()
                 .clone()
         };
-        let dir = |rng: &mut Rng| directories[rng.below(directories.len() as u64) as usize].clone();
+        let dir =
+            |rng: &mut Rng| directories[rng.next_below(directories.len() as u64) as usize].clone();
         let name = |rng: &mut Rng| {
             let (dir, letter) = (
-                directories[rng.below(directories.len() as u64) as usize].clone(),
-                (b'a' + rng.below(6) as u8) as char,
+                directories[rng.next_below(directories.len() as u64) as usize].clone(),
+                (b'a' + rng.next_below(6) as u8) as char,
             );
             if dir.is_empty() {
                 letter.to_string()
@@ -308,14 +323,14 @@ impl Workload {
             if others.is_empty() {
                 String::from("none")
             } else {
-                others[rng.below(others.len() as u64) as usize].clone()
+                others[rng.next_below(others.len() as u64) as usize].clone()
             }
         };
         let crowded = directories.len() + others.len() > self.max_names;
         let choice = if crowded && rng.one_in(2) {
             4
         } else {
-            rng.below(19)
+            rng.next_below(19)
         };
         let (description, result) = match choice {
             0 => {
@@ -326,12 +341,12 @@ impl Workload {
                 let (path, data) = (name(&mut rng), random_data(&mut rng));
                 (
                     format!("put {path} {}", data.len()),
-                    put_file(volume, &path, &data),
+                    create_file_with_content(volume, &path, &data),
                 )
             }
             3 => {
                 let path = name(&mut rng);
-                let target = format!("to {}", rng.below(3));
+                let target = format!("to {}", rng.next_below(3));
                 (
                     format!("symlink {path}"),
                     create_object(volume, &path, libc::S_IFLNK | 0o777, Some(&target)).map(drop),
@@ -393,30 +408,30 @@ impl Workload {
             12 => {
                 let path = any(&mut rng);
                 let request = SetAttrRequest {
-                    mode: Some(0o600 + rng.below(0o100) as u32),
-                    uid: Some(rng.below(3) as u32),
+                    mode: Some(0o600 + rng.next_below(0o100) as u32),
+                    uid: Some(rng.next_below(3) as u32),
                     ..NO_CHANGES
                 };
                 (format!("chmod {path}"), setattr(volume, &path, request))
             }
             13 => {
                 let path = any(&mut rng);
-                let name = ["user.one", DEFAULT_ACL][rng.below(2) as usize];
+                let name = ["user.one", DEFAULT_ACL][rng.next_below(2) as usize];
                 let value = if name == DEFAULT_ACL {
-                    acl(rng.below(3) as u32)
+                    encode_acl(rng.next_below(3) as u32)
                 } else {
-                    vec![rng.below(256) as u8; 9]
+                    vec![rng.next_below(256) as u8; 9]
                 };
                 let value = (!rng.one_in(3)).then_some(&value[..]);
                 (
                     format!("xattr {path} {name} {}", value.is_some()),
-                    xattr(volume, &path, name, value),
+                    set_or_remove_xattr(volume, &path, name, value),
                 )
             }
             14 => {
                 let path = any(&mut rng);
                 // Favour no flags, because an immutable object rejects most later operations.
-                let flags = [0, 0, 0x10, 0x20, 0x40, 0x80][rng.below(6) as usize];
+                let flags = [0, 0, 0x10, 0x20, 0x40, 0x80][rng.next_below(6) as usize];
                 (
                     format!("flags {path} {flags:x}"),
                     set_flags(volume, &path, flags),
@@ -425,17 +440,17 @@ impl Workload {
             16..=18 => {
                 let mut unnamed = self.unnamed.borrow_mut();
                 if unnamed.is_empty() || rng.one_in(2) {
-                    unnamed.extend(tmpfile(volume, &dir(&mut rng)));
+                    unnamed.extend(create_tmpfile(volume, &dir(&mut rng)));
                 }
                 let Some(&id) = unnamed.first() else { return };
                 let (path, offset, data) =
                     (name(&mut rng), random_size(&mut rng), random_data(&mut rng));
-                let mut result = write_id(volume, id, offset, &data);
+                let mut result = write_by_id(volume, id, offset, &data);
                 // Only the primary's state outlives a session, so only there may a file stay open.
                 let closes = volume.sink.is_none() || rng.one_in(2);
                 if closes {
-                    result = result.and_then(|()| link_id(volume, id, &path));
-                    forget(volume, unnamed.remove(0));
+                    result = result.and_then(|()| link_by_id(volume, id, &path));
+                    forget_if_unlinked(volume, unnamed.remove(0));
                 }
                 let length = data.len();
                 (
@@ -450,8 +465,8 @@ impl Workload {
                     libc::FALLOC_FL_INSERT_RANGE,
                     libc::FALLOC_FL_ZERO_RANGE,
                 ];
-                let (path, mode) = (file(&mut rng), modes[rng.below(4) as usize]);
-                let (offset, length) = (rng.below(40) * 4096, (1 + rng.below(20)) * 4096);
+                let (path, mode) = (file(&mut rng), modes[rng.next_below(4) as usize]);
+                let (offset, length) = (rng.next_below(40) * 4096, (1 + rng.next_below(20)) * 4096);
                 (
                     format!("fallocate {path} {mode} {offset} {length}"),
                     fallocate(volume, &path, mode, offset, length),
@@ -467,12 +482,12 @@ impl Workload {
 /// Returns a random offset or length: zero, less than a block, several blocks, or occasionally more
 /// than an extent.
 fn random_size(rng: &mut Rng) -> u64 {
-    match rng.below(8) {
+    match rng.next_below(8) {
         0 => 0,
-        1 => rng.below(100),
-        2..=4 => rng.below(20_000),
-        5 | 6 => rng.below(300_000),
-        _ => rng.below(10 << 20),
+        1 => rng.next_below(100),
+        2..=4 => rng.next_below(20_000),
+        5 | 6 => rng.next_below(300_000),
+        _ => rng.next_below(10 << 20),
     }
 }
 

@@ -9,19 +9,22 @@ use std::thread;
 
 type Outcome = Result<Established, HandshakeError>;
 
-fn key(n: u8) -> Key {
+fn make_test_key(n: u8) -> Key {
     Key::new([n; 16], [n; 32])
 }
 
-fn keys(numbers: &[u8]) -> Auth {
-    Auth::Keys(KeyRing::new(numbers.iter().map(|n| key(*n)).collect()).expect("a valid key ring"))
+fn auth_with_keys(numbers: &[u8]) -> Auth {
+    Auth::Keys(
+        KeyRing::new(numbers.iter().map(|n| make_test_key(*n)).collect())
+            .expect("a valid key ring"),
+    )
 }
 
-fn deadline() -> Instant {
+fn generous_deadline() -> Instant {
     Instant::now() + Duration::from_secs(20)
 }
 
-fn sockets() -> (TcpStream, TcpStream) {
+fn connect_socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let near = TcpStream::connect(listener.local_addr().expect("an address")).expect("connects");
     (near, listener.accept().expect("accepts").0)
@@ -33,7 +36,7 @@ fn run_handshake(
     near: impl FnOnce(&TcpStream) -> Outcome + Send + 'static,
     far: impl FnOnce(&TcpStream) -> Outcome,
 ) -> ((TcpStream, Outcome), (TcpStream, Outcome)) {
-    let (a, b) = sockets();
+    let (a, b) = connect_socket_pair();
     let connector = thread::spawn(move || {
         let outcome = near(&a);
         (a, outcome)
@@ -42,15 +45,15 @@ fn run_handshake(
     (connector.join().expect("no panic"), (b, outcome))
 }
 
-fn hello(_: Channel, received: &[u8]) -> Result<Vec<u8>, String> {
+fn respond_to_hello(_: Channel, received: &[u8]) -> Result<Vec<u8>, String> {
     assert_eq!(received, b"I am A");
     Ok(b"I am B".to_vec())
 }
 
 fn handshake_with_auth(near: Auth, far: Auth, channel: Channel) -> (Outcome, Outcome) {
     let ((_a, near), (_b, far)) = run_handshake(
-        move |s| connect(s, &near, channel, b"I am A", deadline()),
-        |s| accept(s, &far, deadline(), hello),
+        move |s| connect(s, &near, channel, b"I am A", generous_deadline()),
+        |s| accept(s, &far, generous_deadline(), respond_to_hello),
     );
     (near, far)
 }
@@ -58,16 +61,20 @@ fn handshake_with_auth(near: Auth, far: Auth, channel: Channel) -> (Outcome, Out
 fn handshake_with_versions(near: VersionRange, far: VersionRange) -> (Outcome, Outcome) {
     let ((_a, near), (_b, far)) = run_handshake(
         move |s| {
-            DeadlineStream::run(s, deadline(), |s| {
-                connect_on(s, near, &keys(&[1]), Channel::Bulk, b"I am A")
+            DeadlineStream::run_with_deadline(s, generous_deadline(), |s| {
+                connect_on(s, near, &auth_with_keys(&[1]), Channel::Bulk, b"I am A")
             })
         },
-        |s| DeadlineStream::run(s, deadline(), |s| accept_on(s, far, &keys(&[1]), hello)),
+        |s| {
+            DeadlineStream::run_with_deadline(s, generous_deadline(), |s| {
+                accept_on(s, far, &auth_with_keys(&[1]), respond_to_hello)
+            })
+        },
     );
     (near, far)
 }
 
-fn frame_of(sealer: &mut Sealer, text: &[u8]) -> Vec<u8> {
+fn seal_test_frame(sealer: &mut Sealer, text: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     sealer
         .seal(&mut Header::new(9), text, &[], &mut out)
@@ -77,7 +84,7 @@ fn frame_of(sealer: &mut Sealer, text: &[u8]) -> Vec<u8> {
 
 #[test]
 fn handshake_enables_traffic_in_both_directions() {
-    for auth in [keys(&[1]), Auth::Insecure] {
+    for auth in [auth_with_keys(&[1]), Auth::Insecure] {
         for channel in [Channel::Ordered, Channel::Bulk] {
             let (near, far) = handshake_with_auth(auth.clone(), auth.clone(), channel);
             let (mut near, mut far) = (near.expect("connects"), far.expect("accepts"));
@@ -93,7 +100,7 @@ fn handshake_enables_traffic_in_both_directions() {
                 (&mut near.sealer, &mut far.opener),
                 (&mut far.sealer, &mut near.opener),
             ] {
-                let mut sealed = frame_of(from, b"text");
+                let mut sealed = seal_test_frame(from, b"text");
                 let (field, rest) = sealed.split_first_chunk_mut().expect("a length");
                 assert_eq!(to.open(*field, rest).expect("opens").body, b"text");
             }
@@ -104,14 +111,27 @@ fn handshake_enables_traffic_in_both_directions() {
 #[test]
 fn frames_directly_after_the_handshake_are_not_lost() {
     let near = |mut s: &TcpStream| {
-        let mut established = connect(s, &keys(&[1]), Channel::Ordered, b"I am A", deadline())?;
-        let mut out = frame_of(&mut established.sealer, b"first");
-        out.extend(frame_of(&mut established.sealer, b"second"));
+        let mut established = connect(
+            s,
+            &auth_with_keys(&[1]),
+            Channel::Ordered,
+            b"I am A",
+            generous_deadline(),
+        )?;
+        let mut out = seal_test_frame(&mut established.sealer, b"first");
+        out.extend(seal_test_frame(&mut established.sealer, b"second"));
         s.write_all(&out)?;
         s.shutdown(std::net::Shutdown::Write)?;
         Ok(established)
     };
-    let ((_a, near), (b, far)) = run_handshake(near, |s| accept(s, &keys(&[1]), deadline(), hello));
+    let ((_a, near), (b, far)) = run_handshake(near, |s| {
+        accept(
+            s,
+            &auth_with_keys(&[1]),
+            generous_deadline(),
+            respond_to_hello,
+        )
+    });
     near.expect("connects");
     assert_eq!(
         (
@@ -133,12 +153,14 @@ fn frames_directly_after_the_handshake_are_not_lost() {
 #[test]
 fn directions_and_connections_use_distinct_keys() {
     let opens = |from: &mut Sealer, to: &mut Opener| {
-        let mut sealed = frame_of(from, b"text");
+        let mut sealed = seal_test_frame(from, b"text");
         let (field, rest) = sealed.split_first_chunk_mut().expect("a length");
         to.open(*field, rest).is_ok()
     };
-    let (near, far) = handshake_with_auth(keys(&[1]), keys(&[1]), Channel::Ordered);
-    let (other, _) = handshake_with_auth(keys(&[1]), keys(&[1]), Channel::Ordered);
+    let (near, far) =
+        handshake_with_auth(auth_with_keys(&[1]), auth_with_keys(&[1]), Channel::Ordered);
+    let (other, _) =
+        handshake_with_auth(auth_with_keys(&[1]), auth_with_keys(&[1]), Channel::Ordered);
     let (mut near, mut other) = (near.expect("connects"), other.expect("connects"));
     assert!(
         !opens(&mut near.sealer, &mut near.opener),
@@ -162,7 +184,7 @@ fn channels_use_distinct_keys() {
     )
     .expect("agrees");
     let derived = [Side::Connector, Side::Acceptor]
-        .map(|end| [1, 2].map(|channel| schedule.frame_secret(end, channel)));
+        .map(|end| [1, 2].map(|channel| schedule.derive_frame_secret(end, channel)));
     let all = derived.as_flattened();
     assert!((0..4).all(|i| (0..i).all(|j| all[i] != all[j])));
 }
@@ -175,7 +197,8 @@ fn an_acceptor_with_several_keys_takes_any_of_them() {
         (&[2, 1], &[1, 2]),
         (&[1, 3], &[2, 1]),
     ] {
-        let (near, far) = handshake_with_auth(keys(near), keys(far), Channel::Ordered);
+        let (near, far) =
+            handshake_with_auth(auth_with_keys(near), auth_with_keys(far), Channel::Ordered);
         assert!(near.is_ok() && far.is_ok());
     }
 }
@@ -184,8 +207,8 @@ fn an_acceptor_with_several_keys_takes_any_of_them() {
 fn key_mismatch_is_reported_on_both_sides() {
     let same_id =
         Auth::Keys(KeyRing::new(vec![Key::new([1; 16], [9; 32])]).expect("a valid key ring"));
-    for far in [keys(&[2]), same_id] {
-        let (near, far) = handshake_with_auth(keys(&[1]), far, Channel::Ordered);
+    for far in [auth_with_keys(&[2]), same_id] {
+        let (near, far) = handshake_with_auth(auth_with_keys(&[1]), far, Channel::Ordered);
         for end in [near, far] {
             let message = end.expect_err("refused").to_string();
             assert!(
@@ -198,7 +221,7 @@ fn key_mismatch_is_reported_on_both_sides() {
 
 #[test]
 fn mode_mismatch_is_reported_on_both_sides() {
-    let (near, far) = handshake_with_auth(Auth::Insecure, keys(&[1]), Channel::Ordered);
+    let (near, far) = handshake_with_auth(Auth::Insecure, auth_with_keys(&[1]), Channel::Ordered);
     assert!(matches!(
         (near, far),
         (
@@ -206,7 +229,7 @@ fn mode_mismatch_is_reported_on_both_sides() {
             Err(HandshakeError::PeerInsecure)
         )
     ));
-    let (near, far) = handshake_with_auth(keys(&[1]), Auth::Insecure, Channel::Ordered);
+    let (near, far) = handshake_with_auth(auth_with_keys(&[1]), Auth::Insecure, Channel::Ordered);
     assert!(matches!(
         (near, far),
         (
@@ -219,12 +242,20 @@ fn mode_mismatch_is_reported_on_both_sides() {
 #[test]
 fn refusal_reason_reaches_the_connector_sanitized() {
     let far = |s: &TcpStream| {
-        accept(s, &keys(&[1]), deadline(), |_, _| {
+        accept(s, &auth_with_keys(&[1]), generous_deadline(), |_, _| {
             Err("not empty\x1b[2J: give --discard-local".into())
         })
     };
     let ((_a, near), (_b, far)) = run_handshake(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        |s| {
+            connect(
+                s,
+                &auth_with_keys(&[1]),
+                Channel::Ordered,
+                b"",
+                generous_deadline(),
+            )
+        },
         far,
     );
     assert!(
@@ -238,8 +269,16 @@ fn hellos_are_bounded_at_both_ends() {
     let largest = vec![7; limits::MAX_HELLO_BYTES];
     let (a, b) = (largest.clone(), largest.clone());
     let ((_a, near), (_b, far)) = run_handshake(
-        move |s| connect(s, &keys(&[1]), Channel::Ordered, &a, deadline()),
-        |s| accept(s, &keys(&[1]), deadline(), |_, _| Ok(b)),
+        move |s| {
+            connect(
+                s,
+                &auth_with_keys(&[1]),
+                Channel::Ordered,
+                &a,
+                generous_deadline(),
+            )
+        },
+        |s| accept(s, &auth_with_keys(&[1]), generous_deadline(), |_, _| Ok(b)),
     );
     assert_eq!(
         (
@@ -250,14 +289,32 @@ fn hellos_are_bounded_at_both_ends() {
     );
 
     let too_large = vec![7; limits::MAX_HELLO_BYTES + 1];
-    let (s, _t) = sockets();
+    let (s, _t) = connect_socket_pair();
     assert!(matches!(
-        connect(&s, &keys(&[1]), Channel::Ordered, &too_large, deadline()),
+        connect(
+            &s,
+            &auth_with_keys(&[1]),
+            Channel::Ordered,
+            &too_large,
+            generous_deadline()
+        ),
         Err(HandshakeError::HelloTooLong(_))
     ));
     let ((_a, near), (_b, far)) = run_handshake(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"", deadline()),
-        |s| accept(s, &keys(&[1]), deadline(), |_, _| Ok(too_large)),
+        |s| {
+            connect(
+                s,
+                &auth_with_keys(&[1]),
+                Channel::Ordered,
+                b"",
+                generous_deadline(),
+            )
+        },
+        |s| {
+            accept(s, &auth_with_keys(&[1]), generous_deadline(), |_, _| {
+                Ok(too_large)
+            })
+        },
     );
     assert!(matches!(
         (near, far),
@@ -291,20 +348,31 @@ fn newest_common_version_is_chosen_or_mismatch_reported() {
 
 #[test]
 fn unknown_protocols_are_rejected() {
-    let (mut a, b) = sockets();
+    let (mut a, b) = connect_socket_pair();
     a.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("written");
     assert!(matches!(
-        accept(&b, &keys(&[1]), deadline(), hello),
+        accept(
+            &b,
+            &auth_with_keys(&[1]),
+            generous_deadline(),
+            respond_to_hello
+        ),
         Err(HandshakeError::UnknownProtocol)
     ));
-    let (a, mut b) = sockets();
+    let (a, mut b) = connect_socket_pair();
     b.write_all(b"SSH-2.0-x\r\n").expect("written");
     assert!(matches!(
-        connect(&a, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        connect(
+            &a,
+            &auth_with_keys(&[1]),
+            Channel::Ordered,
+            b"",
+            generous_deadline()
+        ),
         Err(HandshakeError::UnknownProtocol)
     ));
     // The connector's own greeting is reflected back to it.
-    let (a, mut b) = sockets();
+    let (a, mut b) = connect_socket_pair();
     let echo = thread::spawn(move || {
         let mut bytes = [0; super::GREETING_LEN];
         b.read_exact(&mut bytes).expect("greeted");
@@ -312,7 +380,13 @@ fn unknown_protocols_are_rejected() {
         b
     });
     assert!(matches!(
-        connect(&a, &keys(&[1]), Channel::Ordered, b"", deadline()),
+        connect(
+            &a,
+            &auth_with_keys(&[1]),
+            Channel::Ordered,
+            b"",
+            generous_deadline()
+        ),
         Err(HandshakeError::UnknownProtocol)
     ));
     echo.join().expect("no panic");
@@ -320,20 +394,25 @@ fn unknown_protocols_are_rejected() {
 
 #[test]
 fn silent_peer_times_out_and_closed_peer_fails_immediately() {
-    let (a, b) = sockets();
+    let (a, b) = connect_socket_pair();
     let short = Instant::now() + Duration::from_millis(30);
     assert!(matches!(
-        connect(&a, &keys(&[1]), Channel::Ordered, b"", short),
+        connect(&a, &auth_with_keys(&[1]), Channel::Ordered, b"", short),
         Err(HandshakeError::Timeout)
     ));
     assert!(matches!(
-        connect(&b, &keys(&[1]), Channel::Ordered, b"", short),
+        connect(&b, &auth_with_keys(&[1]), Channel::Ordered, b"", short),
         Err(HandshakeError::Timeout)
     ));
-    let (a, b) = sockets();
+    let (a, b) = connect_socket_pair();
     drop(a);
     assert!(matches!(
-        accept(&b, &keys(&[1]), deadline(), hello),
+        accept(
+            &b,
+            &auth_with_keys(&[1]),
+            generous_deadline(),
+            respond_to_hello
+        ),
         Err(HandshakeError::Closed)
     ));
 }
@@ -358,7 +437,7 @@ impl Write for Playback<'_> {
     }
 }
 
-fn must_not_respond(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
+fn panic_on_hello(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
     panic!("an unauthenticated hello reached the application")
 }
 
@@ -382,10 +461,18 @@ fn replayed_connector_is_rejected() {
     }
     let mut recording = Vec::new();
     let (_, (_, far)) = run_handshake(
-        |s| connect(s, &keys(&[1]), Channel::Ordered, b"I am A", deadline()),
+        |s| {
+            connect(
+                s,
+                &auth_with_keys(&[1]),
+                Channel::Ordered,
+                b"I am A",
+                generous_deadline(),
+            )
+        },
         |s| {
             let mut tap = Tap(s, Vec::new());
-            let outcome = accept_on(&mut tap, VERSIONS, &keys(&[1]), hello);
+            let outcome = accept_on(&mut tap, VERSIONS, &auth_with_keys(&[1]), respond_to_hello);
             recording = tap.1;
             outcome
         },
@@ -394,8 +481,8 @@ fn replayed_connector_is_rejected() {
     let again = accept_on(
         &mut Playback(&recording, 0),
         VERSIONS,
-        &keys(&[1]),
-        must_not_respond,
+        &auth_with_keys(&[1]),
+        panic_on_hello,
     );
     assert!(matches!(again, Err(HandshakeError::DifferentKeys { .. })));
 }
@@ -411,7 +498,7 @@ proptest! {
         newest in 0u16..3, public in any::<[u8; 32]>(), known in any::<bool>(), zero in any::<bool>(),
         keyed in any::<bool>(), raw in any::<bool>(),
     ) {
-        let auth = if keyed { keys(&[1]) } else { Auth::Insecure };
+        let auth = if keyed { auth_with_keys(&[1]) } else { Auth::Insecure };
         let bytes = |magic| {
             let greeting = Greeting {
                 magic, oldest: 1.into(), newest: newest.into(), mode, channel, status, reserved: 0,
@@ -421,7 +508,7 @@ proptest! {
             all.extend_from_slice(&random);
             all
         };
-        let far = accept_on(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, must_not_respond);
+        let far = accept_on(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, panic_on_hello);
         prop_assert!(far.is_err());
         let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
         prop_assert!(connect_on(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());

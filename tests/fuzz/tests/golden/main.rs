@@ -9,13 +9,13 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Returns the root of the repository.
-fn repository() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Returns the path of a file in `tests/golden`.
 fn golden_path(name: &str) -> PathBuf {
-    repository().join("tests/golden").join(name)
+    repository_root().join("tests/golden").join(name)
 }
 
 fn read_golden(name: &str) -> String {

@@ -1,6 +1,6 @@
 //! Lists the serialised names of all types, including private ones, by parsing the sources.
 
-use crate::{golden_path, read_golden, repository};
+use crate::{golden_path, read_golden, repository_root};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -29,7 +29,11 @@ impl SerdeOptions {
                 Meta::List(_) => panic!("this test does not support `{key}(...)` yet"),
             }
         };
-        Self(arguments(attributes, "serde").map(option).collect())
+        Self(
+            attribute_arguments(attributes, "serde")
+                .map(option)
+                .collect(),
+        )
     }
 
     fn get(&self, key: &str) -> Option<&str> {
@@ -52,7 +56,7 @@ impl SerdeOptions {
 }
 
 /// Returns the comma-separated arguments of all attributes called `name`.
-fn arguments(attributes: &[Attribute], name: &str) -> impl Iterator<Item = Meta> {
+fn attribute_arguments(attributes: &[Attribute], name: &str) -> impl Iterator<Item = Meta> {
     let parser = Punctuated::<Meta, Token![,]>::parse_terminated;
     attributes
         .iter()
@@ -65,7 +69,7 @@ fn arguments(attributes: &[Attribute], name: &str) -> impl Iterator<Item = Meta>
 }
 
 fn derives_serde(attributes: &[Attribute]) -> bool {
-    arguments(attributes, "derive").any(|meta| {
+    attribute_arguments(attributes, "derive").any(|meta| {
         let last = meta.path().segments.last().expect("a trait name");
         last.ident == "Serialize" || last.ident == "Deserialize"
     })
@@ -124,7 +128,7 @@ struct Inventory {
 
 impl Visit<'_> for Inventory {
     fn visit_item_mod(&mut self, item: &syn::ItemMod) {
-        if !arguments(&item.attrs, "cfg").any(|meta| meta.path().is_ident("test")) {
+        if !attribute_arguments(&item.attrs, "cfg").any(|meta| meta.path().is_ident("test")) {
             visit::visit_item_mod(self, item);
         }
     }
@@ -169,23 +173,23 @@ impl Visit<'_> for Inventory {
 }
 
 impl Inventory {
-    fn of_product() -> Self {
+    fn from_product_sources() -> Self {
         let mut inventory = Self::default();
         for name in CRATES {
-            inventory.scan(&repository().join(name).join("src"));
+            inventory.scan_sources(&repository_root().join(name).join("src"));
         }
         inventory.serialised.sort();
         inventory
     }
 
-    fn scan(&mut self, path: &Path) {
+    fn scan_sources(&mut self, path: &Path) {
         let stem = path.file_stem().expect("a file name").to_string_lossy();
         if stem == "tests" || stem.ends_with("_tests") {
             return;
         }
         if path.is_dir() {
             for entry in fs::read_dir(path).expect("list the sources") {
-                self.scan(&entry.expect("read an entry").path());
+                self.scan_sources(&entry.expect("read an entry").path());
             }
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             let source = fs::read_to_string(path).expect("read a source file");
@@ -197,7 +201,7 @@ impl Inventory {
 #[test]
 fn serialised_names_are_unchanged() {
     const FILE: &str = "serialised-names.txt";
-    let mut added = Inventory::of_product().serialised;
+    let mut added = Inventory::from_product_sources().serialised;
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         fs::write(golden_path(FILE), added.join("\n") + "\n").expect("write the snapshot");
     }
@@ -218,7 +222,7 @@ fn serialised_names_are_unchanged() {
 
 #[test]
 fn names_exposed_through_debug_are_unchanged() {
-    let variant_lists = Inventory::of_product().variant_lists;
+    let variant_lists = Inventory::from_product_sources().variant_lists;
     let expected = read_golden("debug-names.txt");
     for line in expected.lines().filter(|line| !line.starts_with('#')) {
         assert!(

@@ -15,100 +15,163 @@ type RoundTrip = fn(&str) -> Result<String>;
 
 /// The files in `tests/golden/samples`, without their extension.
 const FORMATS: &[(&str, RoundTrip)] = &[
-    ("replication-hello", compact::<replica::Hello>),
-    ("replication-welcome", compact::<replica::Welcome>),
-    ("replication-refusal", json::<replica::Refusal>),
-    ("replication-create", compact::<op::Create>),
-    ("replication-name", compact::<op::Name>),
-    ("replication-rename", compact::<op::Rename>),
-    ("replication-setattr", compact::<op::SetAttr>),
-    ("replication-fallocate", compact::<op::Fallocate>),
-    ("replication-xattr", compact::<op::Xattr>),
-    ("replication-flags", compact::<op::Flags>),
-    ("replication-sync-names", compact::<op::SyncNames>),
-    ("replication-sync-meta", compact::<op::SyncMeta>),
-    ("replication-query", compact::<op::Query>),
-    ("replication-response", compact::<op::QueryResponse>),
-    ("replication-failed", compact::<op::Failed>),
-    ("cluster-identity", named::<cluster::net::NodeIdentity>),
-    ("cluster-message", named::<cluster::net::Message>),
+    (
+        "replication-hello",
+        reencode_compact_msgpack::<replica::Hello>,
+    ),
+    (
+        "replication-welcome",
+        reencode_compact_msgpack::<replica::Welcome>,
+    ),
+    ("replication-refusal", reencode_json::<replica::Refusal>),
+    ("replication-create", reencode_compact_msgpack::<op::Create>),
+    ("replication-name", reencode_compact_msgpack::<op::Name>),
+    ("replication-rename", reencode_compact_msgpack::<op::Rename>),
+    (
+        "replication-setattr",
+        reencode_compact_msgpack::<op::SetAttr>,
+    ),
+    (
+        "replication-fallocate",
+        reencode_compact_msgpack::<op::Fallocate>,
+    ),
+    ("replication-xattr", reencode_compact_msgpack::<op::Xattr>),
+    ("replication-flags", reencode_compact_msgpack::<op::Flags>),
+    (
+        "replication-sync-names",
+        reencode_compact_msgpack::<op::SyncNames>,
+    ),
+    (
+        "replication-sync-meta",
+        reencode_compact_msgpack::<op::SyncMeta>,
+    ),
+    ("replication-query", reencode_compact_msgpack::<op::Query>),
+    (
+        "replication-response",
+        reencode_compact_msgpack::<op::QueryResponse>,
+    ),
+    ("replication-failed", reencode_compact_msgpack::<op::Failed>),
+    (
+        "cluster-identity",
+        reencode_named_msgpack::<cluster::net::NodeIdentity>,
+    ),
+    (
+        "cluster-message",
+        reencode_named_msgpack::<cluster::net::Message>,
+    ),
     (
         "cluster-heartbeat",
-        compact::<cluster::heartbeat::Heartbeat>,
+        reencode_compact_msgpack::<cluster::heartbeat::Heartbeat>,
     ),
-    ("cluster-peer-status", json::<cluster::daemon::PeerStatus>),
+    (
+        "cluster-peer-status",
+        reencode_json::<cluster::daemon::PeerStatus>,
+    ),
     (
         "farm-heartbeat",
-        compact::<vip::farm::heartbeat::FarmHeartbeat>,
+        reencode_compact_msgpack::<vip::farm::heartbeat::FarmHeartbeat>,
     ),
-    ("witness-request", named::<cluster::witness::WitnessQuery>),
-    ("witness-response", named::<cluster::quorum::witness::Reply>),
-    ("invitation-hello", named::<cluster::invite::InviteHello>),
-    ("invitation-request", named::<cluster::invite::JoinRequest>),
+    (
+        "witness-request",
+        reencode_named_msgpack::<cluster::witness::WitnessQuery>,
+    ),
+    (
+        "witness-response",
+        reencode_named_msgpack::<cluster::quorum::witness::Reply>,
+    ),
+    (
+        "invitation-hello",
+        reencode_named_msgpack::<cluster::invite::InviteHello>,
+    ),
+    (
+        "invitation-request",
+        reencode_named_msgpack::<cluster::invite::JoinRequest>,
+    ),
     (
         "invitation-response",
-        named::<cluster::invite::JoinResponse>,
+        reencode_named_msgpack::<cluster::invite::JoinResponse>,
     ),
-    ("socket-daemon-request", json::<cluster::api::Request>),
+    (
+        "socket-daemon-request",
+        reencode_json::<cluster::api::Request>,
+    ),
     (
         "socket-daemon-command-result",
-        json::<cluster::api::CommandResponse>,
+        reencode_json::<cluster::api::CommandResponse>,
     ),
-    ("socket-engine-request", json::<engine::Request>),
-    ("socket-engine-view", json::<engine::EngineView>),
-    ("socket-engine-event", json::<fsrepl::report::EngineNotice>),
+    ("socket-engine-request", reencode_json::<engine::Request>),
+    ("socket-engine-view", reencode_json::<engine::EngineView>),
+    (
+        "socket-engine-event",
+        reencode_json::<fsrepl::report::EngineNotice>,
+    ),
     (
         "status-cluster",
-        json::<cluster::api::status::ClusterStatus>,
+        reencode_json::<cluster::api::status::ClusterStatus>,
     ),
-    ("status-engine", json::<engine::Status>),
-    ("status-farm", json::<vip::farm::FarmStatus>),
-    ("status-kept", json::<engine::ConflictCopies>),
-    ("status-verify", json::<engine::VerifyStatus>),
-    ("status-estimate", json::<fsrepl::node::estimate::Estimate>),
-    ("disk-identity", json::<fsrepl::identity::Identity>),
+    ("status-engine", reencode_json::<engine::Status>),
+    ("status-farm", reencode_json::<vip::farm::FarmStatus>),
+    ("status-kept", reencode_json::<engine::ConflictCopies>),
+    ("status-verify", reencode_json::<engine::VerifyStatus>),
+    (
+        "status-estimate",
+        reencode_json::<fsrepl::node::estimate::Estimate>,
+    ),
+    ("disk-identity", reencode_json::<fsrepl::identity::Identity>),
     (
         "disk-identity-schema-1",
-        json::<fsrepl::identity::flags::IdentityFlags>,
+        reencode_json::<fsrepl::identity::flags::IdentityFlags>,
     ),
-    ("disk-manifest", json::<fsrepl::conflict_copy::Manifest>),
+    (
+        "disk-manifest",
+        reencode_json::<fsrepl::conflict_copy::Manifest>,
+    ),
     (
         "disk-rollback-header",
-        compact::<fsrepl::conflict_copy::snapshot::UndoHeader>,
+        reencode_compact_msgpack::<fsrepl::conflict_copy::snapshot::UndoHeader>,
     ),
     (
         "disk-registry",
-        json::<fsrepl::node::registry::ReplicaRecord>,
+        reencode_json::<fsrepl::node::registry::ReplicaRecord>,
     ),
-    ("disk-witness", json::<cluster::quorum::witness::Witness>),
+    (
+        "disk-witness",
+        reencode_json::<cluster::quorum::witness::Witness>,
+    ),
     (
         "disk-desired-state",
-        json::<cluster::daemon::status_store::DesiredState>,
+        reencode_json::<cluster::daemon::status_store::DesiredState>,
     ),
-    ("disk-engine-spec", json::<cluster::engine::EngineSpec>),
+    (
+        "disk-engine-spec",
+        reencode_json::<cluster::engine::EngineSpec>,
+    ),
     (
         "disk-start-record",
-        json::<cluster::module::application::StartRecord>,
+        reencode_json::<cluster::module::application::StartRecord>,
     ),
-    ("disk-event", json::<cluster::module::events::Entry>),
+    (
+        "disk-event",
+        reencode_json::<cluster::module::events::Entry>,
+    ),
     (
         "disk-fence-attempt",
-        json::<cluster::quorum::fence::Attempt>,
+        reencode_json::<cluster::quorum::fence::Attempt>,
     ),
-    ("disk-users", json::<cluster::login::Users>),
+    ("disk-users", reencode_json::<cluster::login::Users>),
 ];
 
-fn json<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
+fn reencode_json<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
     Ok(serde_json::to_string(&serde_json::from_str::<T>(line)?)?)
 }
 
 /// MessagePack with structs as arrays.
-fn compact<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
+fn reencode_compact_msgpack<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
     Ok(to_hex(&op::encode(&op::decode::<T>(&from_hex(line)?)?)))
 }
 
 /// MessagePack with structs as maps.
-fn named<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
+fn reencode_named_msgpack<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
     let value: T = rmp_serde::from_slice(&from_hex(line)?)?;
     Ok(to_hex(&rmp_serde::to_vec_named(&value)?))
 }

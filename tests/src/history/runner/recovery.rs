@@ -38,20 +38,20 @@ const SECONDARY_FAIL_POINTS: &[(&str, u64)] = &[
 impl History {
     /// Restores the link and restarts the stopped engines, in random order, until the pair is in
     /// sync.
-    pub(super) fn recover(&mut self) {
+    pub(super) fn recover_until_in_sync(&mut self) {
         if !self.linked {
             self.set_link(true);
         }
         for attempt in 0.. {
             self.detect_crashes();
             let use_fail_points = self.faults.fail_points && attempt < 3 && self.rng.one_in(2);
-            let [primary_points, secondary_points] = match self.rng.below(3) {
+            let [primary_points, secondary_points] = match self.rng.random_below(3) {
                 _ if !use_fail_points => [None, None],
                 0 => [Some(PRIMARY_FAIL_POINTS), None],
                 1 => [None, Some(SECONDARY_FAIL_POINTS)],
                 _ => [Some(PRIMARY_FAIL_POINTS), Some(SECONDARY_FAIL_POINTS)],
             };
-            if !self.mounted && !self.start_both(primary_points, secondary_points) {
+            if !self.mounted && !self.start_both_engines(primary_points, secondary_points) {
                 continue;
             }
             if self.nodes[self.secondary()].engine.is_none() {
@@ -67,7 +67,7 @@ impl History {
     }
 
     /// Starts a primary and a secondary. Returns true if the primary is then serving.
-    fn start_both(
+    fn start_both_engines(
         &mut self,
         primary_points: Option<&[(&str, u64)]>,
         secondary_points: Option<&[(&str, u64)]>,
@@ -84,8 +84,8 @@ impl History {
         if secondary_first {
             self.start_secondary(secondary_points);
         }
-        let start = self.nodes[primary].mount(self.nodes[secondary].address);
-        let start = self.with_faults(primary, start, primary_points);
+        let start = self.nodes[primary].mount_command(self.nodes[secondary].address);
+        let start = self.configure_engine_faults(primary, start, primary_points);
         self.nodes[primary].engine = Some(start.spawn());
         self.log("start the primary");
         if self.nodes[secondary].engine.is_none() {
@@ -155,7 +155,7 @@ impl History {
                 return Some(false);
             }
             let is_in_state = |n: usize, expected: &str| {
-                last_state(&self.nodes[n])
+                last_reported_state(&self.nodes[n])
                     .is_some_and(|(state, data)| state == expected && data == "uptodate")
             };
             // Check the secondary first. The primary's state may predate the secondary's start, but
@@ -196,7 +196,7 @@ impl History {
 
 /// Returns the last state and data state that the engine of `node` has reported since it became
 /// ready.
-pub(super) fn last_state(node: &Node) -> Option<(String, String)> {
+pub(super) fn last_reported_state(node: &Node) -> Option<(String, String)> {
     let events = node.engine.as_ref()?.events_since(0);
     let since = events
         .iter()

@@ -71,7 +71,7 @@ impl Default for Primary {
 }
 
 impl Primary {
-    pub fn report(&self, report: EngineReport) -> EngineReport {
+    pub fn extend_status_report(&self, report: EngineReport) -> EngineReport {
         let suspend_reason = (self.mode == Mode::Suspended).then(|| self.loss_reason.clone());
         let alone = report.serving && self.is_degraded();
         EngineReport {
@@ -83,12 +83,12 @@ impl Primary {
         }
     }
 
-    /// Gives up, because another history continues.
-    pub fn give_up(&mut self) {
+    /// Abandons arbitration and stops acknowledging writes, because the peer's history continues.
+    pub fn abandon_arbitration(&mut self) {
         (self.arbitration, self.mode) = (None, Mode::Refused);
     }
 
-    pub fn in_sync(&self) -> bool {
+    pub fn is_in_sync(&self) -> bool {
         self.mode == Mode::Mirror
     }
 
@@ -109,7 +109,7 @@ impl World {
         }
     }
 
-    pub(super) fn submit(&mut self, node: usize, op: u32, fsync: bool) {
+    pub(super) fn submit_operation(&mut self, node: usize, op: u32, fsync: bool) {
         let acked_early = self.config.write_behind && !fsync;
         let Some(primary) = self.primary(node) else {
             return;
@@ -129,13 +129,15 @@ impl World {
             Mode::Alone | Mode::Syncing => {}
         }
         match mode {
-            Mode::Alone => self.acknowledge(node, op, fsync),
+            Mode::Alone => self.acknowledge_to_app(node, op, fsync),
             Mode::Syncing => {
-                self.acknowledge(node, op, fsync);
+                self.acknowledge_to_app(node, op, fsync);
                 self.send_frame(node, Frame::Op { op, fsync });
             }
             Mode::FinishingSync | Mode::Mirror => self.send_frame(node, Frame::Op { op, fsync }),
-            Mode::Suspended if self.bad.acks_before_grant => self.release(node),
+            Mode::Suspended if self.defects.acks_before_grant => {
+                self.release_suspended_replies(node)
+            }
             Mode::Suspended | Mode::Refused => {}
         }
     }
@@ -151,7 +153,7 @@ impl World {
             .extract_if(.., |op| *op < before)
             .collect::<Vec<_>>()
         {
-            self.acknowledge(node, op, false);
+            self.acknowledge_to_app(node, op, false);
         }
     }
 
@@ -169,11 +171,14 @@ impl World {
             self.report_to_daemon(node);
         }
         self.try_finish_quiesce(node);
-        self.connect(node, now);
+        self.connect_to_secondary_if_due(node, now);
     }
 
-    fn connect(&mut self, node: usize, now: Moment) {
-        let (resend, network) = (self.config.policy.profile.resend, self.best_network());
+    fn connect_to_secondary_if_due(&mut self, node: usize, now: Moment) {
+        let (resend, network) = (
+            self.config.policy.profile.resend,
+            self.first_working_network(),
+        );
         let session = self.sessions + 1;
         let Some(primary) = self.primary(node) else {
             return;
@@ -184,7 +189,7 @@ impl World {
         if primary.mode == Mode::Alone && !primary.quiescing && due {
             (primary.connecting, primary.connected_at) = (session, Some(now));
             self.sessions = session;
-            self.send(node, 1 - node, network, Body::Connect { session });
+            self.send_packet(node, 1 - node, network, Body::Connect { session });
         }
     }
 
@@ -215,7 +220,7 @@ impl World {
         }
     }
 
-    pub(super) fn primary_receive(&mut self, node: usize, frame: Frame) {
+    pub(super) fn handle_frame_on_primary(&mut self, node: usize, frame: Frame) {
         let has = self.hosts[node].disk.data.applied;
         let Some(primary) = self.primary(node) else {
             return;
@@ -239,7 +244,7 @@ impl World {
                             .engine(node)
                             .is_some_and(|engine| engine.accepts && !engine.fails_requests)
                     {
-                        self.acknowledge(node, op, fsync);
+                        self.acknowledge_to_app(node, op, fsync);
                     }
                 }
                 self.try_finish_quiesce(node);
@@ -259,8 +264,8 @@ impl World {
         } else {
             Side::Primary
         };
-        let recorded = self.bad.mirroring_unrecorded
-            || self.record(node, |identity| identity.begin_mirroring(side, boot));
+        let recorded = self.defects.mirroring_unrecorded
+            || self.update_identity(node, |identity| identity.begin_mirroring(side, boot));
         if recorded && let Some(identity) = self.hosts[node].disk.identity.clone() {
             self.report_to_daemon(node);
             self.set_mode(node, Mode::FinishingSync);
@@ -273,8 +278,8 @@ impl World {
         let session = self
             .engine(node)
             .map_or(0, |engine| std::mem::take(&mut engine.session));
-        let network = self.best_network();
-        self.send(node, 1 - node, network, Body::Closed { session });
+        let network = self.first_working_network();
+        self.send_packet(node, 1 - node, network, Body::Closed { session });
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -300,7 +305,7 @@ impl World {
     fn suspend_and_arbitrate(&mut self, node: usize) {
         let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.record(node, |identity| next = identity.record_intent(fresh)) {
+        if !self.update_identity(node, |identity| next = identity.record_intent(fresh)) {
             return;
         }
         let host = &self.hosts[node];
@@ -313,7 +318,7 @@ impl World {
         let (kind, profile, now) = (
             self.config.policy.kind,
             self.config.policy.profile,
-            host.clock.moment(self.now),
+            host.clock.local_time(self.now),
         );
         let since_contact = host
             .engine
@@ -325,21 +330,21 @@ impl World {
             primary.arbitration = Some(request);
         }
         self.report_to_daemon(node);
-        if self.bad.acks_before_grant {
-            self.release(node);
+        if self.defects.acks_before_grant {
+            self.release_suspended_replies(node);
         }
         self.step_engine_arbitration(node, ArbitrationEvent::Tick);
     }
 
     pub(in crate::sim) fn step_engine_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
-        let now = self.hosts[node].clock.moment(self.now);
+        let now = self.hosts[node].clock.local_time(self.now);
         let Some(primary) = self.primary(node) else {
             return;
         };
         let Some(request_state) = &mut primary.arbitration else {
             return;
         };
-        let (send, decision) = request_state.step(now, event);
+        let (send, decision) = request_state.handle_event(now, event);
         let next = request_state.generation();
         match decision {
             Some(LeadDecision::Granted { by, superseded }) => {
@@ -354,13 +359,13 @@ impl World {
                 (primary.exit_cause, primary.loss_reason) =
                     (Some(Cause::Superseded), reason.into());
                 self.with_engine(node, |engine| engine.accepts = false);
-                if self.record(node, Identity::mark_superseded) {
+                if self.update_identity(node, Identity::mark_superseded) {
                     self.report_to_daemon(node);
                 }
             }
             None => {
-                let (asker, run) = self.engine_requester(node);
-                self.send_arbitration(node, asker, run, send);
+                let (requester, run) = self.engine_requester(node);
+                self.send_arbitration(node, requester, run, send);
             }
         }
     }
@@ -368,18 +373,18 @@ impl World {
     /// Begins generation `next` and then releases the suspended replies.
     fn continue_degraded(&mut self, node: usize, next: Generation, superseded: &[Generation]) {
         let boot = self.hosts[node].boot_id();
-        if !self.record(node, |identity| {
+        if !self.update_identity(node, |identity| {
             identity.begin_generation(next, superseded, boot)
         }) {
             return;
         }
         self.set_mode(node, Mode::Alone);
         self.report_to_daemon(node);
-        self.release(node);
+        self.release_suspended_replies(node);
         self.try_finish_quiesce(node);
     }
 
-    fn release(&mut self, node: usize) {
+    fn release_suspended_replies(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;
         };
@@ -391,7 +396,7 @@ impl World {
             .into_iter()
             .filter(|suspended| can_reply && !suspended.acked_early)
         {
-            self.acknowledge(node, op, fsync);
+            self.acknowledge_to_app(node, op, fsync);
         }
     }
 
@@ -399,7 +404,7 @@ impl World {
         if let Some(primary) = self.primary(node) {
             primary.quiescing = true;
         }
-        if self.bad.exits_without_draining && self.config.write_behind {
+        if self.defects.exits_without_draining && self.config.write_behind {
             return self.exit_cleanly(node);
         }
         self.try_finish_quiesce(node);
@@ -427,7 +432,7 @@ impl World {
     /// Flushes the data, records a clean shutdown and exits.
     fn exit_cleanly(&mut self, node: usize) {
         self.hosts[node].disk.data.flush();
-        if !self.record(node, Identity::close_after_flush) {
+        if !self.update_identity(node, Identity::close_after_flush) {
             return;
         }
         if self
@@ -436,7 +441,7 @@ impl World {
         {
             self.guarantee_early_acks(node, u32::MAX);
         }
-        self.drop_engine(node);
+        self.remove_engine(node);
         self.send_to_daemon(node, Input::EngineExited(None));
     }
 }

@@ -5,7 +5,7 @@ use super::{EngineRole, Frame, World};
 use crate::sim::queue::Body;
 use cluster::controller::EngineReport;
 use cluster::replica::{Identity, Side};
-use cluster::replica::{Relation, Replica, relation};
+use cluster::replica::{Relation, Replica, compare_histories};
 
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Secondary {
@@ -27,7 +27,7 @@ impl Secondary {
         }
     }
 
-    pub fn report(&self, report: EngineReport) -> EngineReport {
+    pub fn extend_status_report(&self, report: EngineReport) -> EngineReport {
         let reason = if self.has_refused {
             "the primary's data belongs to a different history"
         } else {
@@ -66,25 +66,25 @@ impl World {
         };
         if engine.is_secondary() && engine.session == 0 {
             engine.open_session(session);
-            let network = self.best_network();
-            self.send(node, 1 - node, network, Body::Accept { session });
+            let network = self.first_working_network();
+            self.send_packet(node, 1 - node, network, Body::Accept { session });
         }
     }
 
-    pub(super) fn secondary_receive(&mut self, node: usize, frame: Frame) {
+    pub(super) fn handle_frame_on_secondary(&mut self, node: usize, frame: Frame) {
         match frame {
-            Frame::Begin(sender) => self.admit(node, &sender),
+            Frame::Begin(sender) => self.admit_primary(node, &sender),
             Frame::Copy(has) => {
                 let data = &mut self.hosts[node].disk.data;
                 data.applied = has;
                 data.stable &= has;
                 self.send_frame(node, Frame::Copied);
             }
-            Frame::Op { op, fsync } => self.apply(node, op, fsync),
-            Frame::Done(sender) => self.adopt(node, &sender),
+            Frame::Op { op, fsync } => self.apply_operation(node, op, fsync),
+            Frame::Done(sender) => self.complete_resync(node, &sender),
             Frame::Leave => {
                 self.hosts[node].disk.data.flush();
-                if self.record(node, Identity::close_after_flush) {
+                if self.update_identity(node, Identity::close_after_flush) {
                     self.with_secondary(node, |secondary| secondary.primary_stopped_cleanly = true);
                     self.report_to_daemon(node);
                     self.send_frame(node, Frame::LeaveAcked);
@@ -96,12 +96,12 @@ impl World {
 
     /// Decides whether the local data may be overwritten. If so, the copy is inconsistent until the
     /// resync completes.
-    fn admit(&mut self, node: usize, sender: &Identity) {
+    fn admit_primary(&mut self, node: usize, sender: &Identity) {
         let theirs = &Replica::from_identity(sender, &sender.boot_id, self.config.durable);
         let preserves_conflicts = self
             .secondary(node)
             .is_some_and(|secondary| secondary.preserves_conflicts);
-        let may_overwrite = match relation(&self.hosts[node].disk.replica, theirs) {
+        let may_overwrite = match compare_histories(&self.hosts[node].disk.replica, theirs) {
             Relation::Behind | Relation::Same | Relation::Empty => true,
             Relation::Diverged { .. } => preserves_conflicts,
             Relation::Ahead | Relation::Unrelated => false,
@@ -118,8 +118,8 @@ impl World {
         };
         // The deliberate defect still creates the replica, or no first copy would ever finish.
         let is_skipped =
-            self.bad.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
-        if !is_skipped && !self.record_or_create(node, follow) {
+            self.defects.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
+        if !is_skipped && !self.update_or_create_identity(node, follow) {
             return;
         }
         self.hosts[node].disk.session = self.hosts[node]
@@ -144,7 +144,7 @@ impl World {
         self.send_frame(node, Frame::Inconsistent);
     }
 
-    fn apply(&mut self, node: usize, op: u32, fsync: bool) {
+    fn apply_operation(&mut self, node: usize, op: u32, fsync: bool) {
         let data = &mut self.hosts[node].disk.data;
         data.applied |= 1 << op;
         if fsync {
@@ -154,21 +154,21 @@ impl World {
         self.send_frame(node, Frame::Acked(op));
     }
 
-    fn adopt(&mut self, node: usize, sender: &Identity) {
+    fn complete_resync(&mut self, node: usize, sender: &Identity) {
         self.hosts[node].disk.data.flush();
         let boot = self.hosts[node].boot_id();
         let adopt = |identity: &mut Identity| {
-            identity.adopt(sender);
+            identity.adopt_history(sender);
             identity.record_in_sync(Side::Secondary, boot);
         };
-        if !self.record(node, adopt) {
+        if !self.update_identity(node, adopt) {
             return;
         }
         self.hosts[node].rolled_back = false;
         // A late frame belongs to a generation that the primary has already left, so skip the
         // check.
         if self.hosts[1 - node].disk.replica.current == Some(sender.current) {
-            let data = self.data();
+            let data = self.data_of_both_nodes();
             let broken = self.ledger.record_in_sync(node, data);
             self.report_violation(node, broken);
         }
@@ -177,7 +177,7 @@ impl World {
         self.send_frame(node, Frame::InSync);
     }
 
-    /// Tells the primary that the operator has stopped this secondary, so that it continues
+    /// Notifies the primary that the operator has stopped this secondary, so that it continues
     /// degraded immediately.
     pub(in crate::sim) fn send_leaving(&mut self, node: usize) {
         if self.secondary(node).is_some() {

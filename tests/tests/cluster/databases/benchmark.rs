@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::sql::postgresql_program;
+use tests::sql::find_postgresql_program;
 
 /// Transactions that a benchmark must commit just before a fault, to show that it is running.
 const COMMITS_BEFORE_FAULT: u64 = 50;
@@ -28,11 +28,14 @@ pub struct Benchmark {
 /// pgbench's default transaction adds the same amount to four tables.
 pub const PGBENCH: Benchmark = Benchmark {
     prepare: |host, address| {
-        testbed::run(pgbench(host, address).args(["--initialize", "--quiet"]), "")
-            .expect("create pgbench's tables");
+        testbed::run_checked(
+            pgbench_command(host, address).args(["--initialize", "--quiet"]),
+            "",
+        )
+        .expect("create pgbench's tables");
     },
     command: |host, address| {
-        let mut command = pgbench(host, address);
+        let mut command = pgbench_command(host, address);
         command.args(["--no-vacuum", "--client=4", "--time=86400"]);
         command
     },
@@ -47,10 +50,11 @@ pub const PGBENCH: Benchmark = Benchmark {
 /// its secondary index keep their initial number of rows.
 pub const SYSBENCH: Benchmark = Benchmark {
     prepare: |host, address| {
-        testbed::run(sysbench(host, address).arg("prepare"), "").expect("create sysbench's table");
+        testbed::run_checked(sysbench_command(host, address).arg("prepare"), "")
+            .expect("create sysbench's table");
     },
     command: |host, address| {
-        let mut command = sysbench(host, address);
+        let mut command = sysbench_command(host, address);
         command.args(["--threads=4", "--time=0", "run"]);
         command
     },
@@ -61,8 +65,8 @@ pub const SYSBENCH: Benchmark = Benchmark {
         SELECT COUNT(*) FROM sbtest1 FORCE INDEX (k_1) WHERE k > 0;",
 };
 
-fn pgbench(host: &Host, address: Ipv4Addr) -> Command {
-    let mut command = host.command(postgresql_program("pgbench"));
+fn pgbench_command(host: &Host, address: Ipv4Addr) -> Command {
+    let mut command = host.command(find_postgresql_program("pgbench"));
     command
         .env("PGDATABASE", "postgres")
         .arg("--username=postgres")
@@ -70,7 +74,7 @@ fn pgbench(host: &Host, address: Ipv4Addr) -> Command {
     command
 }
 
-fn sysbench(host: &Host, address: Ipv4Addr) -> Command {
+fn sysbench_command(host: &Host, address: Ipv4Addr) -> Command {
     let mut command = host.command("sysbench");
     command
         .args(["oltp_write_only", "--db-driver=mysql", "--table-size=10000"])
@@ -79,7 +83,7 @@ fn sysbench(host: &Host, address: Ipv4Addr) -> Command {
     command
 }
 
-/// For a product without a benchmark, these methods do nothing.
+/// For a database product without a benchmark, these methods do nothing.
 impl DatabaseCluster<'_> {
     /// Starts the benchmark on the hub. Its output goes to a log of the scenario.
     pub(super) fn start_benchmark(&self) -> Option<Child> {
@@ -99,7 +103,7 @@ impl DatabaseCluster<'_> {
             return;
         };
         let commits = || -> u64 {
-            let output = self.sql(benchmark.commits);
+            let output = self.run_sql(benchmark.commits);
             let count = output.split_whitespace().last();
             count.and_then(|count| count.parse().ok()).expect(&output)
         };
@@ -118,7 +122,7 @@ impl DatabaseCluster<'_> {
             process.try_wait().expect("poll the benchmark")
         })
         .expect("the benchmark did not notice the loss of its server");
-        let output = self.sql(benchmark.invariant);
+        let output = self.run_sql(benchmark.invariant);
         let values: Vec<&str> = output.lines().collect();
         assert!(
             values.len() > 1 && values.iter().all(|value| *value == values[0]),

@@ -1,14 +1,14 @@
 //! A MySQL server hangs under load. The template's check detects it, the clean stop times out, the
 //! forced stop kills the server, and it recovers on the same node with every acknowledged row.
 
-use super::products::mysql;
+use super::products::mysql_product;
 use super::{DatabaseCluster, ROUND_TIMEOUT, WITH_WITNESS};
 use rustix::process::Signal;
 use tests::cluster::MODULE;
-use tests::hosts::kill;
-use tests::lab::scenario;
+use tests::hosts::send_signal;
+use tests::lab::run_scenario;
 use tests::mysql::with_mysql;
-use tests::rng::{Rng, seed};
+use tests::rng::{Rng, choose_and_print_seed};
 
 const NAME: &str = "c-mysql-hung";
 /// The template waits two minutes for a clean stop. A clean stop that is merely slow may be forced
@@ -21,19 +21,20 @@ const SHORTER_WAITS: [(&str, &str); 2] = [
 #[test]
 fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
     with_mysql(|flavor| {
-        scenario(NAME, ROUND_TIMEOUT, move |lab| {
-            let product = mysql();
+        run_scenario(NAME, ROUND_TIMEOUT, move |lab| {
+            let product = mysql_product();
             let cluster = DatabaseCluster::start_with(lab, &product, WITH_WITNESS, &SHORTER_WAITS);
             let primary = &cluster.site.nodes[0];
             let find_server = || {
                 let mut processes = primary.host.processes().into_iter();
-                let server = processes.find(|(_, line)| line.starts_with(&flavor.server()));
+                let server = processes.find(|(_, line)| line.starts_with(&flavor.server_path()));
                 server.expect("the server is running on the first node").0
             };
-            let clients = cluster.start_warm_clients(&mut Rng::new(seed(NAME)));
+            let clients =
+                cluster.start_and_warm_up_clients(&mut Rng::new(choose_and_print_seed(NAME)));
             let hung = find_server();
             // A stopped process handles no SIGTERM, so only the forced stop can end it.
-            kill(hung, Signal::STOP);
+            send_signal(hung, Signal::STOP);
             let acknowledged = clients.join();
             cluster.wait_until_available();
             cluster.site.wait_roles(0);
@@ -47,7 +48,7 @@ fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
             }
             cluster.assert_transactions_present(&acknowledged);
             (product.check_integrity)(&cluster.site.hub, cluster.address);
-            cluster.finish(0);
+            cluster.stop_and_compare_copies(0);
         });
     });
 }

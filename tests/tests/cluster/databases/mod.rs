@@ -14,7 +14,7 @@ mod products;
 mod split;
 
 use benchmark::Benchmark;
-use products::{Shell, firebird, mariadb, mysql, postgresql};
+use products::{Shell, firebird_product, mariadb_product, mysql_product, postgresql_product};
 use std::io::Write;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -23,9 +23,9 @@ use std::time::{Duration, Instant};
 use tests::cluster::{MODULE, Setup, Site};
 use tests::engine::wait_for;
 use tests::hosts::Host;
-use tests::lab::{Lab, scenario};
+use tests::lab::{Lab, run_scenario};
 use tests::mysql::with_mysql;
-use tests::rng::{Rng, seed};
+use tests::rng::{Rng, choose_and_print_seed};
 use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
 use tests::tree::Ignore;
 
@@ -115,7 +115,7 @@ impl DatabaseCluster<'_> {
         }
         (product.initialise)(&site.nodes[0].host, &dirs);
         site.hub.run(["sh", "-c", FAST_KEEPALIVE_SCRIPT]);
-        let address = site.address(101);
+        let address = site.host_address(101);
         let mut settings = vec![format!("address={address}/24"), "unit=none".to_owned()];
         settings.extend((product.settings)(&dirs));
         site.create_from_template_with_edits(product.template, &settings, edits);
@@ -129,11 +129,16 @@ impl DatabaseCluster<'_> {
     }
 
     /// Runs `statements` and returns their output, or `None` if any fails.
-    fn try_sql(&self, statements: &str, timeout: Duration) -> Option<String> {
-        self.try_sql_at(self.address, statements, timeout)
+    fn try_run_sql(&self, statements: &str, timeout: Duration) -> Option<String> {
+        self.try_run_sql_at(self.address, statements, timeout)
     }
 
-    fn try_sql_at(&self, address: Ipv4Addr, statements: &str, timeout: Duration) -> Option<String> {
+    fn try_run_sql_at(
+        &self,
+        address: Ipv4Addr,
+        statements: &str,
+        timeout: Duration,
+    ) -> Option<String> {
         let mut shell = (self.product.shell)(&self.site.hub, address);
         let mut child = shell
             .stdin(Stdio::piped())
@@ -156,8 +161,8 @@ impl DatabaseCluster<'_> {
             .then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    fn sql(&self, statements: &str) -> String {
-        self.try_sql(statements, ROUND_TIMEOUT)
+    fn run_sql(&self, statements: &str) -> String {
+        self.try_run_sql(statements, ROUND_TIMEOUT)
             .unwrap_or_else(|| panic!("SQL failed: {statements}"))
     }
 
@@ -165,7 +170,7 @@ impl DatabaseCluster<'_> {
     fn wait_until_available(&self) -> Duration {
         let started_at = Instant::now();
         let served = wait_for(WAIT_TIMEOUT, || {
-            self.try_sql(self.product.probe_sql, PROBE_TIMEOUT)
+            self.try_run_sql(self.product.probe_sql, PROBE_TIMEOUT)
         });
         assert!(
             served.is_some(),
@@ -178,7 +183,7 @@ impl DatabaseCluster<'_> {
 
     /// Recreates the ledger table and starts the clients.
     fn start_clients(&self) -> Clients {
-        self.sql(&format!("{}{CREATE_TABLE}", self.product.recreate_prefix));
+        self.run_sql(&format!("{}{CREATE_TABLE}", self.product.recreate_prefix));
         Clients::start(
             CLIENTS,
             || (self.product.shell)(&self.site.hub, self.address),
@@ -187,9 +192,9 @@ impl DatabaseCluster<'_> {
     }
 
     /// Starts the clients and waits for a random number of transactions.
-    fn start_warm_clients(&self, rng: &mut Rng) -> Clients {
+    fn start_and_warm_up_clients(&self, rng: &mut Rng) -> Clients {
         let clients = self.start_clients();
-        clients.wait_acknowledged(200 + rng.below(1500) as u32, WAIT_TIMEOUT);
+        clients.wait_for_total_acks(200 + rng.random_below(1500) as u32, WAIT_TIMEOUT);
         clients
     }
 
@@ -200,7 +205,7 @@ impl DatabaseCluster<'_> {
             ""
         };
         assert_no_rows_lost(
-            &self.sql(&format!("{no_heading}{COUNT_ROWS}")),
+            &self.run_sql(&format!("{no_heading}{COUNT_ROWS}")),
             acknowledged,
         );
     }
@@ -223,10 +228,10 @@ impl DatabaseCluster<'_> {
         rng: &mut Rng,
     ) -> Duration {
         let benchmark = self.start_benchmark();
-        let clients = self.start_warm_clients(rng);
+        let clients = self.start_and_warm_up_clients(rng);
         let heavy = self.product.bulk_write_sql.filter(|_| heavy);
         if let Some(heavy) = heavy {
-            self.sql(heavy);
+            self.run_sql(heavy);
         }
         self.wait_for_benchmark_commits();
         let outage = self.kill_primary_host(primary, clients);
@@ -243,7 +248,7 @@ impl DatabaseCluster<'_> {
     /// Switches the module over from `primary` under load.
     fn swap_under_load(&self, primary: usize, rng: &mut Rng) {
         let benchmark = self.start_benchmark();
-        let clients = self.start_warm_clients(rng);
+        let clients = self.start_and_warm_up_clients(rng);
         self.wait_for_benchmark_commits();
         self.swap(primary, clients);
         self.verify_benchmark(benchmark);
@@ -265,7 +270,7 @@ impl DatabaseCluster<'_> {
 
     /// Stops the module and checks that both copies are equal, first with `verify` and then with
     /// the independent tree comparison.
-    fn finish(self, primary: usize) {
+    fn stop_and_compare_copies(self, primary: usize) {
         // `verify` exits with 0 only if there are no differences.
         self.site.nodes[primary].run_cli(["verify", MODULE]);
         self.site.nodes[0].run_cli(["stop", MODULE]);
@@ -286,9 +291,9 @@ fn run_failover_test(name: &'static str, product: Product) {
     let rounds: u32 = std::env::var("UNDERSTUDY_ROUNDS").map_or(1, |text| {
         text.parse().expect("UNDERSTUDY_ROUNDS is a number")
     });
-    scenario(name, ROUND_TIMEOUT * (rounds + 1), move |lab| {
+    run_scenario(name, ROUND_TIMEOUT * (rounds + 1), move |lab| {
         let mut cluster = DatabaseCluster::start(lab, &product);
-        let mut rng = Rng::new(seed(name));
+        let mut rng = Rng::new(choose_and_print_seed(name));
         let mut primary = 0;
         if let Some(benchmark) = product.benchmark {
             (benchmark.prepare)(&cluster.site.hub, cluster.address);
@@ -306,31 +311,31 @@ fn run_failover_test(name: &'static str, product: Product) {
         outages.sort();
         eprintln!("{name}: available again after {outages:.2?}");
         cluster.swap_under_load(primary, &mut rng);
-        cluster.finish(1 - primary);
+        cluster.stop_and_compare_copies(1 - primary);
     });
 }
 
 #[test]
 fn postgresql_loses_nothing_under_pgbench() {
-    run_failover_test("c-postgresql", postgresql());
+    run_failover_test("c-postgresql", postgresql_product());
 }
 
 #[test]
 fn mysql_loses_nothing_under_sysbench() {
     with_mysql(|_| {
-        if testbed::run(Command::new("sysbench").arg("--version"), "").is_err() {
+        if testbed::run_checked(Command::new("sysbench").arg("--version"), "").is_err() {
             return testbed::skip("sysbench is not installed: run tests/setup");
         }
-        run_failover_test("c-mysql", mysql());
+        run_failover_test("c-mysql", mysql_product());
     });
 }
 
 #[test]
 fn mariadb_loses_nothing() {
-    run_failover_test("c-mariadb", mariadb());
+    run_failover_test("c-mariadb", mariadb_product());
 }
 
 #[test]
 fn firebird_loses_nothing() {
-    run_failover_test("c-firebird", firebird());
+    run_failover_test("c-firebird", firebird_product());
 }

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use testbed::sql::{AS_POSTGRES, PSQL};
 use tests::hosts::Host;
 use tests::mysql::{Flavor, SOCKET};
-use tests::sql::postgresql_program;
+use tests::sql::find_postgresql_program;
 
-pub fn postgresql() -> Product {
+pub fn postgresql_product() -> Product {
     Product {
         template: "postgresql",
         user: "postgres",
@@ -28,7 +28,7 @@ pub fn postgresql() -> Product {
             ]
         },
         initialise: |host, dirs| {
-            let initdb = postgresql_program("initdb");
+            let initdb = find_postgresql_program("initdb");
             let data_dir = dirs[0].display().to_string();
             let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
             host.run(user().chain([
@@ -40,7 +40,7 @@ pub fn postgresql() -> Product {
                 "trust",
                 "--no-instructions",
             ]));
-            let rules = host.view(&dirs[0].join("pg_hba.conf"));
+            let rules = host.external_path(&dirs[0].join("pg_hba.conf"));
             fs::write(
                 &rules,
                 fs::read_to_string(&rules).expect("read a file")
@@ -61,7 +61,7 @@ pub fn postgresql() -> Product {
         probe_sql: "SELECT 1;",
         recreate_prefix: "DROP TABLE IF EXISTS ledger;",
         check_integrity: |host, address| {
-            let examine = postgresql_program("pg_amcheck");
+            let examine = find_postgresql_program("pg_amcheck");
             let address = address.to_string();
             host.run(
                 [
@@ -95,19 +95,19 @@ pub fn postgresql() -> Product {
     }
 }
 
-pub fn mariadb() -> Product {
+pub fn mariadb_product() -> Product {
     Product {
         template: "mariadb",
         user: "mysql",
         directories: |lab| vec![lab.join("db")],
-        on_boot: |host| mysql_boot(Flavor::Mariadb, host),
+        on_boot: |host| set_up_mysql_host(Flavor::Mariadb, host),
         settings: |dirs| mysql_settings(Flavor::Mariadb, dirs),
-        initialise: |host, dirs| Flavor::Mariadb.copy_initialised(host, &dirs[0]),
-        shell: |host, address| mysql_shell(Flavor::Mariadb, host, address),
+        initialise: |host, dirs| Flavor::Mariadb.copy_initialised_data_dir(host, &dirs[0]),
+        shell: |host, address| mysql_shell_command(Flavor::Mariadb, host, address),
         echo: |n| format!("SELECT {n};"),
         probe_sql: "SELECT 1;",
         recreate_prefix: "DROP TABLE IF EXISTS ledger;",
-        check_integrity: |host, address| mysql_check_integrity(Flavor::Mariadb, host, address),
+        check_integrity: |host, address| check_mysql_integrity(Flavor::Mariadb, host, address),
         bulk_write_sql: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy ENGINE=InnoDB AS SELECT seq, \
              REPEAT(MD5(seq), 32) AS filler FROM seq_1_to_1000000;",
@@ -118,32 +118,32 @@ pub fn mariadb() -> Product {
     }
 }
 
-/// Use only inside [`tests::mysql::with_mysql`].
-pub fn mysql() -> Product {
+/// Returns the test definition of MySQL. Use it only inside [`tests::mysql::with_mysql`].
+pub fn mysql_product() -> Product {
     Product {
         template: "mysql",
-        on_boot: |host| mysql_boot(Flavor::Mysql, host),
+        on_boot: |host| set_up_mysql_host(Flavor::Mysql, host),
         settings: |dirs| mysql_settings(Flavor::Mysql, dirs),
-        initialise: |host, dirs| Flavor::Mysql.copy_initialised(host, &dirs[0]),
-        shell: |host, address| mysql_shell(Flavor::Mysql, host, address),
-        check_integrity: |host, address| mysql_check_integrity(Flavor::Mysql, host, address),
+        initialise: |host, dirs| Flavor::Mysql.copy_initialised_data_dir(host, &dirs[0]),
+        shell: |host, address| mysql_shell_command(Flavor::Mysql, host, address),
+        check_integrity: |host, address| check_mysql_integrity(Flavor::Mysql, host, address),
         bulk_write_sql: Some(
             "DROP TABLE IF EXISTS heavy; CREATE TABLE heavy AS WITH RECURSIVE seq (n) AS (SELECT \
              1 UNION ALL SELECT n + 1 FROM seq WHERE n < 1000) SELECT REPEAT(SHA2(a.n * 1000 + \
              b.n, 256), 16) AS filler FROM seq a, seq b;",
         ),
         benchmark: Some(&SYSBENCH),
-        ..mariadb()
+        ..mariadb_product()
     }
 }
 
-fn mysql_boot(flavor: Flavor, host: &Host) {
+fn set_up_mysql_host(flavor: Flavor, host: &Host) {
     mount_empty_run(host);
-    flavor.install(host);
+    flavor.prepare_host(host);
 }
 
 fn mysql_settings(flavor: Flavor, dirs: &[PathBuf]) -> Vec<String> {
-    let options = flavor.options().join(" ");
+    let options = flavor.server_options().join(" ");
     let extra_options = std::env::var("UNDERSTUDY_OPTIONS").unwrap_or_default();
     let mut settings = vec![
         format!("data_directory={}", dirs[0].display()),
@@ -160,8 +160,8 @@ fn mysql_settings(flavor: Flavor, dirs: &[PathBuf]) -> Vec<String> {
     settings
 }
 
-fn mysql_shell(flavor: Flavor, host: &Host, address: Ipv4Addr) -> Command {
-    let mut shell = flavor.shell(host);
+fn mysql_shell_command(flavor: Flavor, host: &Host, address: Ipv4Addr) -> Command {
+    let mut shell = flavor.build_shell_command(host);
     shell
         .args(["--user=clients", "--connect-timeout=2"])
         .arg(format!("--host={address}"))
@@ -171,11 +171,14 @@ fn mysql_shell(flavor: Flavor, host: &Host, address: Ipv4Addr) -> Command {
 }
 
 /// Asserts that the server is of the right flavor and that `CHECK TABLE` accepts every table.
-fn mysql_check_integrity(flavor: Flavor, host: &Host, address: Ipv4Addr) {
-    let version = testbed::run(&mut mysql_shell(flavor, host, address), "SELECT VERSION();");
+fn check_mysql_integrity(flavor: Flavor, host: &Host, address: Ipv4Addr) {
+    let version = testbed::run_checked(
+        &mut mysql_shell_command(flavor, host, address),
+        "SELECT VERSION();",
+    );
     flavor.assert_version(&version.expect("query the server's version"));
     let report = host.run([
-        &flavor.table_checker().display().to_string(),
+        &flavor.table_checker_path().display().to_string(),
         "--no-defaults",
         "--user=clients",
         "--extended",
@@ -187,7 +190,7 @@ fn mysql_check_integrity(flavor: Flavor, host: &Host, address: Ipv4Addr) {
 }
 
 /// Firebird. Its two directories, for the databases and for the users, form one module.
-pub fn firebird() -> Product {
+pub fn firebird_product() -> Product {
     Product {
         template: "firebird",
         user: "firebird",
@@ -196,12 +199,12 @@ pub fn firebird() -> Product {
                 .map(|name| Path::new(FIREBIRD).join(name))
                 .to_vec()
         },
-        on_boot: firebird_boot,
+        on_boot: set_up_firebird_host,
         settings: |_| vec![format!("databases={SHOP}")],
         initialise: |host, dirs| {
             fs::copy(
                 Path::new(FIREBIRD).join("system/security3.fdb"),
-                host.view(&dirs[1].join("security3.fdb")),
+                host.external_path(&dirs[1].join("security3.fdb")),
             )
             .expect("copy the security database (run tests/setup if it is missing)");
             // Create the user and the database in embedded mode, which needs no server.
@@ -259,7 +262,7 @@ fn mount_empty_run(host: &Host) {
 }
 
 /// Gives each host its own Firebird configuration, which accepts remote clients.
-fn firebird_boot(host: &Host) {
+fn set_up_firebird_host(host: &Host) {
     mount_empty_run(host);
     let config_dir = host.dir.join("etc");
     if !config_dir.exists() {

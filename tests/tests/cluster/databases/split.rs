@@ -2,15 +2,15 @@
 //! nodes reconnect. Its lost transactions must remain readable: a second server is started on the
 //! conflict copy while the main one keeps serving.
 
-use super::products::postgresql;
+use super::products::postgresql_product;
 use super::{DatabaseCluster, WAIT_TIMEOUT};
 use serde_json::Value;
 use std::time::Duration;
 use testbed::sql::AS_POSTGRES;
 use tests::cluster::{MODULE, Setup};
 use tests::engine::wait_for;
-use tests::lab::scenario;
-use tests::sql::postgresql_program;
+use tests::lab::run_scenario;
+use tests::sql::find_postgresql_program;
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -18,36 +18,36 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// start.
 #[test]
 fn lost_transactions_are_readable_from_conflict_copy() {
-    scenario("c-split-pg", LIMIT, |lab| {
-        let product = postgresql();
+    run_scenario("c-split-pg", LIMIT, |lab| {
+        let product = postgresql_product();
         let cluster = DatabaseCluster::start_with(lab, &product, Setup::default(), &[]);
         let site = &cluster.site;
-        cluster.sql(
+        cluster.run_sql(
             "CREATE TABLE orders(place text, n int); INSERT INTO orders SELECT 'common', n FROM \
              generate_series(1, 5000) n;",
         );
-        site.cut_between(0, true);
+        site.set_network_cut(0, true);
         site.nodes[0].wait_phase("Alone", WAIT_TIMEOUT);
         site.nodes[1].wait_phase("Alone", WAIT_TIMEOUT);
         for (host_number, place) in [(1, "a"), (2, "b")] {
             let statement =
                 format!("INSERT INTO orders SELECT '{place}', n FROM generate_series(1, 3000) n;");
             let done = wait_for(WAIT_TIMEOUT, || {
-                cluster.try_sql_at(site.address(host_number), &statement, WAIT_TIMEOUT)
+                cluster.try_run_sql_at(site.host_address(host_number), &statement, WAIT_TIMEOUT)
             });
             assert!(
                 done.is_some(),
                 "{place} is not serving during the partition"
             );
         }
-        site.cut_between(0, false);
+        site.set_network_cut(0, false);
         site.wait_roles(0);
         let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, \
              count(*) FROM orders GROUP BY place) c;";
         // Avoid the virtual address, because the hub's ARP entry may still point to the other node.
         let query = |statement: &str| {
             cluster
-                .try_sql_at(site.address(1), statement, WAIT_TIMEOUT)
+                .try_run_sql_at(site.host_address(1), statement, WAIT_TIMEOUT)
                 .expect("a is serving")
         };
         assert_eq!(query(count).trim(), "a3000 common5000");
@@ -66,7 +66,7 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         // Change the replica further. The conflict copy must still be a consistent point in time.
         query("DELETE FROM orders WHERE place = 'common'; VACUUM FULL orders; CHECKPOINT;");
         site.nodes[0].run_cli(["kept", MODULE, "export", &id, "/run/lost"]);
-        let (server, host) = (postgresql_program("pg_ctl"), &site.nodes[1].host);
+        let (server, host) = (find_postgresql_program("pg_ctl"), &site.nodes[1].host);
         let user = || ["setpriv"].into_iter().chain(AS_POSTGRES);
         let options = "-c listen_addresses= -c unix_socket_directories=/run/lost";
         host.run(user().chain([
@@ -94,6 +94,6 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         ]);
         assert_eq!(output.trim(), "b3000 common5000");
         host.run(user().chain([server.as_str(), "-D", "/run/lost", "-w", "stop"]));
-        cluster.finish(0);
+        cluster.stop_and_compare_copies(0);
     });
 }

@@ -34,7 +34,7 @@ $b poweroff -f
 const KERNEL_CMDLINE: &str = "console=ttyS0 quiet panic=-1 tsc=unstable clocksource=acpi_pm \
      no_timer_check mitigations=off random.trust_cpu=on cryptomgr.notests";
 
-pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> String {
+pub fn run_program<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) -> String {
     let output = Command::new(program)
         .args(args)
         .output()
@@ -50,15 +50,18 @@ pub fn run<S: AsRef<OsStr>>(program: &str, args: impl IntoIterator<Item = S>) ->
 
 /// Returns the kernel and the initrd. They are not on the replicated disk; like QEMU, they exist on
 /// both hosts.
-pub fn firmware(dir: &Path) -> [PathBuf; 2] {
-    let programs = [("qemu-ga", tests::lab::tool("qemu-ga"))];
+pub fn build_kernel_and_initrd(dir: &Path) -> [PathBuf; 2] {
+    let programs = [("qemu-ga", tests::lab::tool_path("qemu-ga"))];
     let content = Content {
         init_script: GUEST_SCRIPT,
         modules: &["modules", "button"],
         programs: &programs,
         key: None,
     };
-    [initrd::kernel(), initrd::build(dir, &content)]
+    [
+        initrd::kernel_path(),
+        initrd::build_initramfs(dir, &content),
+    ]
 }
 
 /// The parameters of a guest definition.
@@ -71,7 +74,7 @@ pub struct Guest<'a> {
 }
 
 /// Returns the QEMU arguments, one per line.
-pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
+pub fn render_qemu_arguments(guest: &Guest<'_>, cache: &str) -> String {
     let [kernel, initrd] = guest
         .firmware
         .each_ref()
@@ -104,7 +107,7 @@ pub fn arguments(guest: &Guest<'_>, cache: &str) -> String {
 
 /// Returns the libvirt domain XML. It needs a fixed UUID, or libvirt would assign a new one each
 /// time and then reject the definition.
-pub fn domain(guest: &Guest<'_>) -> String {
+pub fn render_domain_xml(guest: &Guest<'_>) -> String {
     let [kernel, initrd] = guest
         .firmware
         .each_ref()

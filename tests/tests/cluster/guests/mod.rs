@@ -12,14 +12,16 @@
 mod image;
 mod serial_monitor;
 
-use image::{Guest, arguments, domain, firmware, run};
+use image::{
+    Guest, build_kernel_and_initrd, render_domain_xml, render_qemu_arguments, run_program,
+};
 use serial_monitor::SerialMonitor;
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
 use tests::cluster::{MODULE, Setup, Site};
 use tests::hosts::Host;
-use tests::lab::scenario;
+use tests::lab::run_scenario;
 use tests::machines::GUESTS;
 use tests::tree::Ignore;
 
@@ -35,7 +37,7 @@ enum Launcher {
 }
 
 /// Mounts an empty /run, as after a boot.
-fn fresh_run(host: &Host) {
+fn mount_empty_run(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
 }
 
@@ -71,8 +73,8 @@ printf 'unix_sock_group = "root"\nauth_unix_ro = "none"\nauth_unix_rw = "none"\n
 exec libvirtd -d
 "#;
 
-fn boot(host: &Host, launcher: Launcher) {
-    fresh_run(host);
+fn set_up_host(host: &Host, launcher: Launcher) {
+    mount_empty_run(host);
     if matches!(launcher, Launcher::Libvirt) {
         let libvirt_dir = host.dir.join("libvirt");
         fs::create_dir_all(&libvirt_dir).expect("create the libvirt directories");
@@ -87,9 +89,9 @@ fn boot(host: &Host, launcher: Launcher) {
 }
 
 /// Checks the file system in `image` and returns the number of lines, read without a guest.
-fn count_lines(image: &Path) -> u64 {
-    run("/sbin/e2fsck", ["-fn".as_ref(), image.as_os_str()]);
-    let text = run(
+fn count_ledger_lines(image: &Path) -> u64 {
+    run_program("/sbin/e2fsck", ["-fn".as_ref(), image.as_os_str()]);
+    let text = run_program(
         "/sbin/debugfs",
         ["-R".as_ref(), "cat /ledger".as_ref(), image.as_os_str()],
     );
@@ -105,11 +107,11 @@ fn count_lines(image: &Path) -> u64 {
 }
 
 /// Creates an empty ext4 disk image.
-fn make_disk(at: &Path) {
+fn create_disk_image(at: &Path) {
     fs::File::create(at)
         .and_then(|file| file.set_len(32 << 20))
         .expect("create the image");
-    run(
+    run_program(
         "/sbin/mkfs.ext4",
         ["-q".as_ref(), "-F".as_ref(), at.as_os_str()],
     );
@@ -117,13 +119,13 @@ fn make_disk(at: &Path) {
 
 /// Creates the module and waits until the guest is running on `a`.
 fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor {
-    let (data, firmware) = (dir.join("data"), firmware(dir));
+    let (data, firmware) = (dir.join("data"), build_kernel_and_initrd(dir));
     let (image, hub, mounted) = (
         data.join("disk.raw"),
-        site.address(9),
+        site.host_address(9),
         site.nodes[0].mounted_dir(),
     );
-    make_disk(&mounted.join("disk.raw"));
+    create_disk_image(&mounted.join("disk.raw"));
     // Stored next to the hosts' logs, which are printed on failure.
     let guest = Guest {
         image: &image,
@@ -135,9 +137,9 @@ fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor
         Launcher::Qemu => (
             "arguments_file",
             "qemu.arguments",
-            arguments(&guest, "writeback"),
+            render_qemu_arguments(&guest, "writeback"),
         ),
-        Launcher::Libvirt => ("domain_file", "domain.xml", domain(&guest)),
+        Launcher::Libvirt => ("domain_file", "domain.xml", render_domain_xml(&guest)),
     };
     fs::write(mounted.join(name), text).expect("write the guest definition");
     let monitor = SerialMonitor::open(site.hub.init_pid(), hub);
@@ -158,8 +160,8 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
     if !GUESTS.should_run() {
         return;
     }
-    scenario(name, LIMIT, move |lab| {
-        let on_boot = move |host: &Host| boot(host, launcher);
+    run_scenario(name, LIMIT, move |lab| {
+        let on_boot = move |host: &Host| set_up_host(host, launcher);
         let setup = Setup {
             witness: true,
             ..Setup::default()
@@ -174,7 +176,7 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
         site.power_on(0);
         site.wait_roles(1);
         monitor.wait_for_acks("b", LINES_PER_STEP);
-        site.nodes[1].local_module_request("swap");
+        site.nodes[1].send_local_module_request("swap");
         monitor.wait_for_boot(3, "a");
         site.wait_roles(0);
         let acknowledged = monitor.wait_for_acks("a", LINES_PER_STEP);
@@ -190,7 +192,7 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
             },
         );
         assert!(
-            count_lines(&site.nodes[1].backing_dir().join("disk.raw")) >= acknowledged,
+            count_ledger_lines(&site.nodes[1].backing_dir().join("disk.raw")) >= acknowledged,
             "acknowledged lines are missing"
         );
     });

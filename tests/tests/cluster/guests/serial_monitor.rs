@@ -10,7 +10,8 @@ use tests::cluster::client::enter_namespace;
 /// Without hardware virtualisation and on a busy machine, a guest can take over two minutes to boot
 /// and seconds per line.
 const TIMEOUT: Duration = Duration::from_secs(240);
-/// The hub port to which the guests' serial lines connect.
+/// The port on the hub (the test host that connects the nodes) to which the guests' serial lines
+/// connect.
 pub const PORT: u16 = 7010;
 
 #[derive(Default)]
@@ -50,7 +51,7 @@ impl SerialMonitor {
         SerialMonitor { reports }
     }
 
-    fn wait(&self, description: &str, condition: impl Fn(&Reports) -> bool) {
+    fn wait_for_reports(&self, description: &str, condition: impl Fn(&Reports) -> bool) {
         let (lock, changed) = &*self.reports;
         let end = Instant::now() + TIMEOUT;
         let mut reports = lock.lock().expect("the lock is not poisoned");
@@ -81,7 +82,7 @@ impl SerialMonitor {
             .expect("the lock is not poisoned")
             .acknowledged
             + n;
-        self.wait(&format!("line {wanted} on {node}"), |reports| {
+        self.wait_for_reports(&format!("line {wanted} on {node}"), |reports| {
             reports.last_node == node && reports.acknowledged >= wanted
         });
         self.reports
@@ -91,10 +92,10 @@ impl SerialMonitor {
             .acknowledged
     }
 
-    /// Waits for boot number `times`, and asserts that it was on `node` and found all acknowledged
-    /// lines.
+    /// Waits for the guest's boot number `times`, and asserts that it booted on `node` and found
+    /// all acknowledged lines on its disk.
     pub fn wait_for_boot(&self, times: usize, node: &str) {
-        self.wait(&format!("a boot on {node}"), |reports| {
+        self.wait_for_reports(&format!("a boot on {node}"), |reports| {
             reports.boots.len() >= times
         });
         let (by, found, acked) = self

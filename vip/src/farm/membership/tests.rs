@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 const STEP: Duration = Duration::from_millis(10);
 const LOSS: Duration = limits::LOST_AFTER;
 
-fn settings(servers: usize) -> Settings {
+fn build_settings(servers: usize) -> Settings {
     let names: Vec<String> = (0..servers).map(|n| format!("n{n:02}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut farm = Settings::new("web", &names);
@@ -46,7 +46,7 @@ struct SimFarm {
 impl SimFarm {
     fn new(servers: usize) -> SimFarm {
         let mut farm = SimFarm {
-            settings: settings(servers),
+            settings: build_settings(servers),
             now: Duration::from_secs(1_000),
             nodes: Vec::new(),
             loading: vec![None; servers],
@@ -58,20 +58,20 @@ impl SimFarm {
         };
         for member in 0..servers {
             farm.nodes.push(None);
-            farm.start(member as Member);
+            farm.start_server(member as Member);
         }
         farm
     }
 
-    fn start(&mut self, member: Member) {
+    fn start_server(&mut self, member: Member) {
         self.runs += 1;
         let macs = vec![[2, 0, 0, 0, 0, member]];
         let mut node = Membership::new(self.settings.clone(), member, self.runs, macs, self.now);
-        node.set_up(true, self.now);
+        node.set_application_up(true, self.now);
         self.nodes[usize::from(member)] = Some(node);
     }
 
-    fn kill(&mut self, member: Member) {
+    fn kill_server(&mut self, member: Member) {
         self.nodes[usize::from(member)] = None;
         self.loading[usize::from(member)] = None;
     }
@@ -92,8 +92,8 @@ impl SimFarm {
         }
     }
 
-    fn random(&mut self, below: u64) -> u64 {
-        self.rng_state = super::super::share::scramble(self.rng_state);
+    fn random_below(&mut self, below: u64) -> u64 {
+        self.rng_state = super::super::share::scramble_bits(self.rng_state);
         self.rng_state % below
     }
 
@@ -116,18 +116,18 @@ impl SimFarm {
             self.step_node(position);
         }
         if self.check_overlap {
-            self.assert_no_overlap();
+            self.assert_no_bucket_accepted_twice();
         }
     }
 
     fn step_node(&mut self, index: usize) {
-        let (delay, lag) = (self.random(4), self.random(9));
+        let (delay, lag) = (self.random_below(4), self.random_below(9));
         let (now, all_servers) = (self.now, self.settings.all_members());
         let Some(node) = self.nodes[index].as_mut() else {
             return;
         };
         if let Some((plan, _)) = self.loading[index].take_if(|(_, ready)| *ready <= now) {
-            node.set_loaded(plan, now);
+            node.record_loaded_plan(plan, now);
         }
         for action in node.tick(now) {
             match action {
@@ -152,7 +152,7 @@ impl SimFarm {
         }
     }
 
-    fn run(&mut self, time: Duration) {
+    fn run_for(&mut self, time: Duration) {
         for _ in 0..time.as_millis() / STEP.as_millis() {
             self.step();
         }
@@ -163,7 +163,7 @@ impl SimFarm {
     }
 
     /// Returns the total number of accepted buckets, and whether any bucket is accepted twice.
-    fn accepted(&self, nodes: &[&Membership]) -> (u32, bool) {
+    fn count_accepted_buckets(&self, nodes: &[&Membership]) -> (u32, bool) {
         let mut ranges: Vec<(u32, u32)> = nodes
             .iter()
             .filter_map(|node| node.loaded_plan())
@@ -177,8 +177,8 @@ impl SimFarm {
         )
     }
 
-    fn assert_no_overlap(&self) {
-        let (_, overlaps) = self.accepted(&self.live_nodes().collect::<Vec<_>>());
+    fn assert_no_bucket_accepted_twice(&self) {
+        let (_, overlaps) = self.count_accepted_buckets(&self.live_nodes().collect::<Vec<_>>());
         let maps: Vec<_> = self
             .live_nodes()
             .map(|node| {
@@ -213,7 +213,7 @@ impl SimFarm {
                 .count(),
             1
         );
-        assert_eq!(self.accepted(&nodes), (BUCKETS, false));
+        assert_eq!(self.count_accepted_buckets(&nodes), (BUCKETS, false));
     }
 
     fn arp_responders(&self) -> Vec<Member> {
@@ -231,7 +231,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 fn new_farm_accepts_all_buckets() {
     for servers in [2, 3, 5, 32] {
         let mut farm = SimFarm::new(servers);
-        farm.run(SETTLE_TIME);
+        farm.run_for(SETTLE_TIME);
         farm.assert_converged(&(0..servers as Member).collect::<Vec<_>>());
         assert_eq!(farm.arp_responders(), [0]);
     }
@@ -240,36 +240,37 @@ fn new_farm_accepts_all_buckets() {
 #[test]
 fn single_server_accepts_all_until_others_join() {
     let mut farm = SimFarm::new(3);
-    farm.kill(0);
-    farm.kill(1);
-    farm.run(SETTLE_TIME);
+    farm.kill_server(0);
+    farm.kill_server(1);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[2]);
-    farm.start(0);
-    farm.run(SETTLE_TIME);
+    farm.start_server(0);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 2]);
     assert_eq!(
         farm.arp_responders(),
         [2],
         "the ARP responder must not change"
     );
-    farm.start(1);
-    farm.run(SETTLE_TIME);
+    farm.start_server(1);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
 fn crashed_server_is_replaced_within_deadline() {
     let mut farm = SimFarm::new(4);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let before: Vec<_> = farm
         .live_nodes()
         .map(|node| node.loaded_plan().unwrap().accepting.clone())
         .collect();
     for dead in [2, 0] {
-        farm.kill(dead);
+        farm.kill_server(dead);
         let died = farm.now;
         let count = farm.live_nodes().count();
-        while farm.accepted(&farm.live_nodes().collect::<Vec<_>>()) != (BUCKETS, false)
+        while farm.count_accepted_buckets(&farm.live_nodes().collect::<Vec<_>>())
+            != (BUCKETS, false)
             || farm.arp_responders().len() != 1
         {
             farm.step();
@@ -279,7 +280,7 @@ fn crashed_server_is_replaced_within_deadline() {
             );
         }
     }
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[1, 3]);
     let owned_before = |member: usize, bucket: u32| {
         before[member]
@@ -293,7 +294,7 @@ fn crashed_server_is_replaced_within_deadline() {
                 .unwrap()
                 .loaded_plan()
                 .unwrap()
-                .owner(bucket);
+                .bucket_owner(bucket);
             assert!(
                 !owned_before(member, bucket) || owner == Some(member as Member),
                 "a survivor's share has moved"
@@ -305,24 +306,28 @@ fn crashed_server_is_replaced_within_deadline() {
 #[test]
 fn leaving_server_is_replaced_immediately() {
     let mut farm = SimFarm::new(3);
-    farm.run(SETTLE_TIME);
-    let bytes = farm.nodes[0].as_mut().unwrap().leave(farm.now).encode();
+    farm.run_for(SETTLE_TIME);
+    let bytes = farm.nodes[0]
+        .as_mut()
+        .unwrap()
+        .begin_leaving(farm.now)
+        .encode();
     for to in [1, 2] {
         farm.in_flight.push((farm.now, 0, to, bytes.clone()));
     }
-    farm.run(STEP * 2);
-    farm.kill(0);
-    farm.run(LOSS / 2);
+    farm.run_for(STEP * 2);
+    farm.kill_server(0);
+    farm.run_for(LOSS / 2);
     farm.assert_converged(&[1, 2]);
 }
 
 #[test]
 fn drained_server_keeps_only_existing_connections() {
     let mut farm = SimFarm::new(3);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let now = farm.now;
-    farm.nodes[2].as_mut().unwrap().drain(1, true, now);
-    farm.run(SETTLE_TIME);
+    farm.nodes[2].as_mut().unwrap().set_drained(1, true, now);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2]);
     let plan = farm.nodes[1]
         .as_ref()
@@ -336,11 +341,11 @@ fn drained_server_keeps_only_existing_connections() {
         "existing connections must still be forwarded to the drained server"
     );
     // The drain survives the loss of both the server that issued it and the drained server.
-    farm.kill(2);
-    farm.kill(1);
-    farm.run(SETTLE_TIME);
-    farm.start(1);
-    farm.run(SETTLE_TIME);
+    farm.kill_server(2);
+    farm.kill_server(1);
+    farm.run_for(SETTLE_TIME);
+    farm.start_server(1);
+    farm.run_for(SETTLE_TIME);
     assert!(
         farm.nodes[1]
             .as_ref()
@@ -351,8 +356,8 @@ fn drained_server_keeps_only_existing_connections() {
             .is_empty()
     );
     let now = farm.now;
-    farm.nodes[0].as_mut().unwrap().drain(1, false, now);
-    farm.run(SETTLE_TIME);
+    farm.nodes[0].as_mut().unwrap().set_drained(1, false, now);
+    farm.run_for(SETTLE_TIME);
     assert!(
         !farm.nodes[1]
             .as_ref()
@@ -368,15 +373,15 @@ fn drained_server_keeps_only_existing_connections() {
 #[test]
 fn partitioned_farm_serves_both_sides_and_merges() {
     let mut farm = SimFarm::new(5);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.check_overlap = false;
     farm.partition(&[0, 1]);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1]);
     farm.assert_converged(&[2, 3, 4]);
     assert_eq!(farm.arp_responders(), [0, 2]);
     farm.cut_links.clear();
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2, 3, 4]);
     assert_eq!(farm.arp_responders().len(), 1);
     // Connections that either half assigned to a server can still be routed to it.
@@ -393,12 +398,12 @@ fn partitioned_farm_serves_both_sides_and_merges() {
 #[test]
 fn partial_partition_does_not_flap() {
     let mut farm = SimFarm::new(3);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.check_overlap = false;
     farm.cut_link(0, 1);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let epoch = farm.nodes[2].as_ref().unwrap().map().unwrap().stamp;
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     assert_eq!(
         farm.nodes[2].as_ref().unwrap().map().unwrap().stamp,
         epoch,
@@ -415,21 +420,21 @@ fn partial_partition_does_not_flap() {
             .is_empty()
     );
     assert_eq!(
-        farm.nodes[0].as_ref().unwrap().view(1, farm.now).0,
+        farm.nodes[0].as_ref().unwrap().member_state(1, farm.now).0,
         View::OneWay
     );
     farm.cut_links.clear();
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
 fn local_pause_does_not_drop_peers() {
     let mut farm = SimFarm::new(3);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let mut paused = farm.nodes[0].take().unwrap();
     farm.check_overlap = false;
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[1, 2]);
     paused.tick(farm.now);
     assert_eq!(
@@ -438,17 +443,17 @@ fn local_pause_does_not_drop_peers() {
         "the paused server must not drop its peers"
     );
     farm.nodes[0] = Some(paused);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2]);
 }
 
 #[test]
 fn configuration_mismatch_is_rejected_and_reported() {
     let mut farm = SimFarm::new(2);
-    let mut other = settings(2);
+    let mut other = build_settings(2);
     other.rules[0].port = 81;
     farm.nodes[1] = None;
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let mut misconfigured = Membership::new(other, 1, 77, vec![[2, 0, 0, 0, 0, 1]], farm.now);
     let Some(Action::Send(heartbeat)) = misconfigured
         .tick(farm.now)
@@ -465,19 +470,19 @@ fn configuration_mismatch_is_rejected_and_reported() {
             .to_string()
             .contains("configuration")
     );
-    assert_eq!(node.view(1, now).0, View::Refused);
+    assert_eq!(node.member_state(1, now).0, View::Refused);
     farm.assert_converged(&[0]);
 }
 
 #[test]
 fn delayed_heartbeat_from_earlier_run_is_ignored() {
     let mut farm = SimFarm::new(2);
-    farm.run(SETTLE_TIME);
+    farm.run_for(SETTLE_TIME);
     let now = farm.now;
     let late = farm.nodes[1].as_mut().unwrap().build_heartbeat(now);
-    farm.kill(1);
-    farm.start(1);
-    farm.run(SETTLE_TIME);
+    farm.kill_server(1);
+    farm.start_server(1);
+    farm.run_for(SETTLE_TIME);
     let node = farm.nodes[0].as_mut().unwrap();
     let map = node.map().cloned();
     node.on_heartbeat(
@@ -502,7 +507,7 @@ enum Fault {
     Wait(u64),
 }
 
-fn fault(servers: Member) -> impl Strategy<Value = Fault> {
+fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
     prop_oneof![
         (0..servers).prop_map(Fault::Kill),
         (0..servers).prop_map(Fault::Start),
@@ -519,34 +524,34 @@ proptest! {
     /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
     /// and the farm converges.
     #[test]
-    fn no_bucket_is_accepted_by_two_servers(faults in prop::collection::vec(fault(4), 1..12), rng_state in any::<u64>()) {
+    fn no_bucket_is_accepted_by_two_servers(faults in prop::collection::vec(arbitrary_fault(4), 1..12), rng_state in any::<u64>()) {
         let mut farm = SimFarm::new(4);
         farm.rng_state = rng_state;
-        farm.run(SETTLE_TIME);
+        farm.run_for(SETTLE_TIME);
         for fault in faults {
             let now = farm.now;
             let node = |farm: &mut SimFarm, member: Member, action: &dyn Fn(&mut Membership)| {
                 if let Some(node) = farm.nodes[usize::from(member)].as_mut() { action(node) }
             };
             match fault {
-                Fault::Kill(member) => farm.kill(member),
-                Fault::Start(member) if farm.nodes[usize::from(member)].is_none() => farm.start(member),
+                Fault::Kill(member) => farm.kill_server(member),
+                Fault::Start(member) if farm.nodes[usize::from(member)].is_none() => farm.start_server(member),
                 Fault::Start(_) => {}
-                Fault::Down(member) => node(&mut farm, member, &|node| node.set_up(false, now)),
-                Fault::Up(member) => node(&mut farm, member, &|node| node.set_up(true, now)),
-                Fault::Drain(member, drained) => node(&mut farm, 0, &|node| node.drain(member, drained, now)),
-                Fault::Wait(time) => farm.run(Duration::from_millis(time)),
+                Fault::Down(member) => node(&mut farm, member, &|node| node.set_application_up(false, now)),
+                Fault::Up(member) => node(&mut farm, member, &|node| node.set_application_up(true, now)),
+                Fault::Drain(member, drained) => node(&mut farm, 0, &|node| node.set_drained(member, drained, now)),
+                Fault::Wait(time) => farm.run_for(Duration::from_millis(time)),
             }
         }
         let now = farm.now;
         for member in 0..4 {
-            if farm.nodes[member].is_none() { farm.start(member as Member) }
-            farm.nodes[member].as_mut().unwrap().set_up(true, now);
+            if farm.nodes[member].is_none() { farm.start_server(member as Member) }
+            farm.nodes[member].as_mut().unwrap().set_application_up(true, now);
         }
-        farm.run(SETTLE_TIME);
+        farm.run_for(SETTLE_TIME);
         let now = farm.now;
-        for member in 0..4 { farm.nodes[0].as_mut().unwrap().drain(member, false, now) }
-        farm.run(SETTLE_TIME);
+        for member in 0..4 { farm.nodes[0].as_mut().unwrap().set_drained(member, false, now) }
+        farm.run_for(SETTLE_TIME);
         farm.assert_converged(&[0, 1, 2, 3]);
     }
 }

@@ -7,7 +7,7 @@ use super::*;
 use crate::farm::share::Members;
 use std::cmp::Reverse;
 
-fn farm() -> Settings {
+fn make_farm_settings() -> Settings {
     let mut farm = Settings::new("web-shop", &["n1", "n2", "n3"]);
     farm.rules.push(Rule {
         name: "http".into(),
@@ -24,7 +24,7 @@ fn farm() -> Settings {
     farm
 }
 
-fn local(ip: &str, node: &str) -> LocalAddress {
+fn make_local_address(ip: &str, node: &str) -> LocalAddress {
     LocalAddress {
         ip: ip.parse().unwrap(),
         interface: "eth0".into(),
@@ -33,7 +33,7 @@ fn local(ip: &str, node: &str) -> LocalAddress {
     }
 }
 
-fn plan(
+fn make_filter_plan(
     farm: &Settings,
     seats: &[(Member, u64)],
     arp: Member,
@@ -63,7 +63,7 @@ fn plan(
         .map(|member| (member, vec![[2, 0, 0, 0, 0, member]; 2]))
         .collect();
     Plan::new(
-        &farm.shares(),
+        &farm.build_share_table(),
         &map,
         history,
         0,
@@ -78,20 +78,20 @@ fn plan(
 #[test]
 fn closed_farm() {
     let locals = [
-        local("10.0.0.100", "10.0.0.1"),
-        local("fd00::64", "fd00::1"),
+        make_local_address("10.0.0.100", "10.0.0.1"),
+        make_local_address("fd00::64", "fd00::1"),
     ];
-    insta::assert_snapshot!(closed_ruleset(&farm(), &locals).text);
+    insta::assert_snapshot!(build_drop_all_ruleset(&make_farm_settings(), &locals).text);
 }
 
 #[test]
 fn three_servers_answering_arp() {
-    let farm = farm();
-    let plan = plan(&farm, &[(0, 1), (1, 1), (2, 1)], 0, &[]);
+    let farm = make_farm_settings();
+    let plan = make_filter_plan(&farm, &[(0, 1), (1, 1), (2, 1)], 0, &[]);
     insta::assert_snapshot!(
         build_ruleset(
             &farm,
-            &[local("10.0.0.100", "10.0.0.1")],
+            &[make_local_address("10.0.0.100", "10.0.0.1")],
             &plan,
             Members::NONE,
             &BTreeSet::new()
@@ -102,17 +102,17 @@ fn three_servers_answering_arp() {
 
 #[test]
 fn rejoined_server_ipv6_not_answering_arp() {
-    let farm = farm();
+    let farm = make_farm_settings();
     let history = [PastDistribution {
-        serving: Members::first(2),
+        serving: Members::first_n(2),
         epoch: 5,
     }];
-    let plan = plan(&farm, &[(0, 1), (1, 1), (2, 9)], 1, &history);
+    let plan = make_filter_plan(&farm, &[(0, 1), (1, 1), (2, 9)], 1, &history);
     let old = BTreeSet::from(["a0r0".to_owned(), "a0r0_either7".to_owned()]);
     insta::assert_snapshot!(
         build_ruleset(
             &farm,
-            &[local("fd00::64", "fe80::1")],
+            &[make_local_address("fd00::64", "fe80::1")],
             &plan,
             Members::NONE.with(2),
             &old

@@ -39,13 +39,13 @@ pub struct Certificate {
 }
 
 /// Derives the authority's key, which is the same on all nodes.
-fn authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
+fn derive_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
     let ring = keys.ring();
     // About one value in four billion is not a valid P-256 key.
     for round in 0..8 {
         let secret = ring
             .first()
-            .derive(&format!("{AUTHORITY_KEY_CONTEXT} {round}"));
+            .derive_secret(&format!("{AUTHORITY_KEY_CONTEXT} {round}"));
         let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret)
         else {
             continue;
@@ -73,7 +73,7 @@ fn to_ymd(time: SystemTime) -> CertResult<(i32, u8, u8)> {
 
 /// Returns `name` in lower case if it is a valid host name. Not every node name is, and a client
 /// rejects the whole authority if it cannot parse one constraint.
-fn host_name(name: &str) -> Option<String> {
+fn to_valid_host_name(name: &str) -> Option<String> {
     (!name.contains('_') && !name.ends_with('.') && DnsName::try_from(name).is_ok())
         .then(|| name.to_ascii_lowercase())
 }
@@ -83,7 +83,7 @@ fn host_name(name: &str) -> Option<String> {
 ///
 /// # Errors
 /// Fails only if a cryptographic operation fails, which is not expected.
-pub fn issue(
+pub fn issue_node_certificate(
     keys: &SharedKeys,
     cluster: &str,
     nodes: &[&str],
@@ -91,7 +91,7 @@ pub fn issue(
     addresses: &[String],
     now: SystemTime,
 ) -> CertResult<Certificate> {
-    let authority_key = authority_key(keys)?;
+    let authority_key = derive_authority_key(keys)?;
     let mut authority = CertificateParams::default();
     authority
         .distinguished_name
@@ -100,7 +100,11 @@ pub fn issue(
     authority.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     // Constrain the authority to IP addresses and the nodes' names. Subdomains are excluded,
     // because a node may be called `shop`, like a top-level domain.
-    let names: Vec<String> = nodes.iter().copied().filter_map(host_name).collect();
+    let names: Vec<String> = nodes
+        .iter()
+        .copied()
+        .filter_map(to_valid_host_name)
+        .collect();
     let excluded_subtrees = names
         .iter()
         .map(|name| GeneralSubtree::DnsName(format!(".{name}")))
@@ -141,7 +145,7 @@ pub fn issue(
     );
     let certificate = leaf.signed_by(&key, &issuer)?.into();
     let mut named = None;
-    if let Some(name) = host_name(node).filter(|name| names.contains(name)) {
+    if let Some(name) = to_valid_host_name(node).filter(|name| names.contains(name)) {
         leaf.subject_alt_names = vec![rcgen::SanType::DnsName(name.as_str().try_into()?)];
         leaf.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
         named = Some((name, leaf.signed_by(&key, &issuer)?.into()));
@@ -186,7 +190,7 @@ impl Certificate {
     ///
     /// # Errors
     /// Fails only if rustls rejects the key, which is not expected.
-    pub fn server_config(&self) -> CertResult<ServerConfig> {
+    pub fn build_server_config(&self) -> CertResult<ServerConfig> {
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(self.key.clone()));
         let key = provider.key_provider.load_private_key(key)?;
@@ -212,9 +216,11 @@ impl Certificate {
     /// Returns a configuration that can be replaced while it is in use.
     ///
     /// # Errors
-    /// See [`Certificate::server_config`].
-    pub fn reloadable_config(&self) -> CertResult<RustlsConfig> {
-        Ok(RustlsConfig::from_config(Arc::new(self.server_config()?)))
+    /// See [`Certificate::build_server_config`].
+    pub fn build_reloadable_config(&self) -> CertResult<RustlsConfig> {
+        Ok(RustlsConfig::from_config(Arc::new(
+            self.build_server_config()?,
+        )))
     }
 }
 
@@ -230,7 +236,7 @@ mod tests {
         use rustls::pki_types::{UnixTime, pem::PemObject};
         let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
         let issue_for = |nodes: &[&str]| {
-            issue(
+            issue_node_certificate(
                 &keys,
                 "c",
                 nodes,
@@ -278,7 +284,7 @@ mod tests {
     #[test]
     fn one_authority_for_all_nodes_of_a_cluster() {
         let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
-        let one = issue(
+        let one = issue_node_certificate(
             &keys,
             "c",
             &[],
@@ -287,7 +293,7 @@ mod tests {
             SystemTime::now(),
         )
         .unwrap();
-        let other = issue(
+        let other = issue_node_certificate(
             &keys,
             "c",
             &[],
@@ -296,12 +302,17 @@ mod tests {
             SystemTime::now(),
         )
         .unwrap();
-        let public = |keys: &SharedKeys| authority_key(keys).unwrap().public_key_raw().to_vec();
+        let public = |keys: &SharedKeys| {
+            derive_authority_key(keys)
+                .unwrap()
+                .public_key_raw()
+                .to_vec()
+        };
         assert_eq!(public(&keys), public(&keys));
         let other_cluster: SharedKeys =
             KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
         assert_ne!(public(&keys), public(&other_cluster));
-        assert!(one.server_config().is_ok() && other.server_config().is_ok());
+        assert!(one.build_server_config().is_ok() && other.build_server_config().is_ok());
         assert_ne!(one.fingerprint(), other.fingerprint());
         assert_eq!(one.fingerprint().len(), 95);
     }

@@ -15,7 +15,7 @@ mod certificate;
 mod requests;
 pub mod setup;
 
-use super::{LimitingAcceptor, limits, server};
+use super::{LimitingAcceptor, build_server, limits};
 use crate::api::console::{
     ChannelResult, ClientParam, ConflictCopyList, Credentials, CurrentUser, ErrorResponse,
     EventList, EventQuery, Fingerprint, LagResponse, LoginResponse, ModuleCommandParams,
@@ -139,7 +139,7 @@ impl IntoResponse for HttpFailure {
     }
 }
 
-fn refuse(
+fn http_refusal(
     status: StatusCode,
     operation: &str,
     reason: impl Into<String>,
@@ -163,8 +163,8 @@ fn json_response(response: &impl Serialize) -> HttpResult {
     Ok(([(header::CONTENT_TYPE, "application/json")], text).into_response())
 }
 
-fn not_found() -> HttpFailure {
-    refuse(
+fn not_found_failure() -> HttpFailure {
+    http_refusal(
         StatusCode::NOT_FOUND,
         "cannot handle the request",
         "the resource does not exist",
@@ -208,7 +208,7 @@ fn reachable_names(node: &Node) -> BTreeSet<String> {
 
 /// Returns the virtual addresses in networks on which the console already listens. An address in
 /// another network, or one managed by a cloud, may be public although the nodes' addresses are not.
-fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
+fn select_console_virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
     let (local, modules) = (
         &node.cluster.nodes[usize::from(node.local_id.0)].networks,
         node.modules.read(),
@@ -220,7 +220,7 @@ fn virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
         one.script.is_none()
             && local
                 .iter()
-                .any(|network| vip::interface::in_network(one.address, network.bind, one.prefix))
+                .any(|network| vip::interface::is_in_network(one.address, network.bind, one.prefix))
     })
     .map(|one| one.address)
     .collect()
@@ -234,7 +234,7 @@ impl Console {
     pub fn new(node: &Arc<Node>) -> Result<Arc<Console>, String> {
         let certificate = issue_certificate(node).map_err(|err| err.to_string())?;
         let tls = certificate
-            .reloadable_config()
+            .build_reloadable_config()
             .map_err(|err| err.to_string())?;
         *node.console.fingerprint.lock() = certificate.fingerprint();
         Ok(Arc::new(Console {
@@ -249,14 +249,14 @@ impl Console {
         }))
     }
 
-    pub(super) fn serve(
+    pub(super) fn serve_on_listener(
         &self,
         listener: TcpListener,
         tls: &RustlsConfig,
         routes: &Router,
     ) -> io::Result<impl Future<Output = io::Result<()>> + use<>> {
         let tls = RustlsAcceptor::new(tls.clone()).handshake_timeout(limits::HANDSHAKE_TIMEOUT);
-        let server = server(
+        let server = build_server(
             listener,
             tls.acceptor(LimitingAcceptor {
                 slots: self.slots.clone(),
@@ -280,7 +280,7 @@ impl Console {
         let mut open: BTreeMap<IpAddr, tokio::task::JoinHandle<_>> = BTreeMap::new();
         let mut issued_for = None;
         loop {
-            let mut new = virtual_addresses(&self.node);
+            let mut new = select_console_virtual_addresses(&self.node);
             // Do not regenerate the certificate on every reload, because that breaks pages whose
             // certificate was accepted manually.
             let wanted = Some((
@@ -290,7 +290,7 @@ impl Console {
             if issued_for != wanted {
                 issued_for = wanted;
                 match issue_certificate(&self.node)
-                    .and_then(|certificate| certificate.server_config())
+                    .and_then(|certificate| certificate.build_server_config())
                 {
                     Ok(config) => tls.reload_from_config(Arc::new(config)),
                     Err(err) => {
@@ -305,8 +305,8 @@ impl Console {
             open.retain(|ip, _| new.remove(ip));
             for ip in new {
                 let address = SocketAddr::new(ip, self.node.cluster.ports.console);
-                match crate::net::listen_virtual(address)
-                    .and_then(|listener| self.serve(listener, &tls, &routes))
+                match crate::net::listen_on_virtual_address(address)
+                    .and_then(|listener| self.serve_on_listener(listener, &tls, &routes))
                 {
                     Ok(serving) => drop(open.insert(ip, tokio::spawn(serving))),
                     Err(err) => {
@@ -340,7 +340,7 @@ impl Console {
             key_id = key();
             let renewed = issue_certificate(&self.node).and_then(|certificate| {
                 self.tls
-                    .reload_from_config(Arc::new(certificate.server_config()?));
+                    .reload_from_config(Arc::new(certificate.build_server_config()?));
                 Ok(certificate)
             });
             match renewed {
@@ -360,7 +360,7 @@ impl Console {
         }
     }
 
-    /// Sends the users to nodes that may have an older version.
+    /// Sends the console's user accounts to nodes that may have an older version of them.
     pub async fn push_users(self: Arc<Console>) {
         loop {
             if self.node.console.needs_push.load(SeqCst) {
@@ -375,7 +375,7 @@ impl Console {
     }
 
     /// Keeps the status up to date for open pages.
-    pub async fn run_feed(self: Arc<Console>) {
+    pub async fn run_status_feed(self: Arc<Console>) {
         self.feed.run(&self.node).await;
     }
 
@@ -389,12 +389,12 @@ impl Console {
     }
 
     /// Executes an API request as the command line would, on a separate thread.
-    async fn request<A: DeserializeOwned>(
+    async fn execute_request<A: DeserializeOwned>(
         self: &Arc<Console>,
         request: Request,
     ) -> Result<A, HttpFailure> {
         decode_response(
-            self.run_blocking(move |node| operator::dispatch(node, request))
+            self.run_blocking(move |node| operator::dispatch_request(node, request))
                 .await??,
         )
     }
@@ -410,7 +410,7 @@ impl SessionAuth for Console {
         )
     }
 
-    fn slots(&self) -> &Arc<PortSlots> {
+    fn connection_slots(&self) -> &Arc<PortSlots> {
         &self.slots
     }
 }
@@ -434,7 +434,7 @@ async fn run_with_permit<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpFailure> {
     let busy = || {
-        refuse(
+        http_refusal(
             StatusCode::SERVICE_UNAVAILABLE,
             "cannot handle the request",
             "too many concurrent requests",
@@ -462,7 +462,7 @@ fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Err
         .iter()
         .map(|member| member.name.as_str())
         .collect();
-    certificate::issue(
+    certificate::issue_node_certificate(
         &node.keys,
         &node.cluster.name,
         &nodes,
@@ -473,7 +473,7 @@ fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Err
 }
 
 /// Declares the console's API.
-fn api_routes() -> ApiRouter {
+fn build_api_routes() -> ApiRouter {
     let (viewer, operator, admin) = (Some(Role::Viewer), Some(Role::Operator), Some(Role::Admin));
     ApiRouter::default()
         .route(
@@ -488,14 +488,14 @@ fn api_routes() -> ApiRouter {
             "/api/v1/me",
             viewer,
             "Returns the current user and the console URLs of all nodes",
-            current_user,
+            get_current_user,
         )
         .route(
             &Method::GET,
             "/api/v1/certificate",
             viewer,
             "Returns the fingerprint of this node's certificate",
-            fingerprint,
+            get_certificate_fingerprint,
         )
         .route(
             &Method::GET,
@@ -509,7 +509,7 @@ fn api_routes() -> ApiRouter {
             "/api/v1/events",
             viewer,
             "Returns the events of all nodes, oldest first",
-            events,
+            list_events,
         )
         .route(
             &Method::GET,
@@ -523,7 +523,7 @@ fn api_routes() -> ApiRouter {
             "/api/v1/modules/{module}/{verb}",
             operator,
             "Runs a module command; `promote` requires the admin role",
-            run_command,
+            run_module_command,
         )
         .route(
             &Method::GET,
@@ -537,7 +537,7 @@ fn api_routes() -> ApiRouter {
             "/api/v1/modules/{module}/lag",
             viewer,
             "Returns the replication lag: acknowledged writes that are still in flight",
-            lag,
+            get_replication_lag,
         )
         .route(
             &Method::GET,
@@ -551,7 +551,7 @@ fn api_routes() -> ApiRouter {
             "/api/v1/templates",
             admin,
             "Lists the module templates and their parameters",
-            templates,
+            list_templates,
         )
         .route(
             &Method::POST,
@@ -566,14 +566,14 @@ fn api_routes() -> ApiRouter {
             "/api/v1/differences",
             admin,
             "Returns the differences between the nodes' configurations",
-            differences,
+            get_config_differences,
         )
         .route(
             &Method::GET,
             "/api/v1/users",
             admin,
             "Lists the console's users",
-            users,
+            list_users,
         )
         .route(
             &Method::POST,
@@ -601,24 +601,26 @@ fn api_routes() -> ApiRouter {
             "/api/v1/support",
             admin,
             "Returns the support bundles of all nodes",
-            support,
+            collect_support_bundles,
         )
 }
 
 /// Returns the routes of the console port.
-pub fn router(console: Arc<Console>) -> Router {
-    with_page(
-        api_routes().routes.route("/authority.pem", get(authority)),
+pub fn build_router(console: Arc<Console>) -> Router {
+    add_static_page_routes(
+        build_api_routes()
+            .routes
+            .route("/authority.pem", get(get_authority_certificate)),
         console,
     )
 }
 
-fn openapi_description() -> Value {
-    setup::api_routes(api_routes().for_other_server()).description()
+fn build_openapi_description() -> Value {
+    setup::add_setup_routes(build_api_routes().for_other_server()).build_openapi_document()
 }
 
-fn with_page<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
-    let description = openapi_description();
+fn add_static_page_routes<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
+    let description = build_openapi_description();
     let mut routes = routes.route(
         "/api/v1/openapi.json",
         get(async move || json_response(&description)),
@@ -630,8 +632,8 @@ fn with_page<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S>) -> Router 
         );
     }
     routes
-        .fallback(async || not_found())
-        .method_not_allowed_fallback(requests::unknown_method)
+        .fallback(async || not_found_failure())
+        .method_not_allowed_fallback(requests::reject_unknown_method)
         .layer(axum::middleware::map_response(add_security_headers))
         .layer(DefaultBodyLimit::max(limits::MAX_BODY_BYTES))
         .with_state(console)
@@ -666,7 +668,7 @@ fn require_role(principal: &AuthenticatedUser, role: Role) -> Result<(), HttpFai
         principal.name,
         needed.as_str().unwrap_or_default()
     );
-    Err(refuse(
+    Err(http_refusal(
         StatusCode::FORBIDDEN,
         "permission denied",
         reason,
@@ -702,7 +704,7 @@ fn start_session(
         tracing::warn!(%from, "failed login at the console");
         let hint = "check the name and password; a link works once and expires after ten \
              minutes, and `understudy console` creates a new one";
-        refuse(
+        http_refusal(
             StatusCode::UNAUTHORIZED,
             "cannot log in",
             "invalid credentials",
@@ -742,7 +744,7 @@ async fn check_password(
     });
     verified.await?.map_err(|wait| {
         let reason = format!("too many failed attempts from {from}");
-        refuse(
+        http_refusal(
             StatusCode::TOO_MANY_REQUESTS,
             "cannot log in",
             reason,
@@ -751,7 +753,7 @@ async fn check_password(
     })
 }
 
-async fn authority(State(console): State<Arc<Console>>) -> Response {
+async fn get_authority_certificate(State(console): State<Arc<Console>>) -> Response {
     (
         [(header::CONTENT_TYPE, "application/x-x509-ca-cert")],
         console.certificate.read().authority.clone(),
@@ -759,7 +761,7 @@ async fn authority(State(console): State<Arc<Console>>) -> Response {
         .into_response()
 }
 
-async fn fingerprint(
+async fn get_certificate_fingerprint(
     Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<Fingerprint, HttpFailure> {
     let fingerprint = console.certificate.read().fingerprint();
@@ -769,7 +771,7 @@ async fn fingerprint(
     })
 }
 
-async fn current_user(
+async fn get_current_user(
     Call {
         console, principal, ..
     }: Call<NoParams, NoParams>,
@@ -801,12 +803,12 @@ async fn poll_status(
         .await)
 }
 
-async fn events(
+async fn list_events(
     Call { console, input, .. }: Call<NoParams, EventQuery>,
 ) -> Result<EventList, HttpFailure> {
     let count = input.count.clamp(1, limits::MAX_EVENTS);
     let events = console
-        .run_blocking(move |node| all_events(node, input.module.as_deref(), count))
+        .run_blocking(move |node| collect_cluster_events(node, input.module.as_deref(), count))
         .await?;
     Ok(EventList {
         schema: SCHEMA,
@@ -814,7 +816,7 @@ async fn events(
     })
 }
 
-fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
+fn collect_cluster_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
     let modules: Vec<_> = node
         .modules
         .read()
@@ -827,7 +829,7 @@ fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
         .filter(|module| only.is_none_or(|only| only == module.name))
     {
         for id in &module.nodes {
-            let name = node.cluster.name_of(*id).to_owned();
+            let name = node.cluster.node_name(*id).to_owned();
             let log = api::LogRequest {
                 module: module.name.clone(),
                 node: Some(name),
@@ -835,7 +837,7 @@ fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
                 ..api::LogRequest::default()
             };
             // Skip unreachable nodes; the status already reports them.
-            let results = operator::dispatch(node, Request::ReadLog(log))
+            let results = operator::dispatch_request(node, Request::ReadLog(log))
                 .ok()
                 .and_then(|value| serde_json::from_value::<api::LogResponse>(value).ok());
             all.extend(results.unwrap_or_default().events);
@@ -845,8 +847,8 @@ fn all_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> Vec<Entry> {
     all.split_off(all.len().saturating_sub(count as usize))
 }
 
-/// File names are application data, so they are shown only to administrators, who have
-/// root-equivalent access anyway.
+/// Describes each node's data before the module's first start. File names are application data, so
+/// they are shown only to administrators, who have root-equivalent access anyway.
 async fn inspect_first_start(
     Call {
         console,
@@ -857,7 +859,7 @@ async fn inspect_first_start(
     }: Call<ModuleParam, SourceParam>,
 ) -> Result<api::FirstStartReport, HttpFailure> {
     let mut found: api::FirstStartReport = console
-        .request(Request::InspectFirstStart {
+        .execute_request(Request::InspectFirstStart {
             module: path_params.module,
             node: input.node,
         })
@@ -872,7 +874,7 @@ async fn inspect_first_start(
     Ok(found)
 }
 
-/// File names are restricted as in [`inspect_first_start`].
+/// Lists a module's conflict copies on all nodes. File names are shown only to administrators.
 async fn list_conflict_copies(
     Call {
         console,
@@ -882,13 +884,13 @@ async fn list_conflict_copies(
     }: Call<ModuleParam, NoParams>,
 ) -> Result<ConflictCopyList, HttpFailure> {
     let status: ClusterStatus = console
-        .request(Request::Status {
+        .execute_request(Request::Status {
             module: Some(path_params.module.clone()),
         })
         .await?;
     let module = status
         .module(&path_params.module)
-        .ok_or_else(|| operator::unknown_module(&console.node, &path_params.module))?;
+        .ok_or_else(|| operator::unknown_module_failure(&console.node, &path_params.module))?;
     let mut kept = module.kept.clone();
     if principal.role < Role::Admin {
         kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
@@ -911,7 +913,7 @@ async fn list_conflict_copies(
         };
         // If a node does not respond, keep the list from its last status.
         if let Ok(remote) = console
-            .request::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
+            .execute_request::<api::EngineResponse<engine::ConflictCopies>>(Request::Engine(to))
             .await
         {
             kept.retain(|tree| tree.node != node);
@@ -933,8 +935,9 @@ async fn list_conflict_copies(
     })
 }
 
-/// The lag is not part of the status feed, because it would change the status at every poll.
-async fn lag(
+/// Returns a module's replication lag. It is not part of the status feed, because it would change
+/// the status at every poll.
+async fn get_replication_lag(
     Call {
         console,
         path_params,
@@ -950,7 +953,7 @@ async fn lag(
     let node = console.node.clone();
     let lag = if ahead {
         run_with_permit(&console.lag_permits, move || {
-            operator::status::primary_lag(&node, &path_params.module)
+            operator::status::query_primary_lag(&node, &path_params.module)
         })
         .await?
     } else {
@@ -972,17 +975,17 @@ async fn find_client_owner(
     }: Call<ModuleParam, ClientParam>,
 ) -> Result<api::ClientOwners, HttpFailure> {
     console
-        .request(Request::Whose {
+        .execute_request(Request::Whose {
             module: path_params.module,
             client: input.client,
         })
         .await
 }
 
-async fn templates(_: Call<NoParams, NoParams>) -> Result<Templates, HttpFailure> {
+async fn list_templates(_: Call<NoParams, NoParams>) -> Result<Templates, HttpFailure> {
     Ok(Templates {
         schema: SCHEMA,
-        templates: crate::templates::templates(),
+        templates: crate::templates::all_templates(),
     })
 }
 
@@ -1044,15 +1047,17 @@ fn log_command(
     );
 }
 
-async fn differences(
+async fn get_config_differences(
     Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<api::ConfigDiffResponse, HttpFailure> {
-    console.request(Request::ConfigDiff { node: None }).await
+    console
+        .execute_request(Request::ConfigDiff { node: None })
+        .await
 }
 
 /// Runs a module command as the command line would. With `dry_run`, only returns the predicted
 /// effects.
-async fn run_command(
+async fn run_module_command(
     Call {
         console,
         principal,
@@ -1070,8 +1075,8 @@ async fn run_command(
         module: module.clone(),
         ..input
     };
-    let request: Request = control::parse(json!({ "verb": verb, "args": command }))?;
-    let verb = request.verb();
+    let request: Request = control::parse_request(json!({ "verb": verb, "args": command }))?;
+    let verb = request.command_name();
     let switched = command.on.map_or("", |on| if on { " on" } else { " off" });
     let response = console.run_blocking(move |node| {
         if !command.dry_run {
@@ -1083,12 +1088,14 @@ async fn run_command(
                 from,
             );
         }
-        operator::dispatch(node, request)
+        operator::dispatch_request(node, request)
     });
     decode_response(response.await??)
 }
 
-async fn users(Call { console, .. }: Call<NoParams, NoParams>) -> Result<UserList, HttpFailure> {
+async fn list_users(
+    Call { console, .. }: Call<NoParams, NoParams>,
+) -> Result<UserList, HttpFailure> {
     let users = console
         .node
         .console
@@ -1115,7 +1122,7 @@ async fn set_user(
     }: Call<NoParams, NewUser>,
 ) -> Result<UsersChanged, HttpFailure> {
     change_users(&console, &principal, move |users| {
-        users.set(
+        users.add_or_update(
             &new.name,
             new.role,
             new.password.as_deref().filter(|secret| !secret.is_empty()),
@@ -1181,7 +1188,11 @@ async fn test_notifications(
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
         .run_blocking(|node| {
-            crate::notify::send_test(&node.cluster.notify, &node.cluster.name, node.name())
+            crate::notify::send_test_notification(
+                &node.cluster.notify,
+                &node.cluster.name,
+                node.name(),
+            )
         })
         .await?;
     let results = results
@@ -1198,12 +1209,12 @@ async fn test_notifications(
 }
 
 /// Collects the support bundles, which contain no secrets.
-async fn support(
+async fn collect_support_bundles(
     Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<SupportResponse, HttpFailure> {
     let nodes = console.run_blocking(|node| {
         let one = |member: &crate::config::NodeConfig| {
-            operator::dispatch(
+            operator::dispatch_request(
                 node,
                 Request::Support {
                     node: Some(member.name.clone()),
@@ -1228,7 +1239,7 @@ async fn support(
 /// Removes the fields that the page never shows and those that change continuously, so that the
 /// feed reports only real changes.
 fn strip_volatile_fields(mut status: status::ClusterStatus) -> status::ClusterStatus {
-    operator::status::clear_jitter(&mut status.nodes);
+    operator::status::clear_heartbeat_jitter(&mut status.nodes);
     status
         .modules
         .iter_mut()
@@ -1293,7 +1304,7 @@ impl StatusFeed {
                 let check = move || {
                     // Read these before the status, so that a concurrent change is found by the
                     // next check.
-                    let now = Some(operator::status::fingerprint(&node));
+                    let now = Some(operator::status::compute_status_fingerprint(&node));
                     (
                         (now != before)
                             .then(|| strip_volatile_fields(operator::status::cached_status(&node))),

@@ -2,7 +2,8 @@
 //! the routes and the OpenAPI description are generated from these declarations.
 
 use super::{
-    Console, HttpFailure, HttpResult, json_response, not_found, parse_body, refuse, require_role,
+    Console, HttpFailure, HttpResult, http_refusal, json_response, not_found_failure, parse_body,
+    require_role,
 };
 use crate::api::console::ErrorResponse;
 use crate::login::{AuthenticatedUser, Role};
@@ -39,7 +40,7 @@ pub struct Call<P, T, S = Console> {
 pub trait SessionAuth: Send + Sync + 'static {
     /// Returns the user of a session token, or `None` if the token is invalid.
     fn authenticate(&self, session: &str) -> Option<AuthenticatedUser>;
-    fn slots(&self) -> &Arc<PortSlots>;
+    fn connection_slots(&self) -> &Arc<PortSlots>;
 
     /// Returns the request's user if that user has at least `role`. An unauthenticated client
     /// learns nothing else.
@@ -55,14 +56,14 @@ pub trait SessionAuth: Send + Sync + 'static {
         let principal = session.and_then(|session| self.authenticate(session));
         let hint = "log in; running `understudy console` as root creates a login link";
         let principal = principal.ok_or_else(|| {
-            refuse(
+            http_refusal(
                 StatusCode::UNAUTHORIZED,
                 "cannot handle the request",
                 "authentication is required",
                 hint,
             )
         })?;
-        self.slots().trust([from]);
+        self.connection_slots().trust_addresses([from]);
         require_role(&principal, role)?;
         Ok(principal)
     }
@@ -122,7 +123,8 @@ impl<S: SessionAuth> ApiRouter<S> {
         A: Serialize + JsonSchema,
         F: Future<Output = Result<A, HttpFailure>> + Send + 'static,
     {
-        let known_fields = Arc::new(self.describe::<P, T, A>(method, path, role, summary));
+        let known_fields =
+            Arc::new(self.add_openapi_operation::<P, T, A>(method, path, role, summary));
         let handler = async move |State(console): State<Arc<S>>,
                                   ConnectInfo(from): ConnectInfo<SocketAddr>,
                                   path_params: Result<Path<P>, PathRejection>,
@@ -138,7 +140,7 @@ impl<S: SessionAuth> ApiRouter<S> {
                     role: Role::Viewer,
                 },
             };
-            let Path(path_params) = path_params.map_err(|_| not_found())?;
+            let Path(path_params) = path_params.map_err(|_| not_found_failure())?;
             let input = parse_input(request, &known_fields).await?;
             json_response(
                 &handle(Call {
@@ -157,7 +159,7 @@ impl<S: SessionAuth> ApiRouter<S> {
     }
 
     /// Adds a route to the OpenAPI description and returns the names of its input fields.
-    fn describe<P, T, A>(
+    fn add_openapi_operation<P, T, A>(
         &mut self,
         method: &Method,
         path: &'static str,
@@ -169,9 +171,12 @@ impl<S: SessionAuth> ApiRouter<S> {
         T: JsonSchema,
         A: JsonSchema,
     {
-        let mut parameters = parameters(&P::json_schema(&mut self.input_schemas), "path");
+        let mut parameters =
+            to_openapi_parameters(&P::json_schema(&mut self.input_schemas), "path");
         let mut input = T::json_schema(&mut self.input_schemas);
-        let known_fields = fields(&input).map(|(name, _)| name.clone()).collect();
+        let known_fields = schema_fields(&input)
+            .map(|(name, _)| name.clone())
+            .collect();
         let (verb, name) = (
             method.as_str().to_lowercase(),
             path.trim_start_matches("/api/v1/")
@@ -191,7 +196,7 @@ impl<S: SessionAuth> ApiRouter<S> {
             operation["requestBody"] =
                 json!({ "content": { "application/json": { "schema": input } } });
         } else {
-            parameters.extend(self::parameters(&input, "query"));
+            parameters.extend(self::to_openapi_parameters(&input, "query"));
         }
         operation["parameters"] = parameters.into();
         if let Some(role) = role {
@@ -207,7 +212,7 @@ impl<S: SessionAuth> ApiRouter<S> {
     }
 
     /// Returns the OpenAPI 3.1 description of all routes.
-    pub fn description(&mut self) -> Value {
+    pub fn build_openapi_document(&mut self) -> Value {
         let refused = self.output_schemas.subschema_for::<ErrorResponse>();
         let mut schemas = self.input_schemas.take_definitions(true);
         schemas.extend(self.output_schemas.take_definitions(true));
@@ -258,7 +263,7 @@ async fn parse_input<T: DeserializeOwned>(
     }
     let body = Bytes::from_request(request, &()).await;
     let body = body.map_err(|cause| {
-        refuse(
+        http_refusal(
             cause.status(),
             "cannot read the request",
             cause.body_text(),
@@ -282,7 +287,7 @@ async fn parse_input<T: DeserializeOwned>(
     parse_body(&body)
 }
 
-fn fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> {
+fn schema_fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> {
     schema
         .get("properties")
         .and_then(Value::as_object)
@@ -291,14 +296,14 @@ fn fields(schema: &schemars::Schema) -> impl Iterator<Item = (&String, &Value)> 
 }
 
 /// Converts the fields of a schema to OpenAPI parameters.
-fn parameters(schema: &schemars::Schema, location: &str) -> Vec<Value> {
+fn to_openapi_parameters(schema: &schemars::Schema, location: &str) -> Vec<Value> {
     let one = |(name, schema): (&String, &Value)| json!({ "name": name, "in": location, "required": location == "path", "schema": schema });
-    fields(schema).map(one).collect()
+    schema_fields(schema).map(one).collect()
 }
 
 /// The response for an existing path that was requested with the wrong method.
-pub async fn unknown_method() -> HttpFailure {
-    refuse(
+pub async fn reject_unknown_method() -> HttpFailure {
+    http_refusal(
         StatusCode::METHOD_NOT_ALLOWED,
         "cannot handle the request",
         "the method is not allowed for this resource",
@@ -311,7 +316,7 @@ mod tests {
     #[test]
     fn openapi_document_is_current() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
-        let current = super::super::openapi_description();
+        let current = super::super::build_openapi_description();
         if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
             std::fs::write(path, serde_json::to_string_pretty(&current).unwrap() + "\n").unwrap();
         }

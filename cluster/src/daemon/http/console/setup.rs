@@ -3,9 +3,9 @@
 //! `understudy console` serves it directly, to the one browser that has its link, using a temporary
 //! key and certificate. It then releases the port to the daemon. See docs/adr/0054.
 
-use super::super::{LimitingAcceptor, limits, server};
+use super::super::{LimitingAcceptor, build_server, limits};
 use super::requests::{ApiRouter, Call, SessionAuth};
-use super::{HttpFailure, certificate, run_with_permit, start_session, with_page};
+use super::{HttpFailure, add_static_page_routes, certificate, run_with_permit, start_session};
 use crate::api::console::{Credentials, CurrentUser, LoginResponse, NoParams, SetupComplete};
 use crate::api::setup::{Invitation, Invite, Join, NewCluster, SetupProgress, Step};
 use crate::api::{ConsoleLink, SCHEMA};
@@ -55,7 +55,7 @@ struct State {
     joined: Option<Joined>,
 }
 
-fn failed(err: impl std::fmt::Display) -> Failure {
+fn setup_failure(err: impl std::fmt::Display) -> Failure {
     let hint = "specify an address of this machine with --address, and make sure that no other \
          `understudy console` is running";
     Failure::new(FailureKind::Failed, FAILED_OPERATION, err.to_string(), hint)
@@ -72,11 +72,11 @@ fn invalid_input(reason: impl Into<String>) -> Failure {
 
 /// Returns the step at which the setup of this configuration starts or resumes, or `None` if there
 /// is nothing to set up.
-pub fn next_step(config: &Path) -> Option<Step> {
+pub fn detect_setup_step(config: &Path) -> Option<Step> {
     if !config.join(config::load::CLUSTER_FILE).try_exists().ok()? {
         return Some(Step::Server);
     }
-    config::load::module_names(config)
+    config::load::list_module_names(config)
         .ok()
         .filter(Vec::is_empty)?;
     let single_node = config::load_cluster(config)
@@ -94,7 +94,7 @@ pub fn next_step(config: &Path) -> Option<Step> {
 ///
 /// # Errors
 /// Fails if the port cannot be bound, if the setup times out, or if `start` fails.
-pub fn serve(
+pub fn serve_setup_console(
     (config, run): (&Path, &Path),
     address: IpAddr,
     step: Step,
@@ -102,10 +102,10 @@ pub fn serve(
     init: Init,
     start: impl FnOnce(Option<Joined>) -> Result<SetupComplete, Failure>,
 ) -> Result<SetupComplete, Failure> {
-    let keys: SharedKeys = KeyRing::new(vec![Key::generate().map_err(failed)?])
+    let keys: SharedKeys = KeyRing::new(vec![Key::generate().map_err(setup_failure)?])
         .expect("a ring of one key is valid")
         .into();
-    let certificate = certificate::issue(
+    let certificate = certificate::issue_node_certificate(
         &keys,
         "set-up",
         &[],
@@ -113,9 +113,10 @@ pub fn serve(
         &[address.to_string()],
         SystemTime::now(),
     )
-    .map_err(failed)?;
+    .map_err(setup_failure)?;
     let address = SocketAddr::new(address, Ports::default().console);
-    let listener = TcpListener::bind(address).map_err(|err| failed(format!("{address}: {err}")))?;
+    let listener =
+        TcpListener::bind(address).map_err(|err| setup_failure(format!("{address}: {err}")))?;
     let (start_sender, input) = bounded(1);
     let console = Arc::new(SetupConsole {
         config: config.to_owned(),
@@ -137,7 +138,7 @@ pub fn serve(
         }),
         start: start_sender,
     });
-    let runtime = super::super::build_runtime().map_err(failed)?;
+    let runtime = super::super::build_runtime().map_err(setup_failure)?;
     let _entered = runtime.enter();
     // These two routes are described as part of the daemon's API.
     let entry = ApiRouter::default()
@@ -147,19 +148,23 @@ pub fn serve(
             "/api/v1/me",
             Some(Role::Admin),
             "",
-            current_user,
+            get_current_user,
         );
-    let service = with_page(api_routes(entry).routes, console.clone())
+    let service = add_static_page_routes(add_setup_routes(entry).routes, console.clone())
         .into_make_service_with_connect_info::<SocketAddr>();
-    let tls = RustlsAcceptor::new(certificate.reloadable_config().map_err(failed)?)
-        .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
+    let tls = RustlsAcceptor::new(
+        certificate
+            .build_reloadable_config()
+            .map_err(setup_failure)?,
+    )
+    .handshake_timeout(limits::HANDSHAKE_TIMEOUT);
     let gate = LimitingAcceptor {
         slots: console.slots.clone(),
         trust_on_response: false,
     };
     let listening = runtime.spawn(
-        server(listener, tls.acceptor(gate))
-            .map_err(failed)?
+        build_server(listener, tls.acceptor(gate))
+            .map_err(setup_failure)?
             .serve(service),
     );
     let url = format!(
@@ -195,7 +200,7 @@ pub fn serve(
     let started = start(console.state.lock().joined.take());
     let _ = browser.send(started.clone());
     // Every connection ends within `limits::CONNECTION_LIFETIME`.
-    while console.slots.open() > 0 {
+    while console.slots.open_count() > 0 {
         std::thread::sleep(POLL_INTERVAL);
     }
     started
@@ -208,7 +213,7 @@ impl State {
             return;
         };
         let progress_report = &mut self.progress_report;
-        let outcome = host.wait(Duration::ZERO, |event: &InvitationEvent| {
+        let outcome = host.wait_for_join(Duration::ZERO, |event: &InvitationEvent| {
             progress_report.trouble = event.failed_attempt().map(|(_, _, text)| text)
         });
         match outcome {
@@ -245,12 +250,12 @@ impl SessionAuth for SetupConsole {
         login::verify_session(&self.keys, &Users::default(), session, SystemTime::now())
     }
 
-    fn slots(&self) -> &Arc<PortSlots> {
+    fn connection_slots(&self) -> &Arc<PortSlots> {
         &self.slots
     }
 }
 
-pub(super) fn api_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
+pub(super) fn add_setup_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
     let admin = Some(Role::Admin);
     before
         .route(
@@ -258,35 +263,35 @@ pub(super) fn api_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupCons
             "/api/v1/setup",
             admin,
             "Setup, without a daemon: returns the progress",
-            progress,
+            get_setup_progress,
         )
         .route(
             &Method::POST,
             "/api/v1/setup/init",
             admin,
             "Setup, without a daemon: creates a cluster on this server",
-            init,
+            handle_init,
         )
         .route(
             &Method::POST,
             "/api/v1/setup/invite",
             admin,
             "Setup, without a daemon: invites a machine, cancelling any previous invitation",
-            invite,
+            handle_invite,
         )
         .route(
             &Method::POST,
             "/api/v1/setup/join",
             admin,
             "Setup, without a daemon: joins a cluster with an invitation",
-            join,
+            handle_join,
         )
         .route(
             &Method::POST,
             "/api/v1/setup/start",
             admin,
             "Completes the setup and starts the daemon or the witness",
-            start,
+            handle_start,
         )
 }
 
@@ -308,7 +313,7 @@ async fn log_in(
     start_session(found, from, &console.keys, &Users::default())
 }
 
-async fn current_user(
+async fn get_current_user(
     Call { principal, .. }: SetupCall<NoParams>,
 ) -> Result<CurrentUser, HttpFailure> {
     Ok(CurrentUser {
@@ -319,7 +324,9 @@ async fn current_user(
     })
 }
 
-async fn progress(Call { console, .. }: SetupCall<NoParams>) -> Result<SetupProgress, HttpFailure> {
+async fn get_setup_progress(
+    Call { console, .. }: SetupCall<NoParams>,
+) -> Result<SetupProgress, HttpFailure> {
     run_with_permit(&console.permits.clone(), move || {
         console.state.lock().progress_report.clone()
     })
@@ -327,7 +334,7 @@ async fn progress(Call { console, .. }: SetupCall<NoParams>) -> Result<SetupProg
 }
 
 /// Runs a setup command. Commands are serialised and are accepted only in one of `steps`.
-async fn run_command<T: Send + 'static>(
+async fn run_setup_command<T: Send + 'static>(
     Call {
         console,
         from,
@@ -356,8 +363,8 @@ async fn run_command<T: Send + 'static>(
     Ok(done.await??)
 }
 
-async fn init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure> {
-    run_command(call, "init", &[Step::Server], |console, state, new| {
+async fn handle_init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure> {
+    run_setup_command(call, "init", &[Step::Server], |console, state, new| {
         // Validate now, because a wrong address could not be corrected from the browser later.
         if let Some(address) = new.addresses.iter().find(|&&address| {
             address.is_loopback()
@@ -374,8 +381,8 @@ async fn init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure>
     .await
 }
 
-async fn invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
-    run_command(
+async fn handle_invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
+    run_setup_command(
         call,
         "invite",
         &[Step::Witness, Step::Other],
@@ -409,8 +416,8 @@ async fn invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
     .await
 }
 
-async fn join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
-    run_command(
+async fn handle_join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
+    run_setup_command(
         call,
         "join",
         &[Step::Server],
@@ -421,7 +428,10 @@ async fn join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
              code,
              node: name,
          }| {
-            if name.as_ref().is_some_and(|name| !config::is_name(name)) {
+            if name
+                .as_ref()
+                .is_some_and(|name| !config::is_valid_name(name))
+            {
                 return Err(invalid_input(
                     "a server name may contain only letters, digits, `.`, `_` and `-`",
                 ));
@@ -430,7 +440,7 @@ async fn join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
                 invite::parse_host_address(&to).map_err(invalid_input)?,
                 code.parse().map_err(invalid_input)?,
             );
-            state.joined = Some(guest::join(&JoinOptions {
+            state.joined = Some(guest::join_cluster(&JoinOptions {
                 to,
                 code,
                 name,
@@ -445,7 +455,7 @@ async fn join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
     .await
 }
 
-async fn start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFailure> {
+async fn handle_start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFailure> {
     let already_started = || {
         Failure::new(
             FailureKind::Refused,
@@ -455,7 +465,7 @@ async fn start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFailure> 
         )
     };
     let (browser, result_receiver) = oneshot::channel();
-    run_command(call, "start", &[Step::Start], move |console, _, _| {
+    run_setup_command(call, "start", &[Step::Start], move |console, _, _| {
         console
             .start
             .try_send(browser)

@@ -1,13 +1,13 @@
 //! Tests of the connection limits, with slow, numerous and abusive clients.
 
-use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public};
+use super::{ConnectionSlots, TIMEOUT, connect, send_request, start_public_server};
 use fsrepl::connection_limiter::PortSlots;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
 /// Returns limiters with few connection slots, so that they are quickly exhausted.
-fn small_limiters() -> ConnectionSlots {
+fn build_small_limiters() -> ConnectionSlots {
     ConnectionSlots {
         public: PortSlots::new(4, 2),
         ..ConnectionSlots::default()
@@ -42,19 +42,19 @@ fn is_rejected(mut client: TcpStream) -> bool {
 
 #[test]
 fn slow_client_loses_only_its_oldest_connection() {
-    let limiters = small_limiters();
-    let (_http, source, address) = start_public(&limiters);
+    let limiters = build_small_limiters();
+    let (_http, source, address) = start_public_server(&limiters);
     source.set_serving("pg", true);
     let mut other = connect_from("127.0.0.7", address);
     wait_until("the other client must get a slot", || {
-        limiters.public.open() == 1
+        limiters.public.open_count() == 1
     });
     let mut slow = Vec::new();
     // Connect sequentially, because concurrent connections get their slots in any order.
     for open in 2..=3 {
         slow.push(connect(address));
         wait_until("the slow client must get a slot", || {
-            limiters.public.open() == open
+            limiters.public.open_count() == open
         });
     }
     slow[1].write_all(b"GET /health/pg HT").unwrap();
@@ -63,7 +63,7 @@ fn slow_client_loses_only_its_oldest_connection() {
         is_rejected(slow.remove(0)),
         "the oldest connection must be closed to admit the third"
     );
-    assert_eq!(limiters.public.refused(), 1);
+    assert_eq!(limiters.public.refused_count(), 1);
     other
         .write_all(b"GET /health/pg HTTP/1.1\r\nHost: x\r\n\r\n")
         .unwrap();
@@ -72,7 +72,9 @@ fn slow_client_loses_only_its_oldest_connection() {
     let mut rest = Vec::new();
     let _ = slow[0].read_to_end(&mut rest);
     assert!(!rest.starts_with(b"HTTP/1.1 200"));
-    wait_until("the slot must be released", || limiters.public.open() == 0);
+    wait_until("the slot must be released", || {
+        limiters.public.open_count() == 0
+    });
     assert_eq!(send_request(address, "GET", "/health/pg").2, "OK");
 }
 
@@ -80,8 +82,8 @@ fn slow_client_loses_only_its_oldest_connection() {
 /// health checks succeeded.
 #[test]
 fn host_with_many_addresses_cannot_lock_out_balancer() {
-    let limiters = small_limiters();
-    let (_http, source, address) = start_public(&limiters);
+    let limiters = build_small_limiters();
+    let (_http, source, address) = start_public_server(&limiters);
     source.set_serving("pg", true);
     assert!(!is_rejected(connect_from("127.0.0.9", address)));
     let mut held = Vec::new();
@@ -92,19 +94,21 @@ fn host_with_many_addresses_cannot_lock_out_balancer() {
             "check {round}"
         );
     }
-    assert!(limiters.public.open() <= 4);
+    assert!(limiters.public.open_count() <= 4);
 }
 
 #[test]
 fn endless_request_headers_are_rejected() {
     let limiters = ConnectionSlots::default();
-    let (_http, _source, address) = start_public(&limiters);
+    let (_http, _source, address) = start_public_server(&limiters);
     let mut client = connect(address);
     let _ = client.write_all(b"GET /health/pg HTTP/1.1\r\n");
     // Write until the server closes the connection.
     let line = format!("X: {}\r\n", "x".repeat(1000));
     while client.write_all(line.as_bytes()).is_ok() {}
     drop(client);
-    wait_until("the slot must be released", || limiters.public.open() == 0);
+    wait_until("the slot must be released", || {
+        limiters.public.open_count() == 0
+    });
     assert_eq!(send_request(address, "GET", "/health/pg").2, "NOT FOUND");
 }

@@ -1,6 +1,6 @@
 //! Tests of the text of the metrics page.
 
-use super::super::metrics::render;
+use super::super::metrics::render_metrics;
 use crate::api::status::CheckStatus;
 use crate::daemon::ModuleSnapshot;
 use crate::daemon::http::metrics::{
@@ -17,7 +17,7 @@ fn from_json<T: serde::de::DeserializeOwned>(value: &serde_json::Value) -> T {
     serde_json::from_value(value.clone()).unwrap()
 }
 
-fn mirror_metrics() -> ModuleMetrics {
+fn build_mirror_metrics() -> ModuleMetrics {
     let mut snapshot = ModuleSnapshot::without_replica(
         "mirror",
         "PRIM",
@@ -67,7 +67,7 @@ fn mirror_metrics() -> ModuleMetrics {
     }
 }
 
-fn farm_metrics() -> ModuleMetrics {
+fn build_farm_metrics() -> ModuleMetrics {
     let farm = json!({ "drained": true, "trouble": null, "map": { "trouble": null, "servers": [{ "name": "node1", "share": 0.25 }] } });
     let snapshot =
         ModuleSnapshot::without_replica("farm", "UP", Readiness::Transient, "drained", "drained");
@@ -83,13 +83,13 @@ fn farm_metrics() -> ModuleMetrics {
     }
 }
 
-fn sample_metrics() -> Metrics {
+fn build_sample_metrics() -> Metrics {
     Metrics {
         version: "1.2.3".into(),
         cluster: "demo".into(),
         node: "node1".into(),
         quorum: "witness".into(),
-        modules: vec![mirror_metrics(), farm_metrics()],
+        modules: vec![build_mirror_metrics(), build_farm_metrics()],
         peers: vec![PeerMetrics {
             name: "node2".into(),
             presence: Presence::Reachable,
@@ -108,7 +108,7 @@ fn sample_metrics() -> Metrics {
 
 #[test]
 fn every_metric_is_exported() {
-    let page = render(sample_metrics()).unwrap();
+    let page = render_metrics(build_sample_metrics()).unwrap();
     for line in [
         r#"understudy_build_info{version="1.2.3"} 1"#,
         r#"understudy_node_info{cluster="demo",node="node1",quorum="witness"} 1"#,
@@ -164,7 +164,7 @@ fn every_metric_is_exported() {
 
 #[test]
 fn metric_names_are_unique_and_documented() {
-    let mut metrics = sample_metrics();
+    let mut metrics = build_sample_metrics();
     metrics.modules[0]
         .snapshot
         .resync
@@ -177,7 +177,7 @@ fn metric_names_are_unique_and_documented() {
         .unwrap()
         .counters
         .insert("applied".into(), 1);
-    let page = render(metrics).unwrap();
+    let page = render_metrics(metrics).unwrap();
     let document = include_str!("../../../../../docs/http.md");
     let mut seen = BTreeSet::new();
     for (name, kind) in page
@@ -200,10 +200,10 @@ fn metric_names_are_unique_and_documented() {
 
 #[test]
 fn special_characters_in_labels_are_replaced() {
-    let mut metrics = sample_metrics();
+    let mut metrics = build_sample_metrics();
     metrics.peers[0].name = "a\"b\\c\nd".into();
     assert!(
-        render(metrics)
+        render_metrics(metrics)
             .unwrap()
             .contains(r#"understudy_peer_heard{peer="a_b_c_d"} 1"#)
     );

@@ -28,7 +28,7 @@ fn write_token(dir: &Path, text: &str, mode: u32) {
     fs::set_permissions(dir.join("token"), Permissions::from_mode(mode)).unwrap();
 }
 
-fn http_config(dir: &Path) -> Http {
+fn build_http_config(dir: &Path) -> Http {
     let [certificate, key, token_file] =
         ["cert.pem", "key.pem", "token"].map(|name| dir.join(name));
     Http {
@@ -41,14 +41,14 @@ fn http_config(dir: &Path) -> Http {
     }
 }
 
-fn valid_files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
+fn create_valid_tls_files() -> (TempDir, rustls::pki_types::CertificateDer<'static>) {
     let dir = tempfile::tempdir().unwrap();
     let certificate = write_certificate(dir.path(), "node1.example");
     write_token(dir.path(), &format!("{TOKEN}\n"), 0o600);
     (dir, certificate)
 }
 
-fn tls_client(
+fn connect_tls_client(
     to: SocketAddr,
     trusted: &rustls::pki_types::CertificateDer<'static>,
 ) -> StreamOwned<ClientConnection, std::net::TcpStream> {
@@ -72,7 +72,7 @@ fn send_request(
     path: &str,
     extra_headers: &str,
 ) -> (String, String, String) {
-    let mut client = tls_client(to, trusted);
+    let mut client = connect_tls_client(to, trusted);
     write!(
         client,
         "GET {path} HTTP/1.1\r\nHost: node1.example\r\n{extra_headers}\r\n"
@@ -83,8 +83,8 @@ fn send_request(
 
 #[test]
 fn metrics_and_status_require_token() {
-    let (dir, certificate) = valid_files();
-    let protected = TlsEndpoint::from_config(&http_config(dir.path()))
+    let (dir, certificate) = create_valid_tls_files();
+    let protected = TlsEndpoint::from_config(&build_http_config(dir.path()))
         .unwrap()
         .unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -140,8 +140,8 @@ fn metrics_and_status_require_token() {
 
 #[test]
 fn reload_accepts_renewed_and_ignores_broken_files() {
-    let (dir, old) = valid_files();
-    let mut protected = TlsEndpoint::from_config(&http_config(dir.path()))
+    let (dir, old) = create_valid_tls_files();
+    let mut protected = TlsEndpoint::from_config(&build_http_config(dir.path()))
         .unwrap()
         .unwrap();
     let before = protected.config.get_inner();
@@ -200,9 +200,9 @@ fn error_names_unusable_file() {
         ("token", |dir| write_token(dir, TOKEN, 0o644)),
     ];
     for (file, corrupt) in corrupt {
-        let (dir, _) = valid_files();
+        let (dir, _) = create_valid_tls_files();
         corrupt(dir.path());
-        let failure = TlsEndpoint::from_config(&http_config(dir.path()))
+        let failure = TlsEndpoint::from_config(&build_http_config(dir.path()))
             .err()
             .unwrap();
         assert_eq!(failure.kind, fsrepl::report::FailureKind::Usage);

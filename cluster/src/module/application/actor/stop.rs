@@ -2,11 +2,13 @@
 
 use super::{Actor, ApplicationStage, ProcessPurpose};
 use crate::config::Launch;
-use crate::module::application::{ActorMessage, AppEvent, ApplicationSpec, StartRecord, sweep};
+use crate::module::application::{
+    ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_sessions_and_holders,
+};
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
 use crate::module::{CallContext, limits};
-use fsrepl::node::holders::describe;
+use fsrepl::node::holders::describe_holders;
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::thread;
@@ -28,15 +30,15 @@ impl Actor {
         }
         if self.forced {
             self.log(format!("{description}; killing the remaining processes"));
-            return self.begin_sweep(true);
+            return self.start_killing_remaining_processes(true);
         }
         self.log(format!("{description}; calling it again with force"));
-        self.force(&CallContext::new("", "", "stop"));
+        self.stop_with_force(&CallContext::new("", "", "stop"));
     }
 
     /// Stops the unit after killing it, because systemd might otherwise restart it.
     pub(super) fn stop_killed_unit(&mut self) {
-        let Some(Launch::Unit(unit)) = self.launch() else {
+        let Some(Launch::Unit(unit)) = self.launch_method() else {
             return;
         };
         let Some(systemd) = &self.spec.systemd else {
@@ -44,30 +46,30 @@ impl Actor {
         };
         if let Err(reason) = self.spawn_process(
             ProcessPurpose::Stop,
-            systemd.systemctl_command(&["stop"], &unit),
+            systemd.build_systemctl_command(&["stop"], &unit),
             &CallContext::default(),
         ) {
             self.log(reason);
-            self.begin_sweep(true);
+            self.start_killing_remaining_processes(true);
         }
     }
 
-    pub(super) fn stop(&mut self, context: &CallContext) {
+    pub(super) fn stop_gracefully(&mut self, context: &CallContext) {
         match self.stage {
             ApplicationStage::Down => return (self.report)(AppEvent::Stopped),
             ApplicationStage::Stopping | ApplicationStage::Killing => return,
             ApplicationStage::Starting | ApplicationStage::Up | ApplicationStage::Broken => {}
         }
-        self.enter(ApplicationStage::Stopping);
+        self.enter_stage(ApplicationStage::Stopping);
         (
             self.forced,
             self.stop_issued,
             self.wake_at,
             self.poll_interval,
         ) = (false, false, None, limits::PROCESS_POLL_MIN);
-        match self.launch() {
+        match self.launch_method() {
             None => self.on_stopped(),
-            Some(Launch::Run(_)) => self.terminate(),
+            Some(Launch::Run(_)) => self.send_sigterm(),
             Some(Launch::Scripts { stop, .. }) => {
                 if let Some(start) = self.find_process(ProcessPurpose::Start) {
                     self.log("the start script is still running; sending SIGTERM");
@@ -82,7 +84,7 @@ impl Actor {
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
                 Some(systemd) => self.run_stop_command(
                     ProcessPurpose::Stop,
-                    systemd.systemctl_command(&["stop"], &unit),
+                    systemd.build_systemctl_command(&["stop"], &unit),
                     context,
                 ),
                 None => self.on_stopped(),
@@ -90,7 +92,7 @@ impl Actor {
         }
     }
 
-    fn terminate(&mut self) {
+    fn send_sigterm(&mut self) {
         match (self.find_process(ProcessPurpose::Main), self.leader) {
             (Some(main), _) => signal_process(main, Signal::TERM),
             (None, Some(leader)) => signal_session(leader, Signal::TERM),
@@ -116,17 +118,17 @@ impl Actor {
     ) {
         if let Err(reason) = self.spawn_process(purpose, command, context) {
             self.log(format!("{reason}; killing the remaining processes"));
-            self.begin_sweep(true);
+            self.start_killing_remaining_processes(true);
         }
     }
 
-    pub(super) fn force(&mut self, context: &CallContext) {
+    pub(super) fn stop_with_force(&mut self, context: &CallContext) {
         match self.stage {
             ApplicationStage::Down => return (self.report)(AppEvent::Stopped),
             ApplicationStage::Killing => return,
             _ => {}
         }
-        self.enter(ApplicationStage::Stopping);
+        self.enter_stage(ApplicationStage::Stopping);
         self.kill_scripts();
         (
             self.forced,
@@ -134,7 +136,7 @@ impl Actor {
             self.wake_at,
             self.poll_interval,
         ) = (true, false, None, limits::PROCESS_POLL_MIN);
-        match self.launch() {
+        match self.launch_method() {
             None => self.on_stopped(),
             Some(Launch::Run(_)) => {
                 if let Some(leader) = self.leader {
@@ -163,7 +165,7 @@ impl Actor {
     }
 
     fn run_forced_stop(&mut self, context: &CallContext) {
-        match self.launch() {
+        match self.launch_method() {
             Some(Launch::Scripts { stop, .. }) => {
                 self.run_stop_command(
                     ProcessPurpose::Force,
@@ -174,7 +176,7 @@ impl Actor {
             Some(Launch::Unit(unit)) => match &self.spec.systemd {
                 Some(systemd) => self.run_stop_command(
                     ProcessPurpose::Force,
-                    systemd.systemctl_command(&["kill", "--signal=SIGKILL"], &unit),
+                    systemd.build_systemctl_command(&["kill", "--signal=SIGKILL"], &unit),
                     context,
                 ),
                 None => self.on_stopped(),
@@ -183,22 +185,22 @@ impl Actor {
         }
     }
 
-    pub(super) fn kill(&mut self, context: &CallContext) {
+    pub(super) fn kill_application(&mut self, context: &CallContext) {
         if self.sweeping || (self.stage == ApplicationStage::Killing && self.wake_at.is_some()) {
             return;
         }
         let (was_down, was_forced) = (self.stage == ApplicationStage::Down, self.forced);
-        self.enter(ApplicationStage::Killing);
+        self.enter_stage(ApplicationStage::Killing);
         self.kill_scripts();
         self.forced = true;
         if was_down {
             // Nothing was started here, so there is no stop script to call. Only kill the processes
             // that hold the directories.
-            return self.begin_sweep(true);
+            return self.start_killing_remaining_processes(true);
         }
         self.verify_unit_after_sweep = self.is_unit();
-        if was_forced || matches!(self.launch(), Some(Launch::Run(_)) | None) {
-            return self.begin_sweep(true);
+        if was_forced || matches!(self.launch_method(), Some(Launch::Run(_)) | None) {
+            return self.start_killing_remaining_processes(true);
         }
         self.wake_at = Some(Instant::now() + limits::FORCE_STOP_TIMEOUT);
         self.run_forced_stop(context);
@@ -206,8 +208,8 @@ impl Actor {
 
     /// Starts a thread that kills the remaining processes of the sessions and the scope. With
     /// `kill_holders`, it also kills processes that hold the directories.
-    pub(super) fn begin_sweep(&mut self, kill_holders: bool) {
-        self.enter(ApplicationStage::Killing);
+    pub(super) fn start_killing_remaining_processes(&mut self, kill_holders: bool) {
+        self.enter_stage(ApplicationStage::Killing);
         (self.sweeping, self.wake_at) = (true, None);
         let mut leaders: Vec<ProcessIdentity> = self
             .watched
@@ -215,7 +217,7 @@ impl Actor {
             .map(|watched| watched.identity)
             .collect();
         leaders.extend(self.leader.filter(|leader| !leaders.contains(leader)));
-        let unit = match self.launch() {
+        let unit = match self.launch_method() {
             Some(Launch::Unit(unit)) if std::mem::take(&mut self.verify_unit_after_sweep) => {
                 Some(unit)
             }
@@ -224,7 +226,7 @@ impl Actor {
         let (spec, sender) = (self.spec.clone(), self.sender.clone());
         let work = move || {
             // The actor may have exited.
-            let _ = sender.send(ActorMessage::SweepFinished(kill_remaining(
+            let _ = sender.send(ActorMessage::SweepFinished(kill_remaining_processes(
                 &spec,
                 &leaders,
                 unit.as_deref(),
@@ -245,7 +247,7 @@ impl Actor {
         let Some(survivors) = survivors else {
             return self.on_stopped();
         };
-        self.enter(ApplicationStage::Broken);
+        self.enter_stage(ApplicationStage::Broken);
         // The next attempt starts again with the forced stop.
         self.forced = false;
         (self.report)(AppEvent::StillHeld(survivors));
@@ -253,17 +255,17 @@ impl Actor {
 
     pub(super) fn on_stopped(&mut self) {
         self.output.drain();
-        self.enter(ApplicationStage::Down);
+        self.enter_stage(ApplicationStage::Down);
         // All processes have exited, so their pending exit messages can be ignored.
         self.watched.clear();
         (self.leader, self.wake_at, self.forced, self.stop_issued) = (None, None, false, false);
-        StartRecord::remove(&self.spec.file("app.json"));
+        StartRecord::remove(&self.spec.run_file_path("app.json"));
         (self.report)(AppEvent::Stopped);
     }
 }
 
 /// Kills the remaining processes. Returns a description of any survivors.
-fn kill_remaining(
+fn kill_remaining_processes(
     spec: &ApplicationSpec,
     leaders: &[ProcessIdentity],
     unit: Option<&str>,
@@ -277,16 +279,18 @@ fn kill_remaining(
     } else {
         &[]
     };
-    let survivors = sweep(leaders, directories, &*spec.spared, &spec.log);
+    let survivors = kill_sessions_and_holders(leaders, directories, &*spec.spared, &spec.log);
     if !survivors.is_empty() {
-        return Some(describe(&survivors));
+        return Some(describe_holders(&survivors));
     }
     match (unit, &spec.systemd) {
-        (Some(unit), Some(systemd)) => match systemd.unit_state(unit, limits::SYSTEMD_TIMEOUT) {
-            Ok(state) if state.is_stopped() => None,
-            Ok(state) => Some(format!("unit {unit} {}", state.describe())),
-            Err(reason) => Some(reason),
-        },
+        (Some(unit), Some(systemd)) => {
+            match systemd.query_unit_state(unit, limits::SYSTEMD_TIMEOUT) {
+                Ok(state) if state.is_stopped() => None,
+                Ok(state) => Some(format!("unit {unit} {}", state.describe())),
+                Err(reason) => Some(reason),
+            }
+        }
         _ => None,
     }
 }
