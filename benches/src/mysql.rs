@@ -262,7 +262,7 @@ impl Instance {
         Ok(value.to_owned())
     }
 
-    /// Returns a sysbench command line that lacks only the action.
+    /// Returns a sysbench command line to which the caller appends the subcommand, such as `run`.
     fn sysbench_command(&self) -> Command {
         let mut command = Command::new("sysbench");
         command

@@ -31,7 +31,7 @@ pub enum BenchConfig {
     Fuse,
     /// The bare hardware: a network round trip, or two parallel flushes.
     Raw,
-    /// The lower bound, computed from `fuse` and `raw`.
+    /// The lower bound for a replicated pair, computed from the results of `fuse` and `raw`.
     Floor,
     /// A replicated pair with `ack = memory`: `understudy mount` and `understudy receive`.
     Ours,

@@ -203,7 +203,7 @@ impl Database {
             &self.server.pid().to_string(),
         ]))?;
         while self.server.ensure_running().is_ok() {
-            std::thread::sleep(Duration::from_millis(10)); // The postmaster kills its remaining children after 5 s.
+            std::thread::sleep(Duration::from_millis(10)); // This wait ends, because the postmaster kills its remaining children after 5 s.
         }
         rig.flush_file_system()?;
         if config != BenchConfig::Plain {

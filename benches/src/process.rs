@@ -187,7 +187,8 @@ pub fn read_memory_usage(pid: u32) -> Result<MemoryUsage> {
 /// Returns the user and system CPU time of `pid`, in seconds.
 pub fn read_cpu_seconds(pid: u32) -> Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The process name may contain spaces and parentheses, so count the fields from its end.
+    // The process name may contain spaces and parentheses, so count the fields from the end of the
+    // name.
     let (_, fields) = stat
         .rsplit_once(')')
         .context("/proc/PID/stat has no name")?;
@@ -250,8 +251,8 @@ pub fn read_disk_bytes_written(pid: u32) -> Result<f64> {
 
 /// Returns the number of bytes that `host` has sent and received.
 pub fn read_network_bytes(host: &Host) -> Result<f64> {
-    // /proc/thread-self/net shows the thread's network namespace, whereas /sys shows that of its
-    // mount.
+    // /proc/thread-self/net shows this thread's network namespace, whereas /sys shows the namespace
+    // in which sysfs was mounted.
     let text = host.run_in_namespace(|| Ok(fs::read_to_string("/proc/thread-self/net/dev")?))?;
     let line = text
         .lines()

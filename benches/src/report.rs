@@ -78,8 +78,8 @@ fn regime_name(settings: &RunSettings) -> String {
         .to_owned()
 }
 
-/// Formats one benchmark as a table: the readings, their ratios to the plain directory, and the
-/// targets.
+/// Formats one benchmark as a table: the measurements, their ratios to those of the plain
+/// directory, and the performance targets.
 pub fn format_table(
     name: &str,
     load: &dyn Load,

@@ -203,8 +203,8 @@ impl Rig {
         )
     }
 
-    /// Returns the port on host B through which `port` is reached: the relay's port if this
-    /// benchmark uses relays, and otherwise `port` itself.
+    /// Returns the port to connect to on host B in order to reach `port`: the latency relay's port
+    /// if this benchmark uses relays, and otherwise `port` itself.
     pub fn effective_port(&self, port: u16) -> u16 {
         if self.needs.relay {
             port + RELAY_PORT_OFFSET
@@ -357,7 +357,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout for a resync of very many files or very much data.
 const RESYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// A pair is idle when it has fewer dirty objects than this; the remainder is still being written.
+/// A pair counts as idle when it has fewer dirty objects than this. The limit allows for objects
+/// that are still being written.
 const IDLE_DIRTY_LIMIT: u64 = 64;
 /// The timeout for dirty regions to clear. Those of a resync are cleared at the next checkpoint,
 /// and those of ordinary writes after eight checkpoints, 30 s apart.
@@ -717,7 +718,7 @@ impl Pair {
             file.sync_data()?;
         }
         if self.config.ack == ASYNC.ack {
-            std::thread::sleep(Duration::from_secs(1)); // The maximum replication lag.
+            std::thread::sleep(Duration::from_secs(1)); // With `ack = async`, allow for the maximum replication lag.
         }
         let found = fs::read_to_string(self.replica.join(PROBE_FILE))
             .context("the secondary lacks a file that was written")?;

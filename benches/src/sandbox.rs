@@ -144,7 +144,7 @@ pub fn init_inner_process(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
         })?;
     rustix::mount::mount_bind(data, mount_point)
         .with_context(|| format!("cannot mount the data at {}", mount_point.display()))?;
-    // Use a private /dev/shm, because PostgreSQL's shared memory files would outlive it.
+    // Use a private /dev/shm, so that PostgreSQL's shared memory files do not outlive the run.
     rustix::mount::mount(
         "tmpfs",
         "/dev/shm",
@@ -162,7 +162,8 @@ pub struct RegimeGuard {
     _latency: Option<File>,
 }
 
-/// Applies `regime`. Call this before starting any thread or process that must inherit it.
+/// Applies the CPU setting of the run: unchanged, low latency, or pinned to one CPU. Call this
+/// before starting any thread or process that must inherit it.
 pub fn apply_cpu_regime(regime: Regime) -> Result<RegimeGuard> {
     match regime {
         Regime::AsIs => Ok(RegimeGuard { _latency: None }),
@@ -174,7 +175,7 @@ pub fn apply_cpu_regime(regime: Regime) -> Result<RegimeGuard> {
             file.write_all(&0_i32.to_ne_bytes())?;
             Ok(RegimeGuard {
                 _latency: Some(file),
-            }) // The kernel drops the request when the file is closed.
+            }) // The latency limit lasts until the file is closed.
         }
         Regime::OneCpu => {
             let allowed = rustix::thread::sched_getaffinity(None)?;

@@ -140,7 +140,7 @@ impl Target {
         }
     }
 
-    /// Returns true if the target applies in `regime`.
+    /// Returns true if the target applies under the CPU setting `regime`.
     pub fn applies_to(&self, regime: Regime) -> bool {
         self.regimes.is_empty() || self.regimes.contains(&regime)
     }

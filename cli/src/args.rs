@@ -150,7 +150,7 @@ pub enum Command {
     Invite(InviteArgs),
     /// Join a cluster with an invitation code
     Join(JoinArgs),
-    /// Check, compare or distribute the configuration
+    /// Check the configuration, compare it or push it to other nodes
     Config(ConfigArgs),
     /// Print a one-time login link for the web console
     Console(ConsoleArgs),

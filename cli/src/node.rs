@@ -88,7 +88,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Enables and starts one of the product's units. Returns false if systemd does not manage it on
 /// this machine.
 pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
-    // The units use only the default directories.
+    // The systemd units use the default directories, so they cannot be used if others were
+    // specified.
     let known = || run_systemctl(&["cat", unit]).is_ok_and(|output| output.status.success());
     if !global.uses_default_dirs() || !Path::new("/run/systemd/system").is_dir() || !known() {
         return Ok(false);

@@ -213,7 +213,7 @@ fn describe_difference(found: &Difference) -> String {
     format!("{}: {description}", found.path)
 }
 
-/// Returns one row for each file.
+/// Renders the most recently modified files, one row for each.
 pub fn render_newest_files(
     files: &[fsrepl::conflict_copy::NewestFile],
 ) -> impl Iterator<Item = String> {

@@ -383,9 +383,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Pings the peer on every network, so that a peer that is merely slow is not fenced. This is
-    /// needed because an engine receives no heartbeats, and the peer's consent takes as long as its
-    /// disk write does.
+    /// Pings the peer on every network, so that a peer that is merely slow is not fenced. An engine
+    /// has no other timely sign that the peer is alive: it receives no heartbeats, and the peer
+    /// responds to a request for consent only after a disk write.
     fn ping_peer(&self) {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {

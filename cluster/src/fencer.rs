@@ -1,7 +1,9 @@
-//! Runs the fence agent, once per node (ADR 64).
+//! Runs the fence agent on behalf of all processes of a node, so that they do not each run it (ADR
+//! 64).
 //!
-//! Engines fence without their daemon, so the processes of a node share their state through files
-//! in the run directory (docs/formats.md). [`crate::quorum::fence`] makes the decisions.
+//! Engines can fence the peer without involving their daemon, so the processes of a node share the
+//! fencing state through files in the run directory (docs/formats.md). [`crate::quorum::fence`]
+//! makes the decisions.
 
 use crate::config::Fence;
 use crate::module::process::CommandSpec;
@@ -79,7 +81,8 @@ pub struct Fencer {
     local: NodeId,
     peer: NodeId,
     peer_name: String,
-    /// This instance's latest attempt, so that fencing also works with a full run directory.
+    /// The latest fencing attempt of this `Fencer`. It is kept in memory too, so that fencing works
+    /// even if the run directory has no free space.
     latest: Mutex<Option<Record>>,
 }
 
@@ -185,7 +188,8 @@ impl Fencer {
 
     fn read_latest_record(&self) -> Option<Record> {
         let shared = Record::read(&state_file_path(&self.run, self.peer, AGENT));
-        // On a tie the last element wins, and the copy in memory is never the older one.
+        // Take the newer of the record in the shared file and the one in memory. On a tie the last
+        // element wins, so the copy in memory comes last: it is never the older one.
         [shared, self.latest.lock().clone()]
             .into_iter()
             .flatten()

@@ -175,7 +175,7 @@ pub struct ConsoleAccess {
     pub login: Authenticator,
     /// Cached in memory, so that no request waits for the disk.
     users: RwLock<Users>,
-    /// True if another node may have an older version of the users.
+    /// True if another node may have an older version of the user accounts.
     pub needs_push: AtomicBool,
     /// Triggers an immediate attempt to send the user accounts to the other nodes. Until then, a
     /// new node accepts no users, and a node that was offline still accepts removed ones.
@@ -327,8 +327,8 @@ impl Authenticator {
     }
 }
 
-/// The lifetime of a session. Link sessions are shorter, because only a change of the cluster key
-/// can end them early.
+/// The lifetime of a console session. Sessions opened with a login link are shorter, because only a
+/// change of the cluster key can end them early.
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const LINK_SESSION_LIFETIME: Duration = Duration::from_secs(3600);
 
@@ -382,7 +382,8 @@ pub fn verify_session(
     );
     let user = users.find_user(name);
     let known = name == LINK_USER || user.is_some();
-    // Accept every key of the ring, because keys may be rotated while users are logged in.
+    // Accept a MAC made with any key of the key ring, because the cluster key may be rotated while
+    // users are logged in.
     let is_valid = keys
         .ring()
         .iter()

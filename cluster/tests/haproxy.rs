@@ -136,8 +136,8 @@ fn send_request(client: &Namespace) -> Option<String> {
     response.unwrap()
 }
 
-/// Sends batches of ten requests until one is served by exactly these nodes, which shows that the
-/// latest health checks have taken effect.
+/// Sends batches of ten requests until one batch is served by exactly the `expected` nodes, which
+/// shows that the latest health checks have taken effect.
 fn wait_until_served_by(client: &Namespace, expected: &[&str]) {
     let started_at = Instant::now();
     let expected: BTreeSet<Option<String>> = if expected.is_empty() {

@@ -4,7 +4,7 @@
 //! of the source with the most connections is evicted, so a client that holds hundreds of
 //! connections only ever evicts its own.
 //!
-//! An address becomes trusted once a client there has proved its key or has been served a response.
+//! An address becomes trusted once a client there has authenticated or has been served a response.
 //! Untrusted clients can never evict the first few connections of a trusted address. Untrusted
 //! clients are counted by IPv4 address or by IPv6 /64 prefix, because a host can use any number of
 //! addresses in its prefix.
@@ -228,8 +228,8 @@ pub struct PortSlot {
 }
 
 impl PortSlot {
-    /// Marks the client's address as trusted. Call it once the client has proved its key or has
-    /// been served a response.
+    /// Marks the client's address as trusted. Call it once the client has authenticated or has been
+    /// served a response.
     pub fn mark_trusted(&self) {
         self.slots
             .0

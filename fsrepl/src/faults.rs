@@ -140,7 +140,11 @@ pub fn delay(variable: &str) {
     if let Some(delay) =
         read_test_variable(variable).and_then(|text| humantime::parse_duration(&text).ok())
     {
-        tracing::warn!(variable, ?delay, "a test injects a delay");
+        tracing::warn!(
+            variable,
+            ?delay,
+            "fault injection: sleeping for the configured delay"
+        );
         std::thread::sleep(delay);
     }
 }

@@ -16,8 +16,8 @@ pub struct ObjectId(pub u64);
 impl ObjectId {
     /// The replicated directory itself. FUSE prescribes this number.
     pub const ROOT: ObjectId = ObjectId(1);
-    /// The secondary's staging directory for files that are named later. It is not part of the
-    /// tree, and this ID is never stored on disk.
+    /// The secondary's staging directory, where a file is received in full before it is renamed
+    /// into place. It is not part of the replicated tree, and this ID is never stored on disk.
     pub const STAGING: ObjectId = ObjectId(2);
     /// The first ID assigned to an object below the root.
     pub const FIRST: ObjectId = ObjectId(16);

@@ -25,7 +25,8 @@ pub use crate::objects::META_DIR;
 pub(crate) const FILE: &str = "identity";
 const SPARE_FILE: &str = "identity.new";
 const SCHEMA: u64 = 2;
-/// The previous schema, which is still read: see [`flags`].
+/// The previous schema of the identity file, which stores the state as flags and is still read: see
+/// [`flags`].
 const FLAGS_SCHEMA: u64 = 1;
 /// The file is padded to a multiple of this size. It fits the longest history, so rewriting the
 /// identity never needs more space.
@@ -68,10 +69,11 @@ pub struct Identity {
     pub state: ReplicaState,
     /// Whether data must be preserved before the next resync.
     pub conflict_copy: ConflictCopy,
-    /// The boot in which the node last began a generation, began a resync or became in sync.
+    /// The kernel's boot ID at the time when the node last began a generation, began a resync or
+    /// became in sync.
     pub boot_id: String,
-    /// The number of checkpoints in which both disks took part. It never decreases, so a disk that
-    /// was rolled back has a lower count than its peer.
+    /// The number of checkpoints that both nodes completed together. It never decreases, so a disk
+    /// that was rolled back has a lower count than its peer.
     pub checkpoint: u64,
     /// The number of the last session with the peer. Both nodes record it before the session
     /// starts, which exposes a disk that was rolled back to an earlier time.
@@ -160,7 +162,8 @@ impl Identity {
         self.boot_id = boot;
     }
 
-    /// Returns the state as of boot `boot`. No page cache survives a reboot.
+    /// Returns the replica's state given the current boot ID `boot`. If the host has rebooted since
+    /// the state was recorded, the page cache counts as lost.
     pub fn state_in_boot(&self, boot: &str) -> ReplicaState {
         if self.boot_id == boot {
             self.state
@@ -278,8 +281,9 @@ impl Identity {
         self.history = history;
         self.prune_primary_generations();
         self.state = self.state.begin_generation();
-        // The data now belongs to the surviving history. If this history loses later, the conflict
-        // copy required then must cover everything that the one dropped here would have covered.
+        // This node's data now continues, so a pending conflict copy is no longer required. If it
+        // was to cover everything, force a full comparison, so that a conflict copy after a later
+        // split brain covers everything too.
         if let ConflictCopy::Required {
             scope: ConflictScope::Everything,
             ..
@@ -341,8 +345,8 @@ impl Identity {
     /// Forces a full comparison in the session that is starting.
     ///
     /// The activity logs are not trusted until a resync completes, in this session or a later one.
-    /// This must be recorded because the number that revealed a rolled-back disk is about to be
-    /// overwritten.
+    /// This must be recorded because the session number, which may be the only evidence of a
+    /// rolled-back disk, is about to be overwritten.
     pub fn require_full_resync(&mut self) {
         self.base = Uuid::nil();
     }
@@ -415,7 +419,8 @@ impl Identity {
             Ok(bytes) => {
                 let (mut identity, schema) = decode(&bytes)?;
                 identity.state = identity.state_in_boot(&boot_id().unwrap_or_default());
-                // Versions that wrote the previous schema did not set the page cache marker.
+                // A missing in-memory marker (see `cache_marker`) means that the page cache was
+                // lost, except with the previous schema, whose versions did not set the marker.
                 if schema != FLAGS_SCHEMA && cache_marker::is_missing(root.as_fd()) {
                     identity.state = identity.state.lose_cache();
                 }
@@ -436,8 +441,9 @@ impl Identity {
     ///
     /// `root` must be open for reading (not `O_PATH`).
     pub fn store(&self, root: impl AsFd) -> Result<(), Failure> {
-        // If the write fails, the previous identity file stays in effect. The page cache marker is
-        // therefore cleared before the write and set only after it.
+        // If the write fails, the previous identity file stays in effect. The marker that shows an
+        // intact page cache (see `cache_marker`) is therefore cleared before the write and set only
+        // after it.
         let cache = self.state.cache_state();
         if cache == Some(Cache::Lost) {
             cache_marker::set(root.as_fd(), false);

@@ -5,7 +5,8 @@ use std::time::Duration;
 /// The highest valid object ID. At a million new objects per second, reaching it takes two thousand
 /// years. A higher ID on disk or from a peer is corrupt or malicious.
 pub const MAX_OBJECT_ID: u64 = 1 << 56;
-/// The number of IDs that a primary skips when it starts.
+/// The number of object IDs that a primary skips when it starts, so that it does not reuse any that
+/// were assigned since the last checkpoint.
 ///
 /// It exceeds the IDs that can be assigned in the 30 s between two checkpoints, at 60,000 per
 /// second. It is no larger because 32-bit programs cannot use inode numbers beyond 32 bits.
@@ -43,8 +44,8 @@ pub const WRITE_BEHIND_OPERATIONS: usize = 8 * 1024;
 /// The write-behind limit in time, for a slow link or a paused secondary. It is longer than any
 /// round trip and equals the default peer timeout.
 pub const WRITE_BEHIND_AGE: Duration = Duration::from_secs(1);
-/// Interval at which an engine that waits for another directory's engine checks whether to keep
-/// waiting.
+/// Interval at which a secondary engine checks whether to keep waiting for the engine of another
+/// directory of the module. Such waits preserve the write order across directories.
 pub const WRITE_ORDER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Hitting the write-behind limits repeatedly for this long counts as congestion rather than a
 /// burst. Congestion ends after the same time below the limits.
@@ -61,7 +62,8 @@ pub const OPEN_OBJECTS: usize = 8192;
 pub const MAX_STAGED_RENAME_BYTES: u64 = 64 * 1024 * 1024;
 /// Threads that drop stale pages from the kernel's cache. Each may wait for a disk.
 pub const INVALIDATION_THREADS: usize = 4;
-/// Queued invalidations beyond which those for failed writes are skipped.
+/// The length of the page cache invalidation queue beyond which the pages of failed writes are no
+/// longer invalidated.
 pub const INVALIDATION_QUEUE: usize = 64 * 1024;
 /// Threads that send large `O_TMPFILE` files to the secondary when they are linked.
 pub const LINK_THREADS: usize = 2;
@@ -101,10 +103,11 @@ pub const RECEIVE_BUFFER: usize = 256 * 1024;
 pub const RECEIVE_BUFFER_MAX: usize = 2 * FRAME_TOTAL;
 /// Maximum bytes of application data in a handshake.
 pub const MAX_HELLO_BYTES: usize = 512 * 1024;
-/// Dirty regions in a hello if the secondary makes a conflict copy of them, where a coarser summary
-/// would cost disk space. Each takes at most 19 bytes of [`MAX_HELLO_BYTES`].
+/// Maximum dirty regions in a handshake hello if the secondary makes a conflict copy of them. The
+/// limit is high because a coarser summary would enlarge that copy. Each region takes at most 19
+/// bytes of [`MAX_HELLO_BYTES`].
 pub const HELLO_DIRTY_REGIONS_EXACT: usize = 16 * 1024;
-/// Dirty regions in any other hello.
+/// Maximum dirty regions in a handshake hello if the secondary makes no conflict copy of them.
 pub const HELLO_DIRTY_REGIONS: usize = 800;
 /// Maximum length of the reason in a refusal sent to the peer.
 pub const MAX_REFUSAL_LEN: usize = 1024;
@@ -137,16 +140,20 @@ pub const ACTIVITY_LOG_BATCH: usize = 16;
 /// The number of regions activated in the activity log's current epoch (normally one checkpoint
 /// interval) above which neighbouring objects are marked dirty together (a burst).
 pub const ACTIVITY_LOG_BURST_AFTER: u32 = 1024;
-/// During a burst, a group of 256 objects is marked as a whole after this many activations in it.
+/// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a group of 256 objects is marked dirty as a
+/// whole once this many regions in it have been activated.
 pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
-/// During a burst, a region of 4096 objects is marked as a whole after this many of its groups.
+/// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a large group of 4096 objects is marked dirty
+/// as a whole once this many of its 256-object groups have been.
 pub const ACTIVITY_LOG_BURST_REGION: u32 = 4;
 /// Writes to the first extents of objects count as a sequential walk if each ID is at most this far
 /// above the previous one.
 pub const ACTIVITY_LOG_WALK_STEP: u64 = 4;
-/// During a burst, marking ahead starts after this many consecutive steps of a sequential walk.
+/// During a burst, the objects ahead of a sequential walk (see [`ACTIVITY_LOG_WALK_STEP`]) are
+/// marked dirty in advance once the walk has made this many consecutive steps.
 pub const ACTIVITY_LOG_WALK_AFTER: u32 = 16;
-/// The number of following objects whose first extents are marked ahead.
+/// The number of objects ahead of a sequential walk whose first extents are marked dirty in
+/// advance.
 pub const ACTIVITY_LOG_WALK_AHEAD: u64 = 15;
 /// The size of an aligned group of objects whose first extents are marked together during a burst
 /// in random order.
@@ -198,7 +205,8 @@ pub const IDENTITY_HISTORY: usize = 64;
 /// Maximum abandoned generation requests that an identity stores until the next generation. Each
 /// requires losing the peer, so there are few.
 pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
-/// Maximum replaced replicas stored in an identity. The most recent ones are kept.
+/// Maximum IDs of replaced peer replicas that an identity stores, to reject their disks if they
+/// return. The most recent ones are kept.
 pub const IDENTITY_REPLACED: usize = 16;
 /// Maximum size in bytes of an identity or registry file.
 pub const IDENTITY_FILE: u64 = 64 * 1024;
@@ -276,8 +284,9 @@ pub const VERIFY_MARKS: usize = 16 * 1024;
 /// Maximum encoded size of the objects and names that one conflict copy request lists. Beyond it,
 /// the whole replica is preserved.
 pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
-/// Attempts to compare the repaired objects again. The repair of another directory of the module
-/// restarts the session and interrupts an attempt.
+/// Maximum attempts to compare objects again after their repair. Retries are needed because
+/// repairing another directory of the module restarts the replication session, which interrupts the
+/// comparison.
 pub const VERIFY_RECHECKS: usize = 5;
 /// How long a repair waits for the pair to be in sync again.
 pub const VERIFY_REPAIR_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
@@ -304,7 +313,7 @@ pub const RETRY_REPORT_DELAY: Duration = Duration::from_secs(2);
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping primary waits for the secondary's disk.
 pub const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How often both disks are flushed so that change tracking can be trimmed.
+/// How often both disks are flushed so that dirty regions can be cleared from the activity log.
 pub const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 /// The secondary's receive thread runs flushes inline as long as they take at most this many
 /// microseconds.
@@ -344,8 +353,8 @@ pub const CONFLICT_COPY_BACKOFF: u32 = 20;
 pub const CONFLICT_COPY_RETRY_SPACE: u64 = 1 << 20;
 /// Maximum size in bytes of a conflict copy's manifest.
 pub const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
-/// Maximum consecutive conflict copies taken to empty a directory. More are needed only while a
-/// process keeps writing to it.
+/// Maximum consecutive passes that move a directory's content into conflict copies in order to
+/// empty it. Repeated passes are needed only while a process keeps writing to the directory.
 pub const CONFLICT_COPY_MAX_PASSES: usize = 8;
 /// Without reflinks, a tree of up to this many bytes is copied completely. Of a larger tree, only
 /// the changes are preserved.
@@ -363,8 +372,8 @@ pub const NEWEST_PATH_CHARS: usize = 120;
 /// Maximum directories listed in a manifest.
 pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
 
-/// Maximum bytes of an undo log record, excluding saved content. It fits all extended attributes of
-/// an object within Linux's limits.
+/// Maximum bytes of a record in the pre-resync snapshot's undo log, excluding saved content. All
+/// extended attributes of an object fit, within Linux's limits.
 pub const SNAPSHOT_RECORD_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum names, attributes and content chunks saved before the pre-resync snapshot is abandoned.
 /// Each needs an index entry in memory.
@@ -373,7 +382,8 @@ pub const SNAPSHOT_MAX_RECORDS: usize = 1_000_000;
 pub const SNAPSHOT_BLOCK: u64 = 4096;
 /// Maximum bytes of saved content awaiting a flush.
 pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
-/// Maximum bytes saved ahead of sequential changes.
+/// Maximum bytes that the pre-resync snapshot saves in advance when a file is overwritten
+/// sequentially.
 pub const SNAPSHOT_SAVE_AHEAD: u64 = 16 * 1024 * 1024;
 /// Upper bound in bytes on the torn tail of the undo log.
 pub const SNAPSHOT_MAX_TORN_TAIL: u64 = 64 * 1024 * 1024;
@@ -383,7 +393,7 @@ pub const SNAPSHOT_MAX_TORN_TAIL: u64 = 64 * 1024 * 1024;
 /// Soft limit on cached objects that are also on disk. The cache holds at most twice as many, plus
 /// those that the kernel references.
 pub const OBJECTS_IN_MEMORY: usize = 128 * 1024;
-/// The number of pending table changes at which they are written (not flushed) at the next
+/// The number of pending object table changes at which they are written (not flushed) at the next
 /// opportunity.
 pub const OBJECTS_PENDING: usize = 16 * 1024;
 /// The number of pending table changes above which the thread that adds another writes them itself.
@@ -395,7 +405,7 @@ pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
 /// ID ranges up to this size are looked up individually instead of by scanning the whole cache.
 pub const OBJECTS_RANGE: u64 = 8 * 1024;
 
-/// How long to wait for a replication session to close before another generation history starts.
+/// How long a secondary that stops accepting replication waits for its current session to close.
 /// The session may be applying a large write to a slow disk.
 pub const SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum duration of one long poll for engine events.
@@ -405,6 +415,6 @@ pub const MAX_WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 /// asked to exit usually do so quickly.
 pub const UNMOUNT_BACKOFF: (Duration, Duration) =
     (Duration::from_millis(5), Duration::from_millis(200));
-/// After an unmount, how long to wait for the FUSE session to end before searching for copies of
-/// the mount. The last requests complete within this time.
+/// After an unmount, how long to wait for the FUSE session to end before assuming that the mount
+/// still exists in another mount namespace. The last requests complete within this time.
 pub const FUSE_SESSION_END_TIMEOUT: Duration = Duration::from_millis(200);

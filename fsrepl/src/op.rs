@@ -39,8 +39,9 @@ pub mod kind {
     pub const SYNC_DONE: u8 = 35;
     /// Reports that an object no longer exists on the primary, so none of its content will be sent.
     pub const SYNC_GONE: u8 = 36;
-    /// Makes later frames wait for operation `offset` of the engine named in the body. It is not an
-    /// operation and has no sequence number.
+    /// Makes the secondary pause this stream until the engine named in the body, which replicates
+    /// another directory of the module, has applied the operation with sequence number `offset`.
+    /// This frame is not an operation and has no sequence number.
     pub const AFTER: u8 = 59;
     /// A keepalive. It is not an operation and has no sequence number.
     pub const PING: u8 = 60;
@@ -54,8 +55,8 @@ pub mod kind {
     pub const ANSWER: u8 = 71;
 }
 
-/// In `aux` of an ACK: the sender has received nothing since its last message, although that
-/// message was delivered.
+/// In `aux` of an ACK: the secondary has received nothing since its last message, although TCP
+/// delivered that message. The primary uses this to detect an MTU black hole.
 pub const NOTHING_RECEIVED: u32 = 1;
 /// For WRITE, more frames of the same operation follow. For SYNC_NAMES, more parts of the same
 /// directory follow, each as a separate operation.
@@ -366,7 +367,7 @@ pub struct PreserveError {
     pub reason: String,
 }
 
-/// The body of ANSWER.
+/// The body of an `ANSWER` frame: the secondary's response to a query.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct QueryResponse {
     /// The number of the query.
@@ -407,11 +408,12 @@ pub enum QueryResult {
         /// Whether more pages follow.
         more: bool,
     },
-    /// The objects that must be sent from the beginning. After a full response, the primary repeats
-    /// the request.
+    /// The objects that the resync has recreated on the secondary, or whose content is uncertain,
+    /// so that they must be sent from the beginning. The list may be partial, so the primary
+    /// repeats the request until it is empty.
     #[serde(rename = "Made")]
     Created(Vec<CreatedRange>),
-    /// Sent after the conflict copy is flushed, or with the reason for its failure.
+    /// Success once the conflict copy is flushed, or the reason why it could not be created.
     PreservedModified(Result<(), String>),
     /// An element is `None` if the object does not exist.
     Details(Vec<Option<ObjectDetails>>),
@@ -459,7 +461,7 @@ pub struct Entries {
     pub more: bool,
 }
 
-/// The body of FAILED.
+/// The body of a `FAILED` frame, with which the secondary reports that an operation failed.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Failed {
     /// The explanation for the operator of the primary.

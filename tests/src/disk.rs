@@ -83,7 +83,8 @@ impl Disk {
     }
 
     fn mount(&self, host: &Host) {
-        // The previous mount, with the same UUID, may still exist for a moment.
+        // XFS needs `nouuid`, because the previous mount, which has the same UUID, may still exist
+        // for a moment.
         let options = if self.fs_type == "xfs" {
             "loop,nouuid"
         } else {

@@ -164,8 +164,8 @@ impl Drop for Lab {
     }
 }
 
-/// Returns the parent of the scratch directories, which must be on a disk. Other users cannot
-/// write to root's, so each has a separate one.
+/// Returns the parent of the scratch directories, which must be on a disk. Each user has a separate
+/// one, because other users cannot write to root's.
 fn scratch_root() -> PathBuf {
     if let Some(dir) = std::env::var_os("UNDERSTUDY_TEST_DIR") {
         return dir.into();
@@ -231,8 +231,9 @@ pub fn understudy_binary() -> &'static Path {
         }
         // `cargo test` builds a package's binaries only for that package's own tests.
         let mut build = Command::new(env!("CARGO"));
-        // Building a command-line test also builds the binary. Select the whole workspace, because
-        // a single package would resolve different features and rebuild all dependencies.
+        // Build the `exit_codes` test, because that also builds the binary. Select the whole
+        // workspace, because a single package would resolve different features and rebuild all
+        // dependencies.
         build.args([
             "test",
             "--quiet",

@@ -23,7 +23,8 @@ const OLDEST_MYSQL: (u32, u32) = (8, 4);
 /// Where a host sees the MySQL installation. The checkout may be below a directory that the
 /// server's user cannot traverse.
 const MOUNTED_PREFIX: &str = "/run/mysql-prefix";
-/// Temporary files are named by PID, which is not unique across hosts, so `/tmp` cannot be shared.
+/// The server's temporary directory. It names its temporary files by PID, which is not unique
+/// across test hosts, so the shared `/tmp` cannot be used.
 const TMPDIR: &str = "/run/mysql-tmp";
 /// The statements that are run once in every new data directory.
 const INIT_SQL: &str = "FLUSH PRIVILEGES;\n\

@@ -109,8 +109,8 @@ impl Pair {
     pub fn wait_in_sync(&self) {
         self.primary().wait_state("PRIM", "uptodate");
         self.secondary().wait_state("SECOND", "uptodate");
-        // Check again, because a primary that had not yet noticed a loss was reporting the previous
-        // session.
+        // Check the primary again. The first PRIM may have been from the previous session, if the
+        // primary had not yet noticed the loss of the secondary.
         self.primary().wait_state("PRIM", "uptodate");
     }
 
@@ -191,7 +191,7 @@ impl Pair {
         self.wait_alone_since(mark);
     }
 
-    /// Waits until the primary reports ALONE after `mark`.
+    /// Waits until the primary reports ALONE after position `mark` in its event output.
     pub fn wait_alone_since(&self, mark: usize) {
         self.primary()
             .wait_for_event_since(mark, "ALONE", DEFAULT_TIMEOUT, |line| {

@@ -653,7 +653,8 @@ impl Machine {
             "killing the remaining",
         ]
         .join("|");
-        // The daemon's requests may time out while its peer reboots. Other programs' must not.
+        // The daemon's requests may time out while its peer reboots. A timeout in any other program
+        // fails the test.
         let journal = self.run(&format!(
             "journalctl --no-pager | grep -E '{bad}' || :; journalctl --no-pager | grep -v \
              understudy | grep 'timed out' || :"

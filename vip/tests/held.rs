@@ -186,8 +186,8 @@ fn deleted_address_is_restored_or_reported() {
         }
         node.run_ip("address del 10.0.0.101/24 dev eth0");
         expect_lost(&mut manager, "10.0.0.101", LossReason::Deleted);
-        // Losing and restoring another address proves that the first was also checked, and was not
-        // restored.
+        // Lose and restore another address. That proves that the manager has checked 10.0.0.101
+        // again too, and did not restore it.
         node.run_ip("address del 10.0.0.100/24 dev eth0");
         expect_lost(&mut manager, V4, LossReason::Deleted);
         expect_restored(&mut manager, V4);
@@ -239,7 +239,7 @@ fn address_is_restored_when_interface_returns() {
         net.client
             .wait_reachable(V6, "node1", std::time::Instant::now());
 
-        support::run_command(&["ip", "link", "set", "node1", "down"]); // The switch port.
+        support::run_command(&["ip", "link", "set", "node1", "down"]); // Take down the node's port on the switch.
         expect_lost(&mut manager, V4, LossReason::NoCarrier);
         support::run_command(&["ip", "link", "set", "node1", "up"]);
         expect_restored(&mut manager, V4);

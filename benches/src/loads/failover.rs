@@ -330,8 +330,8 @@ impl TestCluster {
             Event::WitnessAway => self.measure_secondary_loss_without_witness(clients),
             Event::HostGone => self.measure_primary_power_loss(clients),
         };
-        // Reset the restart budget, except after the first of the two application failures, which
-        // must count.
+        // Reset the count of application restarts, except after `ApplicationRestarts`. That failure
+        // must still count, so that the next application failure causes a failover.
         if event != Event::ApplicationRestarts {
             self.site
                 .nodes

@@ -633,7 +633,8 @@ fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Read
             login["token"].as_str().context("no token")?
         ))
     };
-    // A session from a login link expires after an hour, so create a user.
+    // A console session opened with a login link expires after an hour, so create a user, whose
+    // session lasts longer.
     let user = json!({ "name": "pages", "password": link_token });
     host.run([
         "curl",

@@ -111,8 +111,8 @@ impl Load for Tree {
         let start = Instant::now();
         fs::remove_dir_all(&dir)?;
         let remove = start.elapsed();
-        // The file system processes freed inodes and blocks for some seconds, which would slow down
-        // file creation in the next configuration.
+        // After a removal, the file system spends some seconds processing the freed inodes and
+        // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
         std::thread::sleep(
             rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
         );
@@ -265,8 +265,8 @@ impl Load for Create {
             unlinked.time_operation(|| Ok(fs::remove_file(path)?))?;
         }
         fs::remove_dir(&dir)?;
-        // The file system processes freed inodes and blocks for some seconds, which would slow down
-        // file creation in the next configuration.
+        // After a removal, the file system spends some seconds processing the freed inodes and
+        // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
         std::thread::sleep(
             rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
         );

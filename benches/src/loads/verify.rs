@@ -1,5 +1,5 @@
-//! Benchmarks a full comparison of both copies against `b3sum` running on both trees concurrently,
-//! as each node hashes its own copy.
+//! Benchmarks `understudy verify`, a full comparison of both replicas. The baseline is `b3sum`, run
+//! on both trees concurrently because each node hashes its own replica.
 
 use super::Load;
 use super::files::{LARGE, create_file};

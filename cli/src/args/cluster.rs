@@ -116,8 +116,8 @@ pub struct PromoteArgs {
     /// Confirm the possible data loss
     #[arg(long, value_name = "WORD")]
     pub accept: Option<Accept>,
-    /// With `--accept first`: replace the files on this node although they appear newer or more
-    /// complete
+    /// With `--accept first`: replace the files on NODE, the other node, although they appear newer
+    /// or more complete
     #[arg(long, value_name = "NODE")]
     pub replace: Option<String>,
     #[command(flatten)]
@@ -183,7 +183,7 @@ pub enum TargetState {
     Prim,
     /// The node is an in-sync secondary.
     Second,
-    /// A farm server or a service is serving.
+    /// The node is serving a farm module or a single-node module (kind `service`).
     Up,
 }
 

@@ -1,4 +1,5 @@
-//! `understudy fence`. It needs no daemon, because an engine may wait for fencing without one.
+//! `understudy fence`. The command needs no daemon, because an engine may be waiting for its peer
+//! to be fenced while no daemon is running.
 
 use crate::args::{FenceArgs, FenceCommand, Global};
 use crate::{node, output};

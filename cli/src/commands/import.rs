@@ -87,7 +87,7 @@ fn import_safekit(
     ))
 }
 
-/// Returns the name by which notes refer to a file.
+/// Returns the name by which the import notes refer to a file.
 fn display_name(file: &Path) -> String {
     file.file_name()
         .unwrap_or(file.as_os_str())

@@ -300,12 +300,13 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
     Ok(())
 }
 
-/// Allows a blocked resync to proceed without its conflict copy.
+/// Allows a blocked resync to proceed without first saving the data that it overwrites as a
+/// conflict copy.
 fn waive_conflict_copy(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
     let (dry_run, mut last_error) = (args.dry_run, None);
     let is_chosen =
         |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
-    // Only the secondary can have a conflict copy that it has not yet been able to make.
+    // Try every selected replica. Only the secondary can have a pending conflict copy to waive.
     for holder in select_replicas(Some(name), &fetch_cluster_status(global)?, global)?
         .into_iter()
         .filter(is_chosen)

@@ -102,7 +102,8 @@ fn wait_until_in_sync(
     start: Instant,
 ) -> EngineResult {
     let bar = std::io::stderr().is_terminal().then(new_progress_bar);
-    // A full resync has already been awaited to its end.
+    // With `--full`, the caller has already waited for the resync to end, so `PRIM` counts
+    // immediately.
     let mut has_started = args.full;
     let mut declines = ResyncDeclineTracker::default();
     loop {

@@ -253,8 +253,8 @@ fn nothing_running_error(run_dir: &Path) -> Failure {
     )
 }
 
-/// Implements `--check` for monitoring systems. The plugin exit codes 1 to 3 are produced through
-/// the failure kinds that have those codes.
+/// Implements `--check` for monitoring systems. To exit with a Nagios plugin code from 1 to 3, it
+/// returns the `FailureKind` that has the same exit code.
 fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
     let fetched = match name {
         Some(name) => node::fetch_module_status(global, name)
@@ -309,8 +309,8 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
     ))
 }
 
-/// Shows the status until interrupted. After the first success, it waits for a daemon that has gone
-/// away.
+/// Shows the status until interrupted. Only a failure of the first query is fatal. Later failures
+/// are printed, and polling continues until the daemon is back.
 fn watch_status(name: Option<&str>, global: &Global) -> EngineResult {
     let terminal = std::io::stdout().is_terminal() && !global.json;
     let mut before: Option<Status> = None;

@@ -18,7 +18,8 @@ use std::time::{Duration, SystemTime};
 const MAX_TAIL_BYTES: u64 = 1 << 20;
 /// The maximum number of logs or modules that are collected from one directory.
 const MAX_FILES: usize = 1024;
-/// The timeout for an engine's status. An engine responds from memory.
+/// The timeout for an engine's status. An engine responds from memory, so one that takes longer is
+/// stuck.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The system files that are included.
 const SYSTEM_FILES: [&str; 5] = [

@@ -99,7 +99,8 @@ pub fn set_drained(args: &ModuleNodeArgs, drained: bool, global: &Global) -> Eng
     .execute(global)
 }
 
-/// Guards or unguards the directories, by default on all nodes.
+/// Makes the replicated directories read-only (guarded) or writable while the module is stopped, by
+/// default on all nodes.
 pub fn set_guarded(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
     let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {

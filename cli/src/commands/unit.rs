@@ -1,7 +1,8 @@
 //! Inspects a systemd unit and its processes without changing them.
 //!
-//! Their names, open files and written data are untrusted input. All reads are bounded, their
-//! symbolic links are not followed, and nothing is executed.
+//! The names of the processes, their open files and the data that they have written are untrusted
+//! input. All reads are bounded, symbolic links that they control are not followed, and nothing is
+//! executed.
 
 use cli::unit::{
     self, Evidence, LocalKind, PROPERTIES, PathClass, Port, Proposal, Reach, ServiceFacts, Unit,
@@ -477,8 +478,8 @@ fn find_config_files(facts: &mut ServiceFacts) {
     // Files in `/usr` or `/lib` belong to the package and depend only on its version.
     let existing =
         named.filter(|path| path.starts_with("/etc") && path.is_file() && is_printable_path(path));
-    // A dedicated directory in `/etc` contains more files than the unit names, so include all of
-    // it.
+    // If the service has a dedicated directory in `/etc`, include all of it, because it contains
+    // more configuration files than the unit names.
     let shared_dirs = ["default", "sysconfig", "systemd", "init.d"];
     let is_dedicated = |path: &PathBuf| {
         path.components().count() > 3

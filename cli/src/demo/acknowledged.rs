@@ -1,5 +1,5 @@
-//! The clients' view of the application. It records their output and measures latencies in constant
-//! memory, without any knowledge of the replica.
+//! Records the output of the demo's clients and measures their latencies in constant memory. It
+//! sees only what the clients see, and knows nothing about the replica.
 
 use super::io_error_mapper;
 use fsrepl::report::Failure;
@@ -169,7 +169,8 @@ fn process_line(line: &str, now: Instant, state: &mut RecorderState) {
     }
 }
 
-/// Returns the lines of closed connections, which can no longer change.
+/// Returns the lines of the acknowledgement record that belong to workers whose connection has
+/// closed. Those workers add no further lines.
 pub fn filter_closed_connections(record: &str) -> String {
     let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {

@@ -215,8 +215,8 @@ fn target_file_name(worker: u32, operation: &Operation) -> String {
     }
 }
 
-/// Checks one position. `operations` are all acknowledged operations there, and the last one must
-/// be present.
+/// Checks one position in a ledger file. `operations` are all acknowledged operations that wrote to
+/// that position, and the data of the last one must be present.
 fn check_operations_at_position(
     path: &Path,
     position: u64,
@@ -349,7 +349,8 @@ fn find_unexpected_files(
             .is_ok_and(|path| known.contains(path))
         {
             findings.files_unknown += 1;
-            findings.add_problem(|| format!("{} was never written", path.display()));
+            findings
+                .add_problem(|| format!("{} exists, but the demo never wrote it", path.display()));
         }
     }
     Ok(())

@@ -107,7 +107,7 @@ pub fn node_address(network: usize, node: usize) -> String {
     format!("10.99.{network}.{}", node + 1)
 }
 
-/// The address of the `outside` host.
+/// The address of the `outside` host, which runs the witness and the clients.
 pub const OUTSIDE_IP: &str = "10.99.2.9";
 /// The module's virtual IP.
 pub const VIRTUAL_IP: &str = "10.99.2.100";
@@ -196,12 +196,14 @@ fn run_ip_batch(mut command: Command, lines: &str) -> Result<(), Failure> {
     ))
 }
 
-/// The base size of a disk in bytes, for the ledger, the journal and the engine's metadata.
+/// The base size of a host's disk in bytes. It covers the ledger application's files, the journal
+/// and the engine's metadata.
 const BASE_DISK_SIZE: u64 = 1 << 30;
-/// The number of polls for the release of a dead host's disk.
+/// The maximum number of times to check whether the kernel has released a dead host's disk.
 const RELEASE_POLLS: usize = 500;
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The space in bytes for one file of the tree and a copy of it.
+/// The disk space in bytes to allow for each file of the generated test tree, including one copy of
+/// that file.
 const BYTES_PER_FILE: u64 = 12 * 1024;
 
 /// Creates a disk and mounts it at `mount_point`. If loop devices are unavailable, bind-mounts the

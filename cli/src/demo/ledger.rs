@@ -43,7 +43,7 @@ const SLOTS: u64 = 64;
 const DOCUMENTS: u64 = 16;
 const HEADER: usize = 32;
 const DIGEST: usize = 16;
-/// One in this many operations waits for the disks.
+/// One in this many operations is `durable`: its write is followed by fdatasync.
 const DURABLE_EVERY: u64 = 250;
 
 /// The condition on which a worker stops.
@@ -160,7 +160,7 @@ pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
     }
 }
 
-/// Returns the `S` line that is printed before an operation.
+/// Returns the start line (`S WORKER N ...`) that a worker prints before it performs an operation.
 pub fn format_start_line(id: u32, n: u64, operation: &Operation) -> String {
     let record = &operation.record;
     let digest = &record[record.len() - DIGEST..];

@@ -217,8 +217,8 @@ impl Node {
             .unwrap_or_default()
     }
 
-    /// Polls the module's status until `condition` holds. `on_poll` receives every other status,
-    /// and `description` names the condition in the timeout error.
+    /// Polls the module's status until `condition` holds. `on_poll` receives each status that does
+    /// not satisfy it, and `description` names the condition in the timeout error.
     pub fn wait_for_status(
         &self,
         description: &str,

@@ -321,7 +321,8 @@ pub fn run_clients(database: Database, to: SocketAddr, workers: u32) -> EngineRe
         .map_err(io_error_mapper("the database client failed"))
 }
 
-/// Uses one connection until it ends. It takes the next worker ID only if the server responds.
+/// Runs transactions on one connection until it closes. A worker ID is taken from `next` only once
+/// the server has responded.
 fn run_session(database: Database, next: &AtomicU32, stop: &AtomicBool) -> io::Result<()> {
     let mut shell = Shell::open(&mut database.build_client_command())?;
     let greeting = shell

@@ -454,8 +454,8 @@ fn last_event_seq(events: &[Entry]) -> u64 {
     events.iter().map(|event| event.seq).max().unwrap_or(0)
 }
 
-/// Returns the reason of the first refusal after event `after_seq`, or else that of the first state
-/// change.
+/// Returns the reason of the first state change after event `after_seq` whose code is in
+/// [`REFUSALS`]. If there is none, returns the reason of the first state change after that event.
 fn find_refusal_reason(events: &[Entry], after_seq: u64) -> String {
     let new = || {
         events

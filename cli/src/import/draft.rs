@@ -101,8 +101,8 @@ impl Draft {
             nodes,
             preferred_node: None,
             failback: None,
-            // Never use `on`. The module would start as soon as the daemons load it, while the old
-            // system is still serving.
+            // Never use `boot = "on"`. The module would start as soon as the daemons load it, while
+            // the system that it replaces is still serving.
             boot: "last",
             ack: None,
             resync_max_rate: None,

@@ -1,8 +1,9 @@
 //! Imports a VRRP instance from `keepalived.conf`: its addresses, tracked scripts and notify
 //! scripts. The keywords are those of keepalived.conf(5).
 //!
-//! keepalived moves addresses but no data. With `--directory`, the result is a mirror, which fails
-//! over as the VRRP instance did. Without it, the result is a single-node service.
+//! keepalived moves addresses but no data. With `--directory`, the result is a module of kind
+//! `mirror`, which fails over as the VRRP instance did. Without it, the result is a module of kind
+//! `service`, which stays on one node.
 
 use super::draft::{Application, Check, Draft, Replicate, VirtualIp, format_cidr, format_duration};
 use super::{Import, ImportContext, Notes, Source, import_error, make_rendered_file};
@@ -172,8 +173,8 @@ fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
             notes.add_action_required(
                 line,
                 keyword,
-                "definitions and conditions are not supported: expand them manually and import \
-                 again",
+                "`$` definitions and `@` conditions are not supported: expand them manually and \
+                 import again",
             );
         }
         _ => notes.add_action_required(line, keyword, NOT_IMPORTED),
@@ -470,7 +471,8 @@ impl<'a> InstanceReader<'a> {
         ));
     }
 
-    /// Infers the preferred node. One file describes only its own server.
+    /// Infers the preferred node from the instance's `state`. The file describes only the server
+    /// that it came from, so MASTER selects the local node and any other state selects the peer.
     fn read_preferred_node(&mut self, parts: &[&Statement]) {
         let values = |keyword: &'static str| {
             parts
@@ -547,8 +549,8 @@ impl<'a> InstanceReader<'a> {
                         0,
                         path,
                         format!(
-                            "keepalived had no script for this: add the counterpart of the other \
-                             script to `{path}`"
+                            "keepalived had a script only for the opposite transition: add its \
+                             counterpart to `{path}`"
                         ),
                     );
                     self.files.push(make_rendered_file(

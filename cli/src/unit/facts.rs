@@ -95,7 +95,8 @@ impl Unit {
             .collect()
     }
 
-    /// Returns the units in list properties, except those that every service has.
+    /// Returns the service, socket, timer and path units named in the given list-valued
+    /// `properties`, except those of systemd and D-Bus.
     pub fn list_related_units(&self, properties: &[&str]) -> BTreeSet<String> {
         let ordinary = |unit: &&str| {
             let kind = unit.rsplit_once('.').map_or("", |(_, kind)| kind);

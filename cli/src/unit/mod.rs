@@ -33,7 +33,8 @@ pub struct Proposal {
     pub directories: Vec<PathBuf>,
     /// The observations and the conclusions drawn from them.
     pub reasons: Vec<String>,
-    /// The open questions that the administrator must check.
+    /// The open questions that the administrator must check. Each continues the heading "Could not
+    /// be determined:".
     pub unknown: Vec<String>,
     /// The units that must be disabled on both servers.
     pub units: Vec<String>,
@@ -194,7 +195,8 @@ pub fn classify_directory(directory: &Path) -> PathClass {
     {
         return PathClass::System;
     }
-    // A top-level directory often holds several applications, as in /data/shop.
+    // A top-level directory often holds several applications, so select a directory one level below
+    // it, such as /data/shop.
     let depth = base.components().count() + if base == Path::new("/") { 2 } else { 1 };
     PathClass::Data(directory.components().take(depth).collect())
 }
@@ -482,8 +484,8 @@ fn describe_evidence(evidence: Evidence) -> &'static str {
     }
 }
 
-/// Joins as many items as fit into a template value. Dropping further PID files or settings is
-/// harmless.
+/// Joins as many items as fit into the length limit of a template value. The items are PID files or
+/// settings files, so omitting the rest is harmless.
 fn join_within_length_limit(items: Vec<String>, separator: &str) -> String {
     let mut remaining = 1000_usize;
     let fits = |item: &String| {
@@ -505,7 +507,7 @@ fn build_literal_pattern(path: &Path) -> Option<String> {
         .then(|| format!("/{text}"))
 }
 
-/// Quotes `text` as a TOML string. It contains no control characters.
+/// Quotes `text`, which must not contain control characters, as a TOML string.
 fn quote_toml_string(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }

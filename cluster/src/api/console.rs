@@ -152,8 +152,8 @@ pub struct SetupComplete {
     /// The link to the daemon's console, which uses a different certificate. It is null on a
     /// witness, which has no console.
     pub link: Option<super::ConsoleLink>,
-    /// Whether the service was started by systemd. If false, it exits together with `understudy
-    /// console`.
+    /// Whether the new daemon or witness was started by systemd. If false, it exits together with
+    /// `understudy console`.
     pub at_boot: bool,
 }
 

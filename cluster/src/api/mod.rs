@@ -27,8 +27,8 @@ pub use vip::farm::ClientAssignment;
 pub enum Request {
     Start(ModuleCommand),
     Stop(ModuleCommand),
-    /// Sent between daemons to every node of a module. The other node stops too, so there is no
-    /// failover.
+    /// Like `Stop`, but also tells the receiving node that the module's other node is stopping too,
+    /// so that there is no failover. Sent between daemons to every node of a module.
     StopAll(ModuleCommand),
     Restart(ModuleCommand),
     Swap(ModuleCommand),
@@ -213,8 +213,8 @@ pub struct CommandResponse {
     /// per step.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub chain: Vec<String>,
-    /// If the command interrupts the service, a sentence that states the previous downtime, if
-    /// known.
+    /// If the command interrupts the service, a sentence that states how long the previous
+    /// interruption lasted, if that is known.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_time: Option<String>,
 }
@@ -448,7 +448,8 @@ pub struct ConfigComparison {
 pub struct NodeReplaceResponse {
     pub schema: u32,
     pub node: String,
-    /// The serial number of the node's new server.
+    /// The serial number that distinguishes the node's new server from the servers that it has
+    /// replaced.
     pub serial: u32,
     pub dry_run: bool,
     pub nodes: Vec<NodeReplaceResult>,

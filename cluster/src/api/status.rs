@@ -121,8 +121,8 @@ pub struct QuorumStatus {
     pub kind: String,
     #[serde(rename = "words")]
     pub description: String,
-    /// Whether a quorum (including `kind = "none"`) or a fence agent is configured explicitly. If
-    /// absent, no warning is raised.
+    /// Whether a quorum (including `kind = "none"`) or a fence agent is configured explicitly. The
+    /// warning about a missing quorum is raised only if this field is present and false.
     #[serde(rename = "meant")]
     pub is_explicit: Option<bool>,
 }
@@ -239,8 +239,8 @@ pub struct ModuleState {
     pub flush_failed: bool,
     /// When and how the service started on this node.
     pub service: Option<Service>,
-    /// While the other node is serving, the resources that clients would not reach if this node
-    /// took over.
+    /// While the other node is serving, the errors of the TCP checks that this node runs against
+    /// the module's virtual IPs, as a client would.
     pub unreached: Vec<String>,
     /// The program version of the running engines. It is empty if there are none or the version is
     /// unknown.

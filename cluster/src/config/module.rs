@@ -42,8 +42,8 @@ pub struct Module {
     pub transport: fsrepl::transport::Transport,
     /// Whether idmapped mounts of the directories are allowed.
     pub idmap: bool,
-    /// Whether a primary that crashed while in sync may start without its peer (see the failover
-    /// documentation).
+    /// Whether a primary that lost power while in sync may start without its peer, which may hold
+    /// acknowledged writes that the primary had not flushed.
     pub start_after_power_cut: bool,
     /// The virtual addresses that move with the module.
     pub virtual_ips: Vec<VirtualIp>,
@@ -117,7 +117,7 @@ impl Module {
 pub enum ModuleKind {
     /// Replicated directories on two nodes.
     Mirror,
-    /// One service on several nodes behind one address.
+    /// One application that runs on several nodes behind one address.
     Farm,
     /// An application on one node, which is only restarted in place.
     Service,

@@ -382,9 +382,9 @@ fn create_dirs(path: &Path) -> Result<(), PushError> {
         .map_err(io_error("create", path))
 }
 
-/// Hard-links the files that are never transferred into `next`, which preserves their owner, mode
-/// and content. In the module directories, these are the keys of modules that still exist. Files
-/// replaced by `keys` are skipped.
+/// Hard-links the node-local files, which a push never transfers, into the new configuration
+/// directory `next`. This preserves their owner, mode and content. In the module directories, these
+/// files are the private keys of modules that still exist. Files replaced by `keys` are skipped.
 fn link_local_files(
     dir: &Path,
     next: &Path,
@@ -477,8 +477,9 @@ fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "it has no [quorum], but this node has one: push from the node that has it, or set \
-             `kind = \"none\"` there to run without a quorum",
+            "the pushed configuration is incomplete; it has no [quorum], but this node has one: \
+             push from the node that has it, or set `kind = \"none\"` there to run without a \
+             quorum",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(

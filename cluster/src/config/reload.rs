@@ -355,8 +355,8 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
         // A node's position is its identity in the state that the other nodes store.
         changes.push("node", ChangeKind::Changed, AfterRestart);
     }
-    // A new serial number takes effect immediately on the other nodes. The node itself reads it
-    // when its daemon starts.
+    // Ignore a node's serial number, which `understudy node replace` increases. A new one takes
+    // effect immediately on the other nodes, and the node itself reads it when its daemon starts.
     let without_serials = |nodes: &[NodeConfig]| {
         nodes
             .iter()

@@ -100,8 +100,8 @@ impl Controller {
         }
     }
 
-    /// Handles the exit of the engine. An engine that was killed may have reported the real cause
-    /// before.
+    /// Handles the exit of the engine. If it was killed, its last status report may contain the
+    /// real cause.
     pub(super) fn handle_engine_exit(&mut self, failure: Option<(Cause, String)>) {
         let last = std::mem::take(&mut self.report);
         self.engine_running = false;
@@ -166,8 +166,8 @@ fn event_for_engine_exit(failure: Option<(Cause, String)>, last: EngineReport) -
     }
 }
 
-/// Maps a cause to an event. The local data is outdated only if another history has won; in all
-/// other cases it may be the newest copy.
+/// Maps the cause of an engine's exit to a failover event. The local data is outdated only if the
+/// peer's generation has superseded this node's; in all other cases it may be the newest copy.
 fn event_for_cause(cause: Cause, reason: String) -> Event {
     match cause {
         Cause::Superseded => Event::Refused(reason),
@@ -232,8 +232,9 @@ mod tests {
         );
     }
 
-    /// Regression test: a report between the grant and the new state showed neither, and the module
-    /// was shown with I/O suspended indefinitely.
+    /// Regression test: an engine report sent after the grant to continue degraded, but before the
+    /// engine did so, showed it neither suspended nor degraded. The module was then shown with I/O
+    /// suspended indefinitely.
     #[test]
     fn degradation_is_detected_after_any_previous_report() {
         let in_sync = EngineReport {

@@ -9,8 +9,9 @@ use crate::replica::LeaseHolder;
 use std::time::Duration;
 
 impl Controller {
-    /// Returns how long ago the peer was last known to be running. Only a fence that was started
-    /// within this time has removed the peer that this module last replicated with.
+    /// Returns how long ago the peer was last known to be running. Only a run of the fence agent
+    /// that started within this time counts, because the peer may have rebooted and replicated
+    /// again after an earlier one.
     pub fn time_since_peer_contact(&self, now: Moment) -> Duration {
         if self.machine.presence() == Presence::Reachable {
             return Duration::ZERO;
@@ -50,7 +51,8 @@ impl Controller {
         presence == Presence::Lost
     }
 
-    /// Takes the failover lease back after a clean stop, with one attempt per session.
+    /// Takes the failover lease back after a clean stop, so that this node can start later without
+    /// fencing its peer. Makes one attempt per replication session.
     pub(super) fn reclaim_lease(&mut self) {
         let view = self.machine.view();
         let should_reclaim = view.policy.arbitrates_by_fencing

@@ -172,8 +172,8 @@ impl Controller {
     }
 }
 
-/// Converts lease actions to effects. The actions that follow a record are nested in it, so that
-/// they run only once it is durable.
+/// Converts lease actions to effects. The actions after a `LeaseAction::Record` are nested in its
+/// effect, so that they run only once the new lease holder is durable.
 fn lease_actions_to_effects(
     session: Session,
     armed: bool,

@@ -65,8 +65,8 @@ pub enum Input {
     /// The engine has exited: `None` after a clean shutdown, otherwise with its last reported cause
     /// and reason.
     EngineExited(Option<(Cause, String)>),
-    /// [`Effect::RequestPromotion`] was granted. Holds the data generations that the peer has
-    /// claimed and given up.
+    /// [`Effect::RequestPromotion`] was granted. Holds the generations that the peer had requested
+    /// for itself and then abandoned.
     Granted(Vec<Generation>),
     /// The peer requests consent to continue without this node.
     PeerRequest(ConsentRequest),
@@ -140,7 +140,7 @@ pub enum Effect {
     /// Records that the peer continues with this generation (→ [`Input::Stored`],
     /// [`Input::ConsentRecorded`]). No input follows if it could not be recorded.
     RecordConsent(Generation, ConsentResponse),
-    /// Responds to the peer's request.
+    /// Responds to the peer's request for consent to continue without this node.
     Respond(ConsentResponse),
     /// Durably records a change to the replica's identity (→ [`Input::Stored`]).
     Record(IdentityChange),
@@ -228,8 +228,8 @@ pub struct Controller {
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     accepted: bool,
     fence_peer_first: bool,
-    /// The last time at which the peer was known to be running; `None` before the first input. See
-    /// [`Controller::time_since_peer_contact`].
+    /// The last time at which the peer was known to be running; `None` until the controller has
+    /// handled its first input. See [`Controller::time_since_peer_contact`].
     last_contact: Option<Moment>,
     /// The session whose failover lease this node has tried to take back after a clean stop.
     reclaimed: Option<Session>,
@@ -402,8 +402,8 @@ impl Controller {
         }
         let replaced = matches!(event, Event::Replaced(_));
         self.dispatch_event(event);
-        // If no engine is running, record here that another history has won. Otherwise it is
-        // recorded while the engine shuts down.
+        // A server that has been replaced must record that its data is superseded. If no engine is
+        // running, record that here. Otherwise it is recorded while the engine shuts down.
         let is_idle =
             matches!(self.machine.phase(), Phase::Waiting | Phase::Stopped) && !self.engine_running;
         if replaced
@@ -534,7 +534,8 @@ impl Controller {
         // A lagging secondary can miss writes only if the old primary did not hand over cleanly.
         let may_lack_writes = view.policy.is_async && view.was_in_sync && !view.was_handed_over;
         let local = &self.stored.replica;
-        // After a power cut, the flushed writes are present, but the fate of the others is unknown.
+        // With `ack = "async"`, a primary still has its flushed writes after a power cut, but
+        // whether it lost unflushed ones is unknown.
         let unknown = view.policy.is_async
             && local.role == Role::Primary
             && !local.has_all_acked_writes
@@ -620,8 +621,9 @@ impl Controller {
     /// Escalates the stop. After a failed normal stop, a forced stop is tried once. If no stop was
     /// requested or the forced stop has failed, the application is killed immediately.
     fn kill_application(&mut self, step: &Step) {
-        // This module has never run here, so a process that uses the directory is the very
-        // application to be protected. It is not killed; the administrator is asked to stop it.
+        // This module has never run here, so a process that uses the directory is the
+        // administrator's own instance of the application, which the module is meant to take over.
+        // It is not killed; the administrator is asked to stop it.
         if !self.stored.exists {
             return self.queue.push_back(Event::AppStopped);
         }
@@ -797,7 +799,8 @@ mod tests {
         );
     }
 
-    /// Regression test: each repeated message cost a flush, during which more repetitions arrived.
+    /// Regression test: each repeated lease message caused a disk flush, during which more
+    /// repetitions arrived.
     #[test]
     fn repeated_lease_message_is_recorded_once() {
         let (mut controller, _) = create_in_sync_controller(false);

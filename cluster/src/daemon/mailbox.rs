@@ -58,7 +58,7 @@ impl AddressOperation {
 
 /// A message for a module's thread.
 pub enum ModuleMessage {
-    /// An event from the engine group with the given ID.
+    /// An event from the module's engines. The ID tells which start of the engines it belongs to.
     Engine(u64, ProcessEvent),
     /// The state that the peer advertises.
     Peer(Box<AdvertisedState>),
@@ -97,20 +97,21 @@ pub enum ModuleMessage {
     FarmHeartbeat(NodeId, Vec<u8>),
     /// Drain (true) or undrain (false) this server of a farm.
     Drain(bool),
-    /// Enable or disable the checks.
+    /// Enable or disable the module's health checks.
     Checks(bool),
     /// A virtual address was lost and will not be restored.
     AddressLost(String),
     /// A script failed to move a virtual address, for the given reason.
     AddressScriptFailed(AddressOperation, String),
-    /// The first dependency that is not serving on this node, or `None` if all are.
+    /// The first of this module's dependencies that is not serving on this node, or `None` if all
+    /// are serving.
     MissingDependency(Option<String>),
     /// Another server has replaced this one, so nothing may be served here. Contains the message
     /// for the operator.
     Replaced(String),
     /// The peer's server was replaced by one with an empty disk.
     PeerReplaced(Sender<Result<(), Failure>>),
-    /// This node's current values for the drift check.
+    /// The current output of this node's drift check script, for comparison with the peer's.
     Drift(DriftValues),
     /// The daemon is stopping. Engines and applications keep running.
     Shutdown,
@@ -140,7 +141,7 @@ pub struct ModuleSnapshot {
     /// True if the checks are enabled.
     pub checks_on: bool,
     pub checks: Vec<CheckStatus>,
-    /// This node's values for the drift check, which must be equal on both nodes.
+    /// The values printed by this node's drift check script, which must be equal on both nodes.
     #[serde(rename = "alike")]
     pub drift_values: DriftValues,
     /// The digest of the configuration with which this node runs, or would run, the module.

@@ -70,8 +70,8 @@ pub struct Options {
     pub version: String,
 }
 
-/// The name of the daemon's control socket. It is in a separate directory, because a module may
-/// have any name.
+/// The name of the daemon's control socket. It is in a separate directory, so that it cannot
+/// collide with the socket of a module of the same name.
 pub const SOCKET: &str = "daemon";
 /// The capacity of the queue of heartbeat events.
 const EVENT_QUEUE_LEN: usize = 4096;

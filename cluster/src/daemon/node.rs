@@ -86,7 +86,8 @@ pub struct Node {
     pub boot: String,
     /// The cluster's keys.
     pub keys: SharedKeys,
-    /// The serial number of the server that holds each node name.
+    /// For each node name, the serial number of the server that currently has it. The number is
+    /// raised when a server is replaced.
     pub serials: Serials,
     /// Set if this server has been replaced by another one.
     pub replaced: ReplacedNotice,
@@ -107,7 +108,8 @@ pub struct Node {
     pub console: ConsoleAccess,
     /// The heartbeat service, once it has started.
     pub heartbeats: OnceLock<HeartbeatService>,
-    /// The reachability of each peer and whether it is steady, as last sent to the mirror modules.
+    /// For each peer, its reachability and whether it has been reachable long enough for non-urgent
+    /// actions, as last sent to the mirror modules.
     peer_states: Mutex<BTreeMap<NodeId, (Presence, bool)>>,
     /// The program's version.
     pub version: String,
@@ -381,8 +383,8 @@ pub fn build_state_event(state: &str, reason: &str, code: &str, consequence: Str
 // Outdated programs: a process keeps the binary from which it was started. After an upgrade, the
 // daemon must be restarted, and engines keep running until a switchover.
 
-/// The minimum free space. Application logs, engine logs and event records can take several MiB in
-/// a bad hour.
+/// The free space in the daemon's directories below which the status shows a warning. Application
+/// logs, engine logs and event records can grow by several MiB in an hour of failures.
 const MIN_FREE_BYTES: u64 = 16 << 20;
 /// The minimum number of free inodes, enough for the sockets, locks and records of several modules.
 const MIN_FREE_INODES: u64 = 200;

@@ -124,8 +124,8 @@ pub fn create_check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
 }
 
 impl AppEvent {
-    /// Converts the event for the state machine. Returns `None` if the machine's timer will retry
-    /// anyway.
+    /// Converts the event for the failover state machine. Returns `None` if processes survived a
+    /// kill, because the state machine repeats the kill on a timer anyway.
     pub fn into_event(self) -> Option<Event> {
         match self {
             AppEvent::Started => Some(Event::AppStarted),

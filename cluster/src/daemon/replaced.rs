@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file in the state directory that holds the serial number of the current server.
+/// The file in the state directory that holds the serial number of the server that replaced this
+/// one.
 const FILE: &str = "replaced";
 
 /// The persistent notice that this server has been replaced.
@@ -21,8 +22,8 @@ pub struct ReplacedNotice {
 }
 
 impl ReplacedNotice {
-    /// Loads the notice. It is discarded if the configuration has the same or a higher serial
-    /// number for this node.
+    /// Loads the record that this server was replaced. It is discarded if the configuration gives
+    /// this node the serial number of the replacement, or a higher one.
     pub fn load(state: &Path, cluster: &Cluster, me: NodeId) -> io::Result<ReplacedNotice> {
         let file = state.join(FILE);
         let recorded: Option<u32> = match std::fs::read_to_string(&file) {

@@ -55,7 +55,10 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                     next,
                     answer: response,
                 },
-                _ => Message::error("not_now", "the request cannot be handled now"),
+                _ => Message::error(
+                    "not_now",
+                    "the peer cannot handle the request for a new generation now",
+                ),
             }
         }
         Message::Lease {

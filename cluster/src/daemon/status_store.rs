@@ -113,8 +113,8 @@ struct Inner {
 }
 
 impl ModuleEntry {
-    /// Describes a service that starts on this node now. `lost` is the time at which the previously
-    /// serving node became unreachable.
+    /// Describes the period of serving that this module starts on this node now. `lost` is the time
+    /// at which the previously serving node became unreachable.
     fn describe_service_start(
         &self,
         had_all_writes: Option<bool>,
@@ -122,8 +122,8 @@ impl ModuleEntry {
     ) -> Service {
         let now = SystemTime::now();
         let until = self.served_until.max(lost);
-        // If `had_all_writes` is `None`, the service predates this daemon and its start time is
-        // unknown.
+        // If `had_all_writes` is `None`, the module was already serving when this daemon started,
+        // so the start time is unknown.
         let since = had_all_writes.map_or_else(String::new, |_| format_rfc3339(now));
         let until = until.filter(|_| had_all_writes.is_some());
         let downtime = until
@@ -255,7 +255,8 @@ impl StatusStore {
         self.lock_for_change().local.remove(module);
     }
 
-    /// Stores the current snapshot of a module. Returns the new version if anything changed.
+    /// Stores the current snapshot of a module's status. Returns the new version number of this
+    /// node's advertised state if anything changed.
     pub fn publish_snapshot(
         &self,
         module: &str,
@@ -427,7 +428,8 @@ impl StatusStore {
             .and_then(|entry| entry.log.clone())
     }
 
-    /// Persists the lasting effect of a command that has been executed.
+    /// Saves the effect of an executed command in the module's desired state: whether it is
+    /// started, and whether failover is enabled.
     pub fn persist_command_effect(&self, module: &str, command: Command) {
         self.update_desired(module, |desired| match command {
             Command::Start | Command::Promote(_) => desired.started = true,
@@ -481,7 +483,7 @@ impl StatusStore {
             .map(|entry| entry.status.snapshot.clone())
     }
 
-    /// Returns the version of the local state.
+    /// Returns the version number of the module state that this node advertises to its peers.
     pub fn version(&self) -> u64 {
         self.inner.lock().version
     }

@@ -55,7 +55,7 @@ impl std::fmt::Debug for EngineArbiter {
 }
 
 /// An arbitration request that starts more than this long after the loss of the secondary counts as
-/// late.
+/// late: the arbiter must assume that the peer may have been lost long ago.
 const LATE_THRESHOLD: Duration = Duration::from_millis(100);
 
 /// Describes this node, a serving primary, as a candidate for arbitration.
@@ -108,8 +108,8 @@ impl Arbiter for EngineArbiter {
         is_cancelled: &dyn Fn() -> bool,
     ) -> ArbiterDecision {
         let started = Instant::now();
-        // The leader waits for the other engines and then for the arbiter, so the others allow
-        // twice the time.
+        // The module's leading engine waits for its other engines and then for the arbiter, so the
+        // other engines allow twice the time.
         let deadline = started
             + if self.group.is_leader() {
                 self.suspend_timeout
@@ -193,7 +193,7 @@ pub enum ConsistencyGroup {
     },
     /// This engine is a member of a group that the first engine leads.
     Member {
-        /// The directory that contains the leader's control socket.
+        /// The directory that contains the control socket of the module's leading engine.
         run: PathBuf,
         /// The name of the leader.
         leader: String,
@@ -241,8 +241,8 @@ impl ConsistencyGroup {
         !matches!(self, ConsistencyGroup::Member { .. })
     }
 
-    /// Returns true if the leader has started a generation that descends from this engine's current
-    /// one.
+    /// Returns true if the module's leading engine has started a generation that descends from this
+    /// engine's current one.
     pub fn has_leader_advanced(&self, identity: &Identity) -> bool {
         let ConsistencyGroup::Member { run, leader } = self else {
             return false;
@@ -327,7 +327,8 @@ fn request_disconnect(run: &Path, name: &str, from: Uuid) -> bool {
     }
 }
 
-/// Requests the next generation from the leader. Returns `None` if the request must be retried.
+/// Requests the next generation from the module's leading engine. Returns `None` if the request
+/// must be retried.
 fn request_generation_from_leader(run: &Path, leader: &str, from: Uuid) -> Option<GroupStep> {
     let response = control::call_engine::<RenewResponse>(
         run,

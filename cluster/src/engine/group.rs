@@ -86,7 +86,8 @@ impl GroupState {
         })
     }
 
-    /// Stops the other engines if one exited before all were registered.
+    /// Stops the other engines if one has already exited, which can happen while the group is still
+    /// being assembled.
     fn stop_remaining_if_any_exited(&self) {
         if !self.exits.is_empty() {
             self.stop_remaining_engines();
@@ -369,7 +370,8 @@ pub fn merge_views(views: &[EngineView], names: &[String]) -> Option<EngineView>
 /// Returns the index of the engine whose state represents the module.
 ///
 /// An engine that must stop or has refused its primary comes first, then one that is waiting, then
-/// one that is degraded. A clean shutdown of the primary counts only when all engines report it.
+/// one that is degraded. An engine that is waiting because its primary shut down cleanly comes
+/// last, unless all engines report that shutdown.
 fn select_representative_engine(views: &[EngineView]) -> usize {
     let all_left = views.iter().all(|view| view.reason_code == PRIMARY_LEFT);
     let weight = |view: &EngineView| {

@@ -119,8 +119,8 @@ fn build_arbiter(
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),
         keys: keys.into(),
-        // Only the daemons track replaced servers. That is safe here, because a replaced server
-        // responds with a refusal.
+        // Only the daemons track the serial numbers that identify a server retired by `node
+        // replace`. The engine does not need them, because such a server refuses its requests.
         serials: Serials::default(),
         quorum,
         profile: spec.profile,
@@ -129,10 +129,10 @@ fn build_arbiter(
 }
 
 /// Returns a function that builds a new arbiter if the daemon has written a different quorum or
-/// fence agent to the specification since the start.
+/// fence agent to the specification since this engine started.
 ///
-/// Without this, only one node would query a witness that was added to a running pair, and both
-/// nodes could become primary.
+/// Without this, a running engine would ignore a witness that was added later. Only one node would
+/// then query the witness, and both nodes could become primary.
 fn build_arbiter_reloader(
     spec: EngineSpec,
     keys: KeyRing,

@@ -25,8 +25,8 @@ pub struct EngineSpec {
     #[serde(default)]
     #[serde(rename = "place")]
     pub index: usize,
-    /// True if the engine's stdout is the shared memory for write ordering. Older daemons do not
-    /// pass it.
+    /// True if the engine's stdout is a shared memory file, through which the module's engines
+    /// preserve the order of writes across directories. Older daemons do not pass that file.
     #[serde(default)]
     pub write_order: bool,
     /// The name of the cluster.
@@ -99,8 +99,8 @@ pub enum RoleSpec {
     Primary(GenerationSpec),
     /// The engine replicates from the primary.
     Secondary {
-        /// If true, local data that is not a replica, or that only this node has, may be replaced.
-        /// The latter is preserved as a conflict copy.
+        /// If true, the resync may overwrite a directory that is not a replica of the primary, or
+        /// changes that only this node has. Such changes are preserved as a conflict copy.
         discard: bool,
     },
 }
@@ -110,7 +110,7 @@ pub enum RoleSpec {
 pub struct GenerationSpec {
     /// The ID of the generation.
     pub generation: Uuid,
-    /// The generations that were claimed and then abandoned in favour of this one.
+    /// The generations that the peer had requested and then abandoned in favour of this one.
     pub superseded: Vec<Uuid>,
     /// True if an operator has accepted the possible data loss.
     pub accepted: bool,

@@ -1,5 +1,5 @@
 //! The events that drive the failover state machine, and the actions that it returns. The I/O layer
-//! performs the actions of a row in order.
+//! performs the actions of each transition in order.
 
 use super::State;
 use crate::heartbeat::Presence;
@@ -43,7 +43,7 @@ pub enum Event {
     /// Permission was granted, and the engine continues degraded.
     Degraded,
     /// The engine's request to continue degraded, or this node's promotion request, was refused
-    /// because the peer's generation has won.
+    /// because the peer's competing generation was chosen instead.
     Refused(String),
     /// I/O has been suspended for longer than the application should be blocked.
     SuspendTimeout,
@@ -77,8 +77,8 @@ pub enum Event {
     Replaced(String),
     /// The peer's server was replaced, so the state that the previous one advertised is obsolete.
     PeerReplaced,
-    /// Whether the peer would run the application with a module configuration that differs from
-    /// this node's desired one.
+    /// Whether the peer would run the application with a module configuration that matches neither
+    /// the one that this node is running nor this node's current files.
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
@@ -259,9 +259,10 @@ pub enum Action {
     /// Stop accepting and acknowledging operations, drain, unmount or close the session, and flush.
     /// Results in `Quiesced`.
     Quiesce,
-    /// Record the promotion intent and request the grant. Results in `Granted` or `Refused`.
+    /// Record on disk which generation this node intends to start, then request permission to
+    /// become primary. Results in `Granted` or `Refused`.
     RequestPromotion,
-    /// Cancel the promotion request. The promotion intent stays on disk.
+    /// Cancel the promotion request. The record of the requested generation stays on disk.
     CancelPromotionRequest,
     /// Run the fence agent, if one is configured and the promotion request has not already run it.
     FencePeer,
@@ -270,8 +271,8 @@ pub enum Action {
     PromoteEngine,
     /// At the first start, create the replica set and its first generation.
     CreateSet,
-    /// Override the quorum's record, because the operator has accepted the data loss. The new
-    /// generation supersedes all known generations of the peer.
+    /// Override the generation that the quorum has recorded, because the operator has accepted the
+    /// data loss. The new generation supersedes all known generations of the peer.
     OverrideQuorum,
     /// Record this node's data as outdated, because it has been superseded.
     RecordOutdated,
@@ -286,9 +287,9 @@ pub enum Action {
     /// Kill the processes that did not stop and those that still use the directories. Results in
     /// `AppStopped`.
     KillApplication,
-    /// Stop replying to the application's requests.
+    /// Stop replying to the application's file system requests.
     StopAcknowledging,
-    /// Fail all requests with `EIO`, so that blocked processes can be killed.
+    /// Fail all file system requests with `EIO`, so that blocked processes can be killed.
     FailRequests,
     /// Notify the peer that it may take over. The advertised state also contains the offer.
     Offer,
@@ -312,7 +313,7 @@ pub enum Timer {
     Start,
     /// The application's `stop_timeout`.
     Stop,
-    /// The time allowed for draining, which covers the writes of the last few seconds.
+    /// The time allowed for [`Action::Quiesce`] to drain the writes of the last few seconds.
     Quiesce,
     /// The time allowed for the peer to accept an offered primary role.
     Offer,

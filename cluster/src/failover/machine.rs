@@ -368,8 +368,8 @@ impl Machine {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };
         let Some(&row) = self.rows.iter().find(matches_row) else {
-            // No row matches. An engine that died still counts as in sync until a later transition
-            // notifies the peer.
+            // No row matches, so the phase stays the same. Even if the engine has died, the view
+            // stays in sync until a later transition notifies the peer.
             return;
         };
         let from = self.view.phase;

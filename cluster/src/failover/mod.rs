@@ -245,8 +245,8 @@ impl Policy {
     /// Adjusts a node's replica state for comparison with that of the other node.
     pub fn adjust_for_comparison(&self, mut replica: Replica) -> Replica {
         if self.is_async && replica.role == Role::Primary {
-            // Only this disk is certain to have all flushed data, so a power cut does not make the
-            // peer's copy preferable.
+            // With `ack = async`, only the primary's disk is certain to have all flushed data, so
+            // even a power cut on the primary does not make the secondary's copy preferable.
             (replica.has_all_acked_writes, replica.rebooted) = (true, false);
         }
         replica
@@ -270,8 +270,9 @@ impl Policy {
         }
     }
 
-    /// Returns true if split brain is resolved automatically by rule. That applies when the quorum
-    /// keeps no records, so that both partitioned nodes may continue.
+    /// Returns true if split brain is resolved automatically, in favour of the last common primary.
+    /// That applies when the quorum does not record its grants, so that both partitioned nodes may
+    /// continue.
     pub fn resolves_split_brain(&self) -> bool {
         !self.kind.keeps_records()
     }

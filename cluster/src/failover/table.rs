@@ -212,9 +212,9 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 /// Rows for a switchover and for a clean shutdown. A switchover can be aborted until the peer has
 /// recorded that it takes over and this node has recorded that it yields.
 const HANDOVER_ROWS: &[Row] = rows_of![
-    // Only the peer can run the application, but it cannot take the primary role back until it is
-    // in sync. By then, the application has failed too often on this node to move here again, so
-    // each switchover is reversed at most once.
+    // The application keeps failing here after a switchover from the peer, which must be in sync
+    // before it can take the primary role back. By then, the application has failed too often on
+    // this node to move here again, so each switchover is reversed at most once.
     &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", "returning";
     &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", "handing_back";
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
@@ -299,8 +299,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     // A timeout does not mean that the peer has won, so the data is not recorded as outdated.
     &[Asking], SuspendTimeout, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "{quorum} is unreachable; retrying shortly", "not_asked";
     &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
-    // Recording the promotion intent rereads the replica's identity file, which can reveal that the
-    // page cache was lost.
+    // Recording the promotion intent rereads the replica's identity file. That can reveal that the
+    // page cache was lost, and with it any acknowledged writes that were not flushed.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
     &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data is stopped or has given up", "peer_unwilling";
     &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", "peer_lost";

@@ -214,7 +214,8 @@ impl View {
     }
 
     /// Returns true if the peer is reachable and would take the primary role back once it is in
-    /// sync. A peer that is still offering the role counts as willing.
+    /// sync. A peer that has stopped serving and is still waiting for this node to take over counts
+    /// as willing.
     pub fn can_return_to_peer(&self) -> bool {
         self.policy.failover
             && self
@@ -273,7 +274,9 @@ impl View {
         }
     }
 
-    /// Returns true if fencing arbitrates, but this node may not fence its peer.
+    /// Returns true if the cluster uses fencing instead of a quorum, but this node may not fence
+    /// its peer, because the peer may have continued alone. Promotion then needs the peer's
+    /// consent.
     pub fn needs_peer_consent(&self) -> bool {
         self.policy.arbitrates_by_fencing
             && requirement_to_continue_alone(&self.replica) == Requirement::Consent
@@ -317,7 +320,8 @@ pub enum PromotionBlocker {
     LeaseAtPeer,
     /// Writes that were acknowledged from memory may be missing after a crash.
     PowerCut,
-    /// This node may have been fenced, or the peer may have started without fencing it.
+    /// The peer's consent is needed: this node may have been fenced, or the peer may have started
+    /// the module without fencing this node.
     ConsentNeeded,
     /// Flushed writes may not have been replicated (`ack = async`), so the operator must decide.
     MayLag,
@@ -330,7 +334,7 @@ pub enum PromotionBlocker {
 /// A condition on a [`View`].
 #[derive(Clone, Copy, Debug)]
 pub struct Guard {
-    /// The description used in the generated document.
+    /// The description of the condition in the generated documentation of the failover table.
     pub words: &'static str,
     /// Returns true if the condition holds.
     pub test: fn(&View) -> bool,

@@ -449,8 +449,9 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
     }
 }
 
-/// Returns the text of `{lost}`. `had_all_writes` is true if the node had all acknowledged writes
-/// when it became primary. `no_split_brain` is true if the peer cannot also have continued.
+/// Returns the text for the `{lost}` placeholder, which states whether data was lost.
+/// `had_all_writes` is true if the node had all acknowledged writes when it became primary.
+/// `no_split_brain` is true if the peer cannot also have continued.
 pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'static str {
     match (had_all_writes, no_split_brain) {
         (Some(true), true) => "No acknowledged writes were lost.",
@@ -465,14 +466,14 @@ pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'s
     }
 }
 
-/// The text of `{lost}` if a conflict copy was created since the service started. Writes
-/// acknowledged on that node are not in the served data.
+/// The text for the `{lost}` placeholder if a conflict copy was created since the module started on
+/// the serving node. The acknowledged writes in that copy are not in the served data.
 pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a \
      conflict copy: `understudy kept {module}` shows where, and how to use it.";
 
-/// The text of `{followed}`: the primary's daemon is down, but the secondary is in sync and still
-/// connected.
+/// The text for the `{followed}` placeholder if the primary's daemon is down, but the secondary is
+/// in sync and still connected.
 pub const STILL_REPLICATING: &str = "No data is being lost: {peer} still receives every change.";
 
-/// The text of `{complete}`: both nodes are reachable, and one has complete data.
+/// The text for the `{complete}` placeholder if both nodes are reachable and one has complete data.
 pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";

@@ -283,8 +283,8 @@ impl MessageRenderer<'_> {
         } else {
             &self.quorum.description
         };
-        // A peer that became unreachable only after the service had started again did not cause the
-        // outage.
+        // If the peer became unreachable only after the application was serving again, its loss did
+        // not cause the last outage.
         let since = |text: &str| humantime::parse_rfc3339(text).ok();
         let silent = self
             .peer
@@ -579,8 +579,8 @@ fn add_module_findings(module: &ModuleStatus, found: &mut Findings) {
                  addresses on which the application listens, and the firewalls",
                 node_status.node
             );
-            // If a check on the primary fails too, the application is probably unreachable for all
-            // clients.
+            // The secondary cannot reach the application. If a check on the primary fails too, the
+            // application is probably unreachable for all clients.
             let fails_locally_too = module.checks.iter().any(|check| check.ok == Some(false));
             let level = if fails_locally_too {
                 Level::Critical

@@ -170,7 +170,8 @@ fn a_module_that_gave_up_is_down() {
     );
 }
 
-/// Regression test: the secondary was shown as ready, below a line stating that it was not.
+/// Regression test: a secondary that had exhausted its application restarts was shown as ready,
+/// although the line above said that it was not.
 #[test]
 fn exhausted_secondary_is_reported() {
     let trouble = json!({ "of": "application", "why": "exit 1" });

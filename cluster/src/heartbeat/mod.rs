@@ -47,8 +47,8 @@ pub struct Heartbeat {
     /// the heartbeat's size does not depend on the number of modules.
     #[serde(rename = "facts")]
     pub state_version: u64,
-    /// The serial numbers of the sender and the recipient. `None` means that both are the original
-    /// servers, as older versions assume.
+    /// The serial numbers of the sender and the recipient, which increase when a node's server is
+    /// replaced. `None` means that neither has been replaced, as older versions assume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub servers: Option<ServerSerials>,
 }

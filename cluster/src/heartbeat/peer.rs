@@ -27,7 +27,8 @@ pub enum Presence {
 pub enum PeerChange {
     /// The peer's overall reachability changed.
     Presence(Presence),
-    /// The state of one network changed. This is only reported as long as another network works.
+    /// The state of one network changed. The change is informational and triggers no failover as
+    /// long as another network works.
     Link(u8, LinkState),
     /// The peer's daemon has restarted.
     Restarted,
@@ -61,7 +62,8 @@ pub struct PeerMonitor {
     /// The running time since the start, which is compared with the startup wait.
     running_time: Duration,
     last_tick: Moment,
-    /// The peer's accepted epoch, and the highest sequence number received from it on any network.
+    /// The peer's accepted epoch (its count of daemon starts), and the highest sequence number
+    /// received from it on any network.
     current: Option<(u64, u64)>,
     peer_boot: Option<Uuid>,
     state_version: u64,
@@ -181,8 +183,9 @@ impl PeerMonitor {
             self.links[network].record_possible_replay(heartbeat);
             return changes;
         }
-        // A restored or replaced disk has a lower epoch. Accept that only once the daemon with the
-        // higher epoch is no longer reachable.
+        // A peer whose disk was restored or replaced sends a lower epoch, because it has lost its
+        // count of daemon starts. Accept that only once the daemon with the higher epoch is no
+        // longer reachable.
         if last_accepted.is_some_and(|(epoch, _)| heartbeat.epoch < epoch) {
             return changes;
         }
@@ -311,8 +314,8 @@ pub struct Link {
     /// The newest heartbeat since the last tick that may be a replay, because it echoes no recent
     /// local heartbeat.
     unproven: Option<HeartbeatId>,
-    /// The unproven heartbeat from before the last tick. It is echoed, so that its sender can prove
-    /// freshness with its next heartbeat.
+    /// The possibly replayed heartbeat (`unproven`) from before the last tick. It is echoed, so
+    /// that its sender can prove freshness with its next heartbeat.
     challenge: Option<HeartbeatId>,
     /// The time at which the last accepted heartbeat arrived.
     received_at: Moment,
@@ -347,7 +350,8 @@ impl Link {
         self.sent
     }
 
-    /// Forgets the last heartbeat, because another server or daemon run has taken over.
+    /// Forgets the last heartbeat received, because the peer's server was replaced or its daemon
+    /// has restarted.
     pub fn reset_peer_identity(&mut self) {
         self.last_received = None;
     }
@@ -378,8 +382,9 @@ impl Link {
         }
     }
 
-    /// Returns the heartbeat to echo for this network. While the peer `is_reachable`, only a later
-    /// epoch is challenged to prove its freshness.
+    /// Returns the heartbeat to echo for this network: a possibly replayed one, so that its sender
+    /// can prove freshness, or else the last accepted one. While the peer `is_reachable`, a
+    /// possible replay is echoed only if it has a later epoch.
     pub fn select_heartbeat_to_echo(&self, is_reachable: bool) -> Option<HeartbeatId> {
         let later = |unproven: &HeartbeatId| {
             !is_reachable
@@ -460,8 +465,8 @@ impl Link {
     }
 }
 
-/// Flap damping. The hold time doubles with each loss, up to 32 times its base, and is reset after
-/// a quiet period.
+/// Flap damping. The hold time, for which a peer must stay reachable to count as stable, doubles
+/// with each loss of the peer, up to 32 times its base. It is reset after a period without losses.
 #[derive(Clone, Debug)]
 pub struct Damper {
     base: Duration,

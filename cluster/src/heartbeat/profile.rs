@@ -10,9 +10,10 @@ pub struct Profile {
     /// expires.
     #[serde(rename = "pulse")]
     pub heartbeat_interval: Duration,
-    /// The silence on the replication connection after which the primary requests degraded mode. It
-    /// is shorter than `promote`, so that after a link failure the primary has its grant before the
-    /// secondary may request one, and the application stays in place.
+    /// The silence on the replication connection after which the primary requests permission to
+    /// continue degraded. It is shorter than `promote`, so that after a link failure the primary
+    /// has that permission before the secondary may request promotion, and the application stays on
+    /// its node.
     pub degrade: Duration,
     /// The silence on all networks after which the secondary may request promotion.
     pub promote: Duration,
@@ -23,9 +24,9 @@ pub struct Profile {
     pub peer_timeout: Duration,
     /// The interval between retransmissions of an unanswered request.
     pub resend: Duration,
-    /// The silence after which the witness counts as unavailable, so that an in-sync pair moves the
-    /// failover lease to the primary. It is long enough for a restart of the witness to have no
-    /// effect.
+    /// The silence after which the witness counts as unavailable. An in-sync pair then moves the
+    /// failover lease (the right to continue without the peer) to the primary. It is long enough
+    /// for a restart of the witness to have no effect.
     pub witness_away: Duration,
     /// The interval between requests to the witness during normal operation (`witness_pulse`),
     /// which keeps idle clusters cheap.

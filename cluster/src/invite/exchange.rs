@@ -61,7 +61,7 @@ impl CipherSuite for Suite {
     type Ksf = Identity;
 }
 
-/// The magic and version that a guest sends after the connection preface.
+/// The magic and version that a guest (the joining machine) sends after the connection preface.
 const MAGIC: [u8; 8] = *b"USTYin\0\x01";
 /// The sizes in bytes of the three OPAQUE messages.
 const REQUEST_LEN: usize = 96;
@@ -79,8 +79,8 @@ pub enum ExchangeError {
     /// The invitation is closed. The guest learns this from the host's status byte.
     #[error("the invitation is no longer valid")]
     Closed,
-    /// The guest did not prove the invitation code after the host had sent its response, so this
-    /// counts as a guess.
+    /// The guest failed to prove that it knows the invitation code after the host had sent its
+    /// response, so this counts as a wrong guess of the code.
     #[error("the code is wrong")]
     WrongCode,
     /// The other side sent invalid data. This does not count as a guess.
@@ -123,10 +123,10 @@ impl CodeVerifier {
     }
 }
 
-/// Runs the host's side of the exchange.
+/// Runs the side of the host, which issued the invitation, in the exchange with a joining guest.
 ///
-/// `allow_attempt` decides whether a guess may be answered. Once it has returned true, every
-/// failure is [`ExchangeError::WrongCode`].
+/// Each exchange lets the guest test one guess of the invitation code, and `allow_attempt` decides
+/// whether it may. Once it has returned true, every failure is [`ExchangeError::WrongCode`].
 pub fn accept_guest(
     stream: TcpStream,
     verifier: &CodeVerifier,

@@ -22,7 +22,8 @@ use std::time::{Duration, Instant};
 /// The subdirectory of the configuration directory that holds a witness's keys.
 pub const WITNESS_KEYS_DIR: &str = "witness";
 
-/// The number of connection attempts when the host does not respond, and the delay between them.
+/// The number of connection attempts when the inviting node does not respond, and the delay between
+/// them.
 const CONNECT_ATTEMPTS: u32 = 4;
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
@@ -128,10 +129,11 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
     Ok(joined)
 }
 
-/// Connects and proves the code.
+/// Connects to the inviting node and proves knowledge of the invitation code.
 ///
-/// A connection that is closed without a response is retried, because other clients may have
-/// evicted it. Such an attempt does not count as a guess.
+/// A connection that is closed without a response is retried, because the inviting node may have
+/// dropped it to make room for other clients. Such an attempt does not count as a guess at the
+/// code.
 fn connect_and_prove_code(
     at: SocketAddr,
     code: &Code,
@@ -156,7 +158,7 @@ fn connect_and_prove_code(
     }
 }
 
-/// Returns true if the host closed the connection without a response.
+/// Returns true if the inviting node closed the connection without a response.
 fn is_closed_without_response(err: &ExchangeError) -> bool {
     use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
     matches!(err, ExchangeError::Io(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe))
@@ -182,7 +184,8 @@ fn explain_exchange_error(err: &ExchangeError, at: SocketAddr) -> Failure {
     }
 }
 
-/// Checks that the destination is free, before requesting files that could not be installed.
+/// Checks that this machine has no cluster file or witness key yet, unless it may be replaced. This
+/// avoids requesting files that could not be installed.
 fn check_destination_is_free(options: &JoinOptions, host: &InviteHello) -> Result<(), Failure> {
     let path = match host.role {
         InvitedAs::Node => options.config.join(CLUSTER_FILE),

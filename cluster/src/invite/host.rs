@@ -80,10 +80,10 @@ pub struct JoinedMachine {
     pub addresses: Vec<IpAddr>,
 }
 
-/// Tracks the remaining attempts of an invitation.
+/// Tracks the remaining guesses at the invitation code.
 ///
-/// Every exchange that the host responds to counts as a guess until the code is proved, because an
-/// attacker need not report a failure.
+/// Every key exchange that the inviting node responds to counts as a guess until the client proves
+/// that it knows the code, because an attacker need not report that a guess failed.
 #[derive(Debug)]
 struct Attempts {
     guesses: u32,
@@ -268,7 +268,8 @@ impl Host {
         self.address
     }
 
-    /// Formats that address as the operator should type it, omitting the default port.
+    /// Formats the address to which the guest must connect as the operator should type it, omitting
+    /// the default port.
     pub fn display_address(&self) -> String {
         if self.address.port() == config::Ports::default().control {
             self.address.ip().to_string()
@@ -602,7 +603,7 @@ pub(super) fn admit_node(
         None => {
             if request.addresses.len() != host.networks.len() {
                 let cause = format!(
-                    "it specified {} addresses, but {} has {}",
+                    "the joining machine specified {} addresses, but {} has {}",
                     request.addresses.len(),
                     host.name,
                     host.networks.len()
@@ -680,10 +681,12 @@ fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, 
 /// Admits a witness. It receives a separate key, and its address is added to `cluster.toml`.
 pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
     let cluster = load_cluster_or_refuse(dir)?;
-    let address = request
-        .addresses
-        .first()
-        .ok_or_else(|| join_refusal("it specified no address", "specify one with --address"))?;
+    let address = request.addresses.first().ok_or_else(|| {
+        join_refusal(
+            "the witness specified no address",
+            "specify one with --address",
+        )
+    })?;
     let host = cluster
         .nodes
         .first()

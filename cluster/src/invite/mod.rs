@@ -92,7 +92,7 @@ pub enum InvitedAs {
     Witness,
 }
 
-/// The host's first message.
+/// The inviting node's first message to the joining machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[doc(hidden)] // Public only for the fuzz targets.
 pub struct InviteHello {
@@ -111,7 +111,7 @@ pub struct JoinRequest {
     name: Option<String>,
     /// The guest's host name.
     host: String,
-    /// The guest's addresses, in the order of the host's networks.
+    /// The joining machine's addresses, in the order of the inviting node's networks.
     addresses: Vec<IpAddr>,
 }
 

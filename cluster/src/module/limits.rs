@@ -40,10 +40,11 @@ pub const KILL_PAUSE: Duration = Duration::from_millis(10);
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Time limit of an application's probe script.
 pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit of each health check that is used to detect a stale application instance when the
-/// module has no probe script.
+/// Time limit of each health check that is used, if the module has no probe script, to detect an
+/// application instance that was started before the current mount.
 pub const STALE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time for a stale application instance to exit after it was killed.
+/// Time for an application instance that was started before the current mount to exit after it was
+/// killed.
 pub const STALE_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of the on-disk record of a started application, in bytes.
 pub const MAX_RECORD_BYTES: u64 = 16 * 1024;
@@ -63,7 +64,8 @@ pub const MAX_REDIRECTS: u32 = 5;
 /// The interval between the echo requests of one ping probe.
 pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The interval between drift checks.
+/// The interval between drift checks, which collect values that are not replicated but must be
+/// equal on both nodes.
 pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The timeout for one drift check.
 pub const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);

@@ -151,7 +151,8 @@ fn kill_tree(leader: ProcessIdentity) {
     let mut leaders = vec![leader];
     let mut stopped = 0;
     for _ in 0..MAX_DEPTH {
-        // Killing a parent first would orphan its children, and the link to them would be lost.
+        // Only stop the processes during the search. Killing a parent would orphan its children,
+        // which could then no longer be found.
         for &leader in &leaders[stopped..] {
             signal_session(leader, Signal::STOP);
         }

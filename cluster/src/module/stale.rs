@@ -49,7 +49,7 @@ pub struct Findings {
     instances: Vec<String>,
 }
 
-/// The reason why the absence of stale instances is not established.
+/// The reason why an application instance from before the current mount may still be running.
 #[derive(Debug, thiserror::Error)]
 pub enum StaleError {
     #[error("failed to check whether the application is already running: {0}")]
@@ -138,7 +138,8 @@ impl Inspector {
     }
 
     fn kill_units_and_instances(&self, found: &Findings) {
-        // Kill all units before stopping any: stopping a socket stops its service cleanly.
+        // Kill all units before stopping any. Otherwise, stopping a socket unit would shut its
+        // service down cleanly and let it write stale data.
         let running = || found.unit_names_in_state(UnitActivity::Running);
         self.run_systemctl_on_units(&["kill", "--signal=SIGKILL"], running());
         self.run_systemctl_on_units(&["stop", "--no-block"], running());
@@ -168,7 +169,8 @@ impl Inspector {
         run_and_capture_output(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
     }
 
-    /// Runs the stop script with force. The next inspection decides whether it worked.
+    /// Runs the stop script with `UNDERSTUDY_FORCE=1`. A failure is only logged, because the next
+    /// inspection decides whether it worked.
     fn force_stop(&self) {
         if let Launch::Scripts { stop, .. } = &self.application.launch
             && let Err(err) = run_and_capture_output(
@@ -177,7 +179,11 @@ impl Inspector {
             )
         {
             let module = &self.context.environment.module;
-            tracing::warn!(module, err, "failed to stop a stale instance");
+            tracing::warn!(
+                module,
+                err,
+                "failed to stop an application instance that was started before the current mount"
+            );
         }
     }
 
@@ -219,7 +225,8 @@ impl Inspector {
             .collect()
     }
 
-    /// For scripts without a probe: describes the application's local checks if all of them pass.
+    /// For an application that has start and stop scripts but no probe script: describes its local
+    /// health checks if all of them pass, which is evidence that it is running.
     ///
     /// The stop script is not called without such evidence, because it might signal a process ID
     /// from a PID file that was replicated from the other node.

@@ -16,10 +16,11 @@ const UNIT_DIRECTORY: &str = "/etc/systemd/system";
 const PREFIX: &str = "understudy-guard-";
 const SUFFIX: &str = ".conf";
 
-/// Returns true if a node with these directories is the machine's only node.
+/// Returns true if these are the default system directories, in which case the node is taken to be
+/// the only one on this machine.
 ///
-/// Nodes with other directories may share the machine, and with it systemd, the process table and
-/// a container engine.
+/// Nodes with other directories may share the machine, and with it systemd, the process table and a
+/// container engine.
 pub fn is_system_node(config: &Path, state: &Path, run: &Path) -> bool {
     config == Path::new("/etc/understudy")
         && state == Path::new("/var/lib/understudy")
@@ -83,7 +84,8 @@ impl DropIns {
     }
 
     /// Removes the drop-ins of the modules for which `is_selected` returns true. The services can
-    /// be started at once, because the condition passes when its file is missing.
+    /// be started even before systemd is reloaded, because a drop-in's start condition passes once
+    /// the drop-in file is missing.
     ///
     /// # Errors
     /// A drop-in could not be removed.
@@ -138,11 +140,11 @@ impl DropIns {
     }
 }
 
-/// Returns the drop-in that is stored at `path`. It is the same on both nodes.
+/// Returns the text of the drop-in to store at `path`. It is the same on both nodes.
 ///
-/// A condition that merely fails either makes `systemctl start` report success (exit codes up
-/// to 254) or triggers `Restart=`, whose messages then hide the explanation (255). Cancelling the
-/// start job avoids both.
+/// An `ExecCondition=` that merely fails either makes `systemctl start` report success (exit codes
+/// up to 254) or triggers `Restart=` (255), whose messages then hide why the start was refused. The
+/// condition therefore also cancels the start job, which avoids both.
 fn render_drop_in(module: &str, path: &Path, directories: &[PathBuf]) -> String {
     let arguments: Vec<String> = std::iter::once(path)
         .chain(directories.iter().map(PathBuf::as_path))

@@ -17,15 +17,16 @@ use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-/// The envelope version. It is raised when an older program would misread the content.
+/// The version number that precedes every encoded message. It is raised when an older program would
+/// misread the content.
 pub const VERSION: u16 = 1;
 
 /// A request or response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Message {
-    /// Requests the recipient's consent for the sender to start a new generation of a module
-    /// without it.
+    /// Requests the recipient's consent for the sender to start a new generation of a module and
+    /// continue without the recipient.
     #[serde(rename = "Ask")]
     ConsentRequest {
         /// The module's name.
@@ -104,7 +105,7 @@ pub enum Message {
 /// The reason why a message could not be decoded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The envelope has a different version.
+    /// The message starts with a version number other than [`VERSION`].
     #[error("unsupported message version {0} (this node uses {VERSION}); upgrade the older node")]
     Version(u16),
     /// The message is invalid or of an unknown kind.
@@ -267,7 +268,7 @@ impl Preface {
         match (kind, length) {
             (1, 0) => Ok(Preface::Control),
             (1, _) => Err(PrefaceError::Malformed(
-                "a control connection with a module",
+                "a control connection must not specify a module name",
             )),
             (2, 1..=limits::MAX_NAME_LEN) => {
                 let mut name = vec![0; length];

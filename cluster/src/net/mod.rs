@@ -118,8 +118,8 @@ impl NodeIdentity {
         (is_valid(&identity.cluster) && is_valid(&identity.name)).then_some(identity)
     }
 
-    /// Returns the reason for refusing `other` as a member of this cluster, if any. Also learns its
-    /// serial number.
+    /// Returns the reason for refusing `other` as a member of this cluster, if any. Also records
+    /// its serial number in `serials` if it is higher than the known one.
     fn find_refusal_reason(&self, other: &NodeIdentity, serials: &Serials) -> Option<String> {
         if self.cluster != other.cluster {
             return Some(format!(

@@ -141,7 +141,7 @@ impl SecureConnection {
         (secure, established.peer_hello)
     }
 
-    /// Returns the ID of the key that both sides proved.
+    /// Returns the ID of the shared key with which both sides authenticated.
     pub fn key_id(&self) -> [u8; 16] {
         self.key_id
     }

@@ -22,8 +22,8 @@ use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The sender of a request. It has proved a key of this cluster, but its node identity is
-/// self-declared.
+/// The sender of a request. It has authenticated with a key of this cluster, but its node identity
+/// is self-declared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Caller {
     /// The calling node, or `None` for a tool.
@@ -40,8 +40,8 @@ pub type Handler = Arc<dyn Fn(&Caller, Vec<u8>) -> Vec<u8> + Send + Sync>;
 
 /// Takes over a replication connection for the named module, directly after the preface.
 ///
-/// The connection is unauthenticated and no longer counted, so the callback must enforce its own
-/// deadline and limit.
+/// The connection is unauthenticated and no longer counts towards the server's connection limits,
+/// so the callback must enforce its own deadline and limit.
 pub type ReplicationHandler = Arc<dyn Fn(&str, TcpStream) + Send + Sync>;
 
 /// Serves requests until it is dropped.
@@ -130,8 +130,8 @@ impl Dispatcher {
                 drop(slot);
                 (self.replication)(&module, stream);
             }
-            // Port checks, and clients whose attempt on another network won, close without sending
-            // data.
+            // Port checks close without sending data. So does a client that tried several networks
+            // at once and connected on another one first.
             Err(PrefaceError::Empty) => {}
             Err(err) => {
                 if let Some(suppressed) = self.invalid_log.try_log() {
@@ -312,8 +312,9 @@ pub struct Acceptor {
 impl Acceptor {
     /// Listens on each distinct address of `binds`, and fails if any cannot be bound.
     ///
-    /// At most `max_connections` connections may be authenticated at a time. Addresses in `trusted`
-    /// are protected from eviction before they have authenticated.
+    /// At most `max_connections` connections may be authenticated at a time. Unauthenticated
+    /// connections may be closed to admit new ones, but those from addresses in `trusted` are
+    /// protected from that.
     pub fn start(
         name: &str,
         binds: &[SocketAddr],

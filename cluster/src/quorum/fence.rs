@@ -48,11 +48,13 @@ fn is_released_secondary(replica: &Replica) -> bool {
     replica.role != Role::Primary && replica.clean
 }
 
-/// Returns true if a stopped primary may take the failover lease back, so that it can start later
-/// without fencing a peer that was shut down in the meantime.
+/// Returns true if a stopped primary may take back the failover lease (the right to continue
+/// without the peer), so that it can start later without fencing a peer that was shut down in the
+/// meantime.
 ///
-/// The primary's own `clean` flag is no evidence, because it is also set when the secondary never
-/// received the end of the session.
+/// This requires the secondary to have recorded a clean end of the session. The primary's own
+/// `clean` flag is no evidence, because it is also set when the secondary never received the end of
+/// the session.
 pub fn may_reclaim_lease(local: &Replica, peer: &Replica) -> bool {
     local.role == Role::Primary
         && local.data == DataState::Uptodate
@@ -81,9 +83,12 @@ pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Durati
 /// Returns how long the peer must stay silent after an arbitration request begins before the fence
 /// agent may run.
 ///
-/// A primary begins its request after the profile's `degrade` time and a secondary after its
-/// `promote` time, so both reach the end of this wait at the same time. A primary whose connection
-/// was reset begins `degrade` earlier, which must not shorten the delay.
+/// A primary begins its request after the profile's `degrade` time and then waits for `promote`. A
+/// secondary does the reverse, so without a `delay` both finish waiting at the same time.
+///
+/// A primary whose connection was reset begins its request immediately, which is `degrade` earlier.
+/// A primary with a `delay` therefore also waits for `degrade`, so that a reset cannot shorten the
+/// delay.
 fn required_silence_before_fencing(
     profile: &Profile,
     delay: Duration,
@@ -114,7 +119,8 @@ pub(super) struct FenceWait {
     /// The time without contact before `began`.
     earlier_silence: Duration,
     last_seen: Option<Moment>,
-    /// When this process last resumed after a pause, which is not silence of the peer.
+    /// When this process last resumed after being paused. Time spent paused does not count as
+    /// silence of the peer.
     listening_since: Moment,
     is_fenced: bool,
 }
@@ -138,7 +144,8 @@ impl FenceWait {
         }
     }
 
-    /// Records that the peer has refused the request. Such a peer is never fenced.
+    /// Records that the peer has refused to consent to this node's new generation. Such a peer is
+    /// never fenced.
     pub(super) fn record_peer_refusal(&mut self, now: Moment) {
         self.last_seen = Some(now);
         self.is_fenced = false;
@@ -220,8 +227,9 @@ pub enum FenceStep {
 /// Decides whether the peer counts as fenced or the fence agent must run, given the agent's latest
 /// run on this node.
 ///
-/// A success counts only if the agent was *started* after the last contact. Its end proves nothing,
-/// because the peer may reboot and resynchronise before a slow agent exits.
+/// A success counts only if the agent was *started* after the last contact with the peer. The time
+/// at which it exited proves nothing, because the peer may reboot and resynchronise before a slow
+/// agent exits.
 pub fn decide_fence_step(latest: Option<Attempt>, query: FenceQuery, now: Moment) -> FenceStep {
     if let Some(Attempt { started, state }) = latest {
         match state {

@@ -68,7 +68,8 @@ enum Stage {
     Confirming { incarnation: Uuid, version: u64 },
     /// The pair is being registered with the witness.
     Registering { incarnation: Uuid, version: u64 },
-    /// The quorum holds the lease. `Take` is repeated until the secondary confirms it.
+    /// The quorum holds the lease. `LeaseMessage::Take` is repeated until the secondary confirms
+    /// that it may claim the lease.
     Arming,
     /// The quorum holds the lease, and both nodes have recorded that.
     Armed,
@@ -144,8 +145,9 @@ impl FailoverLease {
             )
     }
 
-    /// Handles a failed [`LeaseAction::Record`], after which the disk may hold either value. After
-    /// a delay, the secondary releases its claim and the protocol restarts.
+    /// Handles a failed [`LeaseAction::Record`], after which the disk may name either the old or
+    /// the new lease holder. After a delay, the secondary releases its claim and the protocol
+    /// restarts.
     pub fn on_record_failed(&mut self, now: Moment) {
         self.begin_return_to_primary(now, &mut Vec::new());
     }

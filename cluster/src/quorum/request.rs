@@ -1,4 +1,5 @@
-//! The request to start the generation that this node has recorded as its intent.
+//! Requests permission to start a new generation, which this node has already recorded on disk as
+//! its intent.
 //!
 //! An engine makes this request when it loses its secondary, and suspends I/O meanwhile. The daemon
 //! makes it for every start as primary. The peer's consent is preferred. If the peer does not
@@ -106,7 +107,7 @@ pub fn build_witness_notice(by: NodeId, replica: &Replica) -> Option<witness::Wi
     })
 }
 
-/// The state of one request, until it is granted or refused.
+/// The state of one request to start a new generation, until it is granted or refused.
 #[derive(Clone, Debug)]
 pub struct LeadRequest {
     kind: QuorumKind,
@@ -165,8 +166,9 @@ impl LeadRequest {
         self
     }
 
-    /// Returns the same request, restarted and marked as late. Use it after a pause of this
-    /// process, during which the absence of responses proves nothing.
+    /// Returns the same request, restarted and marked as late, meaning that the peer may have been
+    /// lost long ago. Use it after a pause of this process, during which the absence of responses
+    /// proves nothing.
     pub fn restart_after_pause(&self, now: Moment) -> LeadRequest {
         LeadRequest {
             fence: self.fence.map(|fence| fence.resumed_after_pause(now)),
@@ -298,8 +300,9 @@ impl LeadRequest {
         } else {
             heartbeat_interval * 5
         };
-        // A primary must reach the tiebreaker before the peer can request promotion. Any other node
-        // must reach it with its first pings.
+        // The request counts as late, and must wait longer, unless the tiebreaker responds
+        // promptly. For a serving primary, that is before the peer can request promotion. For any
+        // other node, it is in response to the first pings.
         let late_after = if serving {
             promote.saturating_sub(degrade)
         } else {
@@ -342,8 +345,8 @@ impl LeadRequest {
         if self.holds_valid_lease() {
             return granted(Granter::LocalLease);
         }
-        // A serving node follows the quorum even if the peer objects. Any other node waits for a
-        // live peer.
+        // The quorum cannot grant a lease that the peer holds. If the peer has refused consent,
+        // only a serving node follows the quorum; any other node waits while that peer is alive.
         if self.lease_holder() == LeaseHolder::Peer
             || self.has_peer_refused(now) && !self.consent_request.from.serving
         {
@@ -478,8 +481,8 @@ pub fn decide_consent(
         abandoned: local.replica.requested_generations(),
     };
     let peer = &consent_request.from;
-    // Repeat a consent that was already given. It is not enough that the generation is in the
-    // history, because it may have been abandoned or superseded since.
+    // Repeat a consent that was already given. Check `yielded_to` rather than the history, because
+    // a generation in the history may have been abandoned or superseded since.
     if local.replica.yielded_to == Some(consent_request.next) {
         return yes();
     }

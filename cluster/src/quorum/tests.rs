@@ -405,8 +405,8 @@ fn run_until_granted(
     })
 }
 
-/// Regression test: a primary that was cut off from its peer and the tiebreaker reached the
-/// tiebreaker again before it reached its successor, and both nodes served.
+/// Regression test: a primary was cut off from its peer and the tiebreaker, and the peer took over.
+/// The old primary then reached the tiebreaker before it reached the peer, and both nodes served.
 #[test]
 fn late_tiebreaker_response_delays_grant() {
     let (mut primary, _) = in_sync_pair();
@@ -466,8 +466,9 @@ fn late_tiebreaker_response_delays_grant() {
     );
 }
 
-/// Regression test: an engine exited after an arbitration timeout. When the link returned, the
-/// tiebreaker responded to a new request before the successor became reachable.
+/// Regression test: an engine exited after an arbitration timeout, and the peer took over. When the
+/// link returned, the tiebreaker responded to the old primary's new request before the peer became
+/// reachable.
 #[test]
 fn request_long_after_peer_loss_is_late() {
     use crate::failover::{Event, Machine, Policy};

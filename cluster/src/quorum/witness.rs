@@ -55,10 +55,11 @@ pub enum WitnessRequest {
     /// replicating and makes no claim. The pair comprises all copies of the data, so the
     /// registration overrides any record of that version.
     Register {
-        /// The witness's storage ID, from the reply after which the secondary confirmed.
+        /// The witness's storage ID, from the witness's reply that preceded the secondary's
+        /// confirmation.
         incarnation: Uuid,
-        /// The record version from the reply after which the secondary confirmed, or 0 if there was
-        /// no record.
+        /// The record version from the witness's reply that preceded the secondary's confirmation,
+        /// or 0 if there was no record.
         version: u64,
         generation: Generation,
         /// The current primary.
@@ -263,9 +264,9 @@ fn granted_reply(generation: Generation) -> Reply {
     Reply::Granted { generation }
 }
 
-/// Returns true if the claim may be granted. A node at the recorded generation must be in its
-/// in-sync set. A node whose history contains the recorded generation has since continued with its
-/// peer's consent.
+/// Returns true if the claim may be granted. A node at the recorded generation must be in the
+/// record's in-sync set. A node at a descendant of that generation may always claim, because it has
+/// since continued with its peer's consent.
 fn may_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
     match lineage
         .iter()

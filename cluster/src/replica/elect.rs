@@ -51,9 +51,10 @@ fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
     match local.data {
         DataState::Uptodate => true,
         DataState::Inconsistent => false,
-        // The generation to which this node yielded never started: the peer is still at the same
-        // generation and lists it as an intent. A node that the quorum refused does not know the
-        // winning generation, but a peer at the same generation cannot have started it either.
+        // Outdated data is still current if the generation that this node consented to never
+        // started: the peer is still at the same generation and lists the new one only as requested
+        // or abandoned. A node that the quorum refused does not know the winning generation, but a
+        // peer at the same generation cannot have started it either.
         DataState::Outdated => {
             local.current == remote.current
                 && local.yielded_to.is_none_or(|next| {
@@ -128,8 +129,8 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
         (true, true) => match (local.has_all_acked_writes, remote.has_all_acked_writes) {
             (true, false) if local_candidate.willing => Election::Local,
             (false, true) if peer.willing => Election::Peer,
-            // Only the node that may lack writes acknowledged from memory is prepared to serve, so
-            // neither is elected.
+            // The node that has all acknowledged writes is not prepared to serve, and the other may
+            // lack some, so neither is elected.
             (true, false) | (false, true) => Election::NoWinner(NoWinnerReason::Unwilling),
             _ => match (local_candidate.willing, peer.willing) {
                 (true, false) => Election::Local,

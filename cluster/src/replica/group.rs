@@ -103,8 +103,9 @@ fn data_severity(data: DataState) -> u8 {
     }
 }
 
-/// Ranks lease holders by how much they permit this node. If the records differ, the most
-/// restrictive one applies.
+/// Ranks a holder of the failover lease by how freely this node may then continue alone; 0 is the
+/// most restrictive. If the module's directories record different holders, the most restrictive one
+/// applies.
 fn rank_lease_holder(holder: LeaseHolder) -> u8 {
     match holder {
         LeaseHolder::Peer => 0,
@@ -226,8 +227,8 @@ mod tests {
         );
     }
 
-    /// The node was interrupted between two directories while starting a degraded generation. Its
-    /// copy is complete and ahead.
+    /// The node was interrupted while starting a degraded generation, after recording it in one
+    /// directory but not yet in the other. Its copy is complete and ahead.
     #[test]
     fn ahead_in_one_and_equal_in_the_other_is_ahead() {
         let (old, new) = (primary_at(&[1]), primary_at(&[1, 2]));

@@ -24,8 +24,8 @@ pub type Generation = Uuid;
 
 /// The number of previous generations that are retained.
 pub const MAX_HISTORY: usize = 64;
-/// The number of abandoned intents that are retained until the next generation. Each one requires a
-/// loss of the peer, so there are few.
+/// The maximum number of requested and then abandoned generations that are retained until the next
+/// generation starts. Each one requires a loss of the peer, so there are few.
 pub const MAX_ABANDONED_INTENTS: usize = 16;
 
 /// A previous generation.
@@ -43,8 +43,8 @@ pub struct PastGeneration {
 pub struct Replica {
     /// The current generation, or `None` until the initial sync has completed.
     pub current: Option<Generation>,
-    /// The previous generations, newest first. Abandoned claims are included, so that they are not
-    /// mistaken for a diverged history.
+    /// The previous generations, newest first. Generations that were requested and then abandoned
+    /// are included, so that they are not mistaken for a diverged history.
     pub history: Vec<PastGeneration>,
     /// The state of the data.
     pub data: DataState,
@@ -66,7 +66,8 @@ pub struct Replica {
     /// Generations that were requested and then abandoned.
     #[serde(rename = "tried")]
     pub abandoned_intents: Vec<Generation>,
-    /// The peer's generation for which this node agreed to become outdated.
+    /// The generation that this node allowed the peer to start without it, which made this copy
+    /// outdated.
     pub yielded_to: Option<Generation>,
     /// The holder of the failover lease, which may start the next generation.
     #[serde(rename = "right")]

@@ -84,8 +84,8 @@ fn node_that_did_not_reboot_wins() {
 }
 
 /// Regression test from the simulator: the primary lost power before it received the witness's
-/// grant. Because the secondary had been refused, the primary was elected although it lacked writes
-/// that it had acknowledged from memory.
+/// grant. The witness then refused the secondary, which marked itself outdated. The primary was
+/// therefore elected, although it lacked writes that it had acknowledged from memory.
 #[test]
 fn refusal_for_unstarted_generation_is_void() {
     let (mut primary, mut secondary) = create_in_sync_pair();
@@ -227,8 +227,8 @@ fn summarize_identity(identity: &Identity) -> Replica {
     Replica::from_identity(identity, BOOT, false)
 }
 
-/// Both nodes used to count as the primary of the last common generation, so the node with the
-/// lower ID won a split brain.
+/// Regression test: both nodes counted as the primary of the last common generation, so the node
+/// with the lower ID won a split brain.
 #[test]
 fn promoted_secondary_was_not_primary_of_previous_generation() {
     let (mut primary, mut secondary) = create_in_sync_pair();

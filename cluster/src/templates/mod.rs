@@ -301,8 +301,8 @@ fn parse_template(source: &TemplateSource) -> Template {
     }
 }
 
-// The files under `modules/`, compiled into the binary. Each name here is a directory there. Its
-// `template.toml` also lists the files, and a test checks that both lists match.
+// The files under `modules/`, compiled into the binary. Each template named below is a directory
+// there. Its `template.toml` also lists its files, and a test checks that both lists match.
 
 /// The name and content of a template file.
 type TemplateFile = (&'static str, &'static str);

@@ -70,7 +70,8 @@ impl EtcdSettings {
     }
 }
 
-/// Identifies the incarnation of the store to which all valid records belong.
+/// Identifies the store's current incarnation. A new one begins when etcd is found to have been
+/// restored, and only records of the current one are valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoreMetadata {
     schema: u32,
@@ -247,8 +248,9 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<(StoreMetadata, Vec<EtcdValue>), CallError> {
         loop {
-            // Read the local value first: one recorded during the request could be newer than the
-            // response.
+            // Read the counter from this node's disk before querying etcd. A value recorded during
+            // the request could be higher than the one in the response, which would look like a
+            // restored etcd.
             let local_counter = self.read_local_counter();
             let (etcd, stored) = self.read_metadata_and_records(sets, deadline)?;
             let found: Option<StoreMetadata> = stored[0].decode()?;

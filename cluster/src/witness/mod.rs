@@ -28,8 +28,8 @@ use uuid::Uuid;
 
 /// The protocol version. Increment it when an older program would misread the messages.
 const VERSION: u16 = 2;
-/// The maximum size of an encoded query in bytes. A claim names at most
-/// [`crate::quorum::witness::MAX_LINEAGE`] generations.
+/// The maximum size of an encoded query in bytes. A claim (a request to continue degraded) names at
+/// most [`crate::quorum::witness::MAX_LINEAGE`] generations.
 pub const MAX_QUERY_BYTES: usize = 16 * 1024;
 
 /// A request about one module.
@@ -139,7 +139,7 @@ impl WitnessClient {
         let response = pool.call(&query.encode(), timeout)?;
         decode_reply(&response).ok_or_else(|| {
             CallError::Malformed(
-                "it uses another protocol version: upgrade the older program".into(),
+                "the witness uses another protocol version: upgrade the older program".into(),
             )
         })
     }

@@ -60,7 +60,7 @@ impl WitnessServer {
             RecordError::Newer(_) => startup_failure(
                 FailureKind::Refused,
                 format!("{}: a record is unusable: {err}", state.display()),
-                "run the newer version",
+                "run the newer version of understudy that wrote this record",
             ),
             err => startup_failure(
                 FailureKind::Failed,
@@ -144,8 +144,8 @@ impl Drop for WitnessServer {
     }
 }
 
-/// Locks the state directory. Two witnesses that share the records could grant the same claim to
-/// both nodes.
+/// Locks the state directory. Two witnesses that share the records could each allow a different
+/// node to continue without its peer.
 fn lock_state_dir(state: &Path) -> Result<File, Failure> {
     let to_failure = |err: io::Error| {
         startup_failure(
@@ -203,8 +203,8 @@ impl VoteHandler {
         let Some(auth) = self.store.read().handshake_auth() else {
             return reject(&"no keys are configured");
         };
-        // A port check, or a client that won a connection race on another address, sends nothing
-        // and is not logged.
+        // A port check sends nothing, and neither does a client that connected to several addresses
+        // at once and chose another one. Such connections are not logged.
         if stream
             .set_read_timeout(Some(limits::PREFACE_TIMEOUT))
             .is_err()
@@ -312,7 +312,7 @@ pub struct ClusterStore {
 
 impl ClusterStore {
     /// Loads all existing records. A corrupt record is renamed, and its cluster begins with a blank
-    /// record, which refuses all claims.
+    /// record, which refuses all requests to continue without the peer.
     pub fn open(keys_dir: &Path, state: &Path) -> Result<ClusterStore, RecordError> {
         let mut clusters = Vec::new();
         for entry in std::fs::read_dir(state)? {
@@ -559,8 +559,8 @@ impl WitnessedCluster {
         })
     }
 
-    /// Creates the record of an unknown cluster. It refuses all claims until an in-sync pair
-    /// registers. The record is durable when this returns.
+    /// Creates the record of an unknown cluster. It refuses all requests to continue without the
+    /// peer until an in-sync pair registers. The record is durable when this returns.
     pub fn create_blank(state: &Path, ring: &KeyRing) -> io::Result<WitnessedCluster> {
         let keys = key_ids(ring);
         let path = state.join(format!("{}.{RECORD_EXTENSION}", keys[0].simple()));

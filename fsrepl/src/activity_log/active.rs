@@ -1,5 +1,5 @@
-//! A sharded index of the active regions. They are durable, so operations can rely on them without
-//! locking the slot table.
+//! A sharded index of the active regions: those that are already durably marked dirty. An operation
+//! can modify such a region without locking the activity log's slot table.
 
 use super::key::{Level, RegionKey};
 use super::set::{ActiveRegions, Epoch};

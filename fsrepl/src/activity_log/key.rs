@@ -1,11 +1,11 @@
-//! Keys of dirty regions. A region is a 4 MiB extent, or one aspect of an object, of a group of
-//! objects, or of all objects.
+//! Keys of dirty regions. A region is either a 4 MiB extent of a file, or one aspect (content,
+//! directory entries or attributes) of an object, of a group of objects, or of all objects.
 
 use crate::id::ObjectId;
 use crate::limits;
 
-/// The part of an object that a region covers. Aspects are tracked separately so that coarsening a
-/// burst of attribute changes does not make a resync read file contents.
+/// The part of an object that a region covers. Aspects are tracked separately so that merging many
+/// attribute changes into one coarse region does not make a resync read file contents.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Aspect {
     /// The content of a file.

@@ -122,8 +122,8 @@ struct Core {
     /// disks have flushed.
     resynced: bool,
     closed: bool,
-    /// The epoch that has ended but still has open operations, and the high-water mark published at
-    /// its end.
+    /// The epoch that has ended but still has open operations, and the object ID high-water mark
+    /// that was published at its end.
     draining: Option<(Epoch, ObjectId)>,
     drained: VecDeque<DrainedEpoch>,
     /// All operations up to and including this epoch are stable, that is, flushed on both nodes.
@@ -141,7 +141,8 @@ pub struct ActivityLog {
     core: Mutex<Core>,
     flushed: Condvar,
     log: Mutex<RingLog>,
-    /// The published ID high-water mark. Objects above it need not be marked.
+    /// The object ID high-water mark that operations see. Objects above it are implicitly dirty and
+    /// need not be marked.
     published_high_water: AtomicU64,
     flushes: AtomicU64,
     active_misses: AtomicU64,
@@ -177,8 +178,9 @@ impl ActivityLog {
         (core.high_water, core.high_water_written) = (high_water, high_water);
         self.published_high_water.store(high_water.0, SeqCst);
         if written.is_err() {
-            // The reset may have reached the disk despite the error, so no earlier region can be
-            // relied on. Mark everything dirty; these changes are written with the next region.
+            // The reset may have reached the disk despite the error, so regions that were marked
+            // earlier may be gone. Mark everything dirty; this is written together with the next
+            // region that is marked.
             Aspect::ALL.into_iter().for_each(|aspect| {
                 core.set
                     .restore_region(RegionKey::for_all_objects(aspect), &mut &self.index)
@@ -213,8 +215,8 @@ impl ActivityLog {
         Ok((activity_log.install_log_file(dir, log)?, recovered))
     }
 
-    /// Builds an activity log that contains `dirty`, and a matching ring that has not been written
-    /// yet.
+    /// Builds an activity log that contains `dirty`, and the matching state of its ring buffer
+    /// file, which has not been written yet.
     fn build_in_memory(slots: usize, dirty: &DirtySet, note: Vec<u8>) -> (ActivityLog, RingLog) {
         let index = ActiveIndex::new();
         let mut set = SlotTable::new(slots);
@@ -313,9 +315,9 @@ impl ActivityLog {
             return;
         }
         let epoch = self.open_ops.current_epoch();
-        // The raised high-water mark and the retirement of regions take effect before the next
-        // epoch begins, so its operations cannot rely on a retiring region or on the previous
-        // high-water mark.
+        // Raise the ID high-water mark and retire regions (deactivate them so that they can be
+        // cleared) before the next epoch begins. Its operations then cannot rely on a retiring
+        // region or on the previous high-water mark.
         let high_water = self
             .published_high_water
             .fetch_max(highest_id.0, SeqCst)
@@ -327,8 +329,8 @@ impl ActivityLog {
         self.collect_drained_epoch(&mut core);
     }
 
-    /// Returns true if every operation of the previous epoch has its sequence number. A flush of
-    /// all numbers assigned so far then covers that epoch.
+    /// Returns true if every operation of the previous epoch has its sequence number. Flushing all
+    /// operations numbered so far then covers that epoch.
     pub fn is_epoch_drained(&self) -> bool {
         let mut core = self.core.lock();
         self.collect_drained_epoch(&mut core);
@@ -370,7 +372,8 @@ impl ActivityLog {
         Ok(())
     }
 
-    /// Records the sequence bound of the ended epoch, once all its operations have finished.
+    /// Records the upper bound on the sequence numbers of the ended epoch, once all its operations
+    /// have finished.
     fn collect_drained_epoch(&self, core: &mut Core) {
         let Some((epoch, high_water)) = core.draining else {
             return;
@@ -450,8 +453,8 @@ impl ActivityLog {
         self.log.lock().set_note(note)
     }
 
-    /// Durably adds the peer's dirty regions at their original granularity. They bypass burst
-    /// detection, which would widen them to groups of objects.
+    /// Durably adds the peer's dirty regions at their original granularity. They bypass the
+    /// detection of bursts of new regions, which would widen them to groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         crate::faults::step("log-adopt")?;
         let op = self.begin_op();
@@ -497,7 +500,8 @@ impl ActivityLog {
         self.wait_until_durable(core, required_ticket)
     }
 
-    /// Activates a region that is durable but not in the index, such as one that was retiring.
+    /// Adds a region to the index of active regions if it is already durable, such as one that was
+    /// about to be cleared and has been marked again.
     fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index.insert_durable(marked.key, marked.last_used);

@@ -135,7 +135,8 @@ pub struct RingRecord {
     pub attempt: u16,
     /// The number of the first record of the same write.
     pub first: u64,
-    /// The ID high-water mark. Objects above it are implicitly dirty.
+    /// The object ID high-water mark. Objects with higher IDs are dirty without being listed in the
+    /// log.
     pub high_water: ObjectId,
     /// True if the activity log was closed after this record.
     pub clean: bool,
@@ -327,7 +328,8 @@ impl fmt::Display for LogLoadError {
 pub struct RebuiltState {
     /// The contents of all slots.
     pub slots: Vec<RegionKey>,
-    /// The ID high-water mark. Objects above it are implicitly dirty.
+    /// The object ID high-water mark. Objects with higher IDs are dirty without being listed in the
+    /// log.
     pub high_water: ObjectId,
     /// True if the activity log was closed cleanly.
     pub clean: bool,
@@ -352,8 +354,9 @@ pub fn rebuild_state(
             DecodedBlock::Torn(stamps) => {
                 let numbers = stamps.map(|stamp| stamp & NUMBER_MASK);
                 let high = numbers.into_iter().max().unwrap_or(0);
-                // Old sectors are exactly one ring length older. Sectors from a failed attempt have
-                // the same number.
+                // A torn block may mix sectors of its new record with those of the record that it
+                // overwrites, whose number is exactly one ring length lower. Sectors from a failed
+                // attempt have the same number as the new record.
                 if numbers.into_iter().any(|n| n != high && n + ring != high) {
                     return Err(LogLoadError::Records);
                 }

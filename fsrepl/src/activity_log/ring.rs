@@ -317,8 +317,9 @@ impl RingLog {
         self.disk = Some(disk);
     }
 
-    /// Makes the changes and the high-water mark durable. After an error, nothing counts as
-    /// written. The next attempt overwrites the same blocks and must start with the same changes.
+    /// Makes the slot changes and the object ID high-water mark durable. After an error, nothing
+    /// counts as written. The next attempt overwrites the same blocks and must start with the same
+    /// changes.
     pub fn append(
         &mut self,
         changes: &[SlotChange],
@@ -377,7 +378,7 @@ impl RingLog {
         let disk = self
             .disk
             .as_mut()
-            .expect("the log has a disk before it is written");
+            .expect("the log's disk is set before the first write");
         if until_end < blocks.len() {
             // The write wraps around the end of the ring. Write the later part first, so that a
             // power failure between the two leaves a gap that recovery treats as a torn write.
@@ -437,7 +438,7 @@ impl RingLog {
         let disk = self
             .disk
             .as_mut()
-            .expect("the log has a disk before it is written");
+            .expect("the log's disk is set before the first write");
         disk.write(0, &[updated.encode(0)])?;
         disk.write(1 + u64::from(updated.ring), &[updated.encode(1)])?;
         self.superblock = updated;

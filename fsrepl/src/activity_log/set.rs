@@ -36,7 +36,7 @@ pub struct SlotChange {
 pub struct MarkedRegion {
     /// The region's key, which may be coarser than the requested one.
     pub key: RegionKey,
-    /// The change that makes the region durable.
+    /// The number of the slot change that must be written before the region is durable.
     pub ticket: Ticket,
     /// The epoch of the region's last use.
     pub last_used: Epoch,
@@ -80,15 +80,15 @@ pub struct SlotTable {
     queue: VecDeque<SlotChange>,
     last_ticket: Ticket,
     clock_hand: usize,
-    /// The stable epoch for which a full scan found no idle slot. The scan is skipped until the
-    /// stable epoch advances.
+    /// The stable epoch (the latest whose operations are flushed on both nodes) for which a full
+    /// scan found no idle slot. The scan is skipped until the stable epoch advances.
     no_idle_slots_at: Option<Epoch>,
     /// The number of regions added in this epoch, for burst detection. `recent` counts them per
     /// range of object IDs.
     new_regions: u32,
     recent: FxHashMap<RegionKey, u32>,
-    /// The last object whose first extent was marked, and the length of the current run of closely
-    /// ascending IDs.
+    /// The last file whose first extent was marked dirty, and the length of the current run of such
+    /// files with closely ascending object IDs.
     sequential_run: (ObjectId, u32),
     /// The number of first extents marked in this epoch for each range of neighbouring IDs, keyed
     /// by the range's first ID.
@@ -172,7 +172,8 @@ impl SlotTable {
             .find_map(|k| self.slot_by_key.get(&k).copied())
     }
 
-    /// Reactivates a retiring region. It is still on disk, so this needs no write.
+    /// Reactivates a region that was waiting to be freed (retiring). It is still on disk, so this
+    /// needs no write.
     fn reactivate_retiring(&mut self, key: RegionKey) -> Option<u32> {
         let slot = self.retiring.remove(&key)?;
         self.slots[slot as usize].retiring = false;
@@ -208,7 +209,8 @@ impl SlotTable {
         self.free.push(slot);
     }
 
-    /// Returns a free slot, evicting a region whose uses are all stable if necessary.
+    /// Returns a free slot. If necessary, evicts a region whose operations are all flushed on both
+    /// nodes.
     fn allocate_slot(
         &mut self,
         stable_epoch: Option<Epoch>,
@@ -242,9 +244,9 @@ impl SlotTable {
         !key.is_free() && last_used <= stable_epoch && active.take_idle(key, stable_epoch)
     }
 
-    /// Widens `key` to its group during a burst of new regions, each of which would otherwise cost
-    /// a flush. Extents are never widened here, because a resync would then read a whole large file
-    /// for a few changes.
+    /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
+    /// which would otherwise cost a flush. Extents are never widened here, because a resync would
+    /// then read a whole large file for a few changes.
     fn widen_in_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
         if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
@@ -403,9 +405,9 @@ impl SlotTable {
         }
     }
 
-    /// Retires coarse regions at the end of `epoch`. Objects that remain in use then get finer
-    /// regions, and the coarse ones can eventually be cleared. `all` retires every region, which is
-    /// used after a resync.
+    /// Retires coarse regions at the end of `epoch`, so that new operations no longer rely on them.
+    /// Objects that remain in use then get finer regions, and the coarse ones can eventually be
+    /// cleared. `all` retires every region, which is used after a resync.
     pub fn retire_regions(&mut self, epoch: Epoch, all: bool, active: &mut impl ActiveRegions) {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
@@ -429,8 +431,8 @@ impl SlotTable {
         self.neighbour_counts.clear();
     }
 
-    /// Frees retiring regions whose uses are stable, and other regions that are stable and unused
-    /// since `idle_epoch`.
+    /// Frees regions whose operations are all flushed on both nodes, if they are retiring or have
+    /// been unused since `idle_epoch`.
     pub fn clear_stable_regions(
         &mut self,
         stable_epoch: Epoch,

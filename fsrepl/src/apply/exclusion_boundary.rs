@@ -84,8 +84,8 @@ impl ReplicatedDir {
             if !self.has_only_excluded_names(id) {
                 return;
             }
-            // The file may be gaining a replicated name concurrently, so retry if the crossing
-            // counter has changed.
+            // The file may be gaining a replicated name concurrently, so retry if any object has
+            // gained one since the names were checked.
             objects.table.mark_excluded_if(id, || {
                 objects.excluded_names.new_replicated_name_count() == crossed
             });
@@ -150,9 +150,10 @@ impl ReplicatedDir {
             && self.is_name_excluded(dir, self.objects.get_or_open(dir)?.as_fd(), name))
     }
 
-    /// Returns the regions to mark dirty for a file that enters the replicated set, and whether its
-    /// transfer must be deferred to a resync. It is deferred if the file exceeds
-    /// `MAX_STAGED_RENAME_BYTES` or the secondary does not support staging.
+    /// Returns the regions to mark dirty for a file that moves from an excluded to a replicated
+    /// name, and whether its transfer must be deferred to a resync. It is deferred if the file
+    /// exceeds `MAX_STAGED_RENAME_BYTES` or the secondary does not support staging (receiving a
+    /// file outside the tree and naming it afterwards).
     pub(super) fn plan_inbound_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
         let stat = self.objects.stat(id)?;
         let can_stage = self.resync_state.supports_staging.load(SeqCst);
@@ -401,8 +402,8 @@ impl ReplicatedDir {
         }
     }
 
-    /// Replicates the name `at`, which is not excluded, of a file that comes from an excluded name.
-    /// Any file that had the name is replaced.
+    /// Replicates a file that comes from an excluded name and now has the replicated name `at`. Any
+    /// file that had that name is replaced.
     pub(super) fn send_newly_included_file(
         &self,
         found: &ObjectStat,

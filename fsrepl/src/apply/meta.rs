@@ -380,8 +380,8 @@ impl ReplicatedDir {
 
 /// Changes the owner and group. The kernel has already checked the permissions.
 ///
-/// Whether a set-GID bit without group execute permission survives depends on the caller's groups.
-/// In that case, the call runs with the caller's credentials.
+/// If the object has the set-GID bit but no group execute permission, whether the bit survives
+/// depends on the caller's groups. For such an object, the call runs with the caller's credentials.
 fn chown_as_caller(caller: Caller, object: &OpenObject, request: &SetAttrRequest) -> Sys<()> {
     let (uid, gid) = (
         request.uid.map(rustix::fs::Uid::from_raw),

@@ -479,7 +479,7 @@ impl ReplicatedDir {
                 let on_ack = self.flush_if_ack_disk(&from_dir, Box::new(done));
                 let mut on_ack = self.flush_if_ack_disk(&to_dir, on_ack);
                 // The whiteout is replicated after the rename like any new object, so the request
-                // completes with its acknowledgement.
+                // completes when the secondary has acknowledged the whiteout.
                 let whiteout =
                     whiteout.map(|found| (found, std::mem::replace(&mut on_ack, Box::new(|_| ()))));
                 let name = |(parent, name): (ObjectId, &OsStr), dir: &Arc<OpenObject>| Name {

@@ -444,8 +444,9 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
         objects.snapshot_before_attribute_change(&*open_object),
     )?;
     if sets_size {
-        // The update that follows a failed call also carries the size, even for files that cannot
-        // be modified, so truncate only if the size differs.
+        // After an attribute change has failed on the primary, it sends the current attributes.
+        // They include the size even for files that cannot be modified, so truncate only if the
+        // size differs.
         let current_size =
             with_context("truncate", rustix::fs::fstat(&*open_object))?.st_size as u64;
         if current_size != attr.size {

@@ -1,5 +1,5 @@
-//! The scope of a resync: which objects may differ on the secondary. Live operations query it with
-//! a few hash lookups, regardless of the size of the plan.
+//! The scope of a resync: which objects may differ on the secondary. The application's operations
+//! query it with a few hash lookups, regardless of how much the resync has to do.
 //!
 //! An object is in one of three states:
 //!
@@ -7,8 +7,8 @@
 //! - *Partially dirty*: the secondary has the object, and only the dirty extents or attributes may
 //!   differ. Data changes are replicated, because replaying them after a comparison gives the same
 //!   bytes whether or not the comparison saw them.
-//! - *Fully dirty*: until the resync has sent the object, only writes before its cursor are
-//!   replicated.
+//! - *Fully dirty*: until the resync has sent the object, only writes before its cursor (the offset
+//!   that the resync has reached) are replicated.
 
 use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::id::{IdSet, ObjectId};
@@ -102,7 +102,8 @@ pub struct Scope {
     content: DirtyObjects,
     /// The offsets of the dirty extents of each partially dirty file.
     extents: FxHashMap<u64, Vec<u64>>,
-    /// Objects outside the plan that turned out to be missing on the secondary or that may differ.
+    /// Objects outside the resync plan that turned out to be missing on the secondary or that may
+    /// differ.
     extra: RwLock<IdSet>,
     any_extra: AtomicBool,
 }
@@ -189,7 +190,8 @@ pub struct ResyncState {
     /// Held while a directory is moved to another parent and while the resync lists a directory, so
     /// the holder sees stable directory locations. Taken before object locks.
     moves: Mutex<()>,
-    /// True if the secondary supports staging files that are named later ([`ObjectId::STAGING`]).
+    /// True if the secondary can receive a file in its staging directory ([`ObjectId::STAGING`])
+    /// before the file gets a name in the tree.
     pub supports_staging: AtomicBool,
     /// Unnamed files that are being linked and have a copy in the staging directory of the current
     /// session's secondary. No other lock is taken while this one is held.

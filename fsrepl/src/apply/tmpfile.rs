@@ -1,8 +1,9 @@
 //! Files created with `O_TMPFILE` (ADR 58).
 //!
 //! Until it is linked, such a file is an orphan like any file that was removed while open: it
-//! exists only on the primary and nothing about it is replicated. Its first link stages it on the
-//! secondary (`staging.rs`), so no replication state has to outlive the `linkat` call.
+//! exists only on the primary and nothing about it is replicated. Its first link copies it into the
+//! secondary's staging directory and renames it into place (`staging.rs`), so no replication state
+//! has to outlive the `linkat` call.
 
 use super::meta::{ObjectStat, name_to_bytes};
 use super::names::{NewObject, create_as_caller};

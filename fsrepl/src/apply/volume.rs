@@ -27,8 +27,8 @@ pub struct Caller {
 }
 
 impl Caller {
-    /// The UID and GID that the kernel sends when idmapped mounts are allowed, whichever mount the
-    /// request came through (`FUSE_INVALID_UIDGID`).
+    /// The placeholder that the kernel sends instead of the caller's UID and GID when idmapped
+    /// mounts are allowed, whichever mount the request came through (`FUSE_INVALID_UIDGID`).
     pub const INVALID_ID: u32 = u32::MAX;
     /// The kernel's overflow UID and GID (user `nobody`).
     pub const UNPRIVILEGED: (u32, u32) = (65534, 65534);
@@ -201,7 +201,7 @@ impl ReplicatedDir {
     }
 
     /// Returns true if changes to this object are not replicated: it is excluded, or it has no name
-    /// and is not being staged for its first link.
+    /// and is not being copied to the secondary in preparation for its first link.
     pub(crate) fn is_unreplicated(&self, id: ObjectId) -> bool {
         self.objects.table.is_excluded(id) || self.objects.is_orphan(id) && !self.is_staged(id)
     }

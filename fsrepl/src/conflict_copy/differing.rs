@@ -160,7 +160,8 @@ impl Attributes {
                 stat.st_mode,
             )
         };
-        // Changing the owner clears file capabilities, and setting an ACL changes the mode.
+        // Set the owner and mode both before and after the extended attributes: changing the owner
+        // clears file capabilities, and setting an ACL changes the mode.
         set_owner_and_mode()?;
         for (name, value) in &self.xattrs {
             let name = CString::new(name.to_vec()).map_err(|_| Errno::INVAL)?;

@@ -181,7 +181,8 @@ impl Walk<'_> {
                 Err(Errno::NOENT) => continue,
                 other => other?,
             };
-            // After a crash, the object table can map a reused inode number to a deleted object.
+            // Check that the object can be opened too: after a crash, the object table can map a
+            // reused inode number to a deleted object.
             let is_known = || {
                 let id = self.objects.table.find_by_inode(stat.st_ino);
                 id.is_some_and(|id| self.objects.open_for_metadata(id).is_ok())

@@ -37,8 +37,8 @@ pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -
         .into_iter()
         .find(|tree| tree.moving == Some(MoveStage::Names));
     match pending {
-        // A visible manifest need not be durable: the attempt that wrote it may have failed to
-        // flush.
+        // Store the existing manifest again. It may be visible without being durable, if the
+        // attempt that wrote it failed to flush.
         Some(tree) => tree.store(&open_copies_dir(meta_dir)?),
         None => create_pending_copy(meta_dir, generation, reason),
     }
@@ -228,7 +228,8 @@ fn restore_excluded(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> 
         let returned = if is_top_level {
             move_entry(dir, name, root)
         } else if is_directory {
-            // Creates the directory itself, which may be empty.
+            // `entry` is a dummy name. Creating its parents creates the directory itself, even if
+            // that is empty.
             create_parents(tree, root, &path.join("entry"))?;
             return Ok(true);
         } else {

@@ -19,7 +19,8 @@ fn to_system_time(sec: i64, nsec: i64) -> SystemTime {
     }
 }
 
-/// Converts to the `to_timespec` form, in which nanoseconds count forwards even before 1970.
+/// Converts `time` to seconds and nanoseconds as in `struct timespec`, where the nanoseconds count
+/// forwards even before 1970.
 fn to_timestamp(time: SystemTime) -> Timestamp {
     const NANOS_PER_SEC: i128 = 1_000_000_000;
     let nanos = match time.duration_since(UNIX_EPOCH) {

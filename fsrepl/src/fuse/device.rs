@@ -53,8 +53,9 @@ thread_local! {
 pub(super) struct Device {
     bridge: Arc<Bridge>,
     flushers: BlockingPool,
-    /// The pool for links that send a whole file. It is separate from `flushers`, so that no flush
-    /// waits behind such a transfer.
+    /// The pool for `link` requests that give a large `O_TMPFILE` file its first name, which sends
+    /// the whole file to the secondary. It is separate from `flushers`, so that no flush waits
+    /// behind such a transfer.
     linkers: BlockingPool,
     invalidator: Arc<Invalidator>,
 }

@@ -182,8 +182,9 @@ impl Bridge {
     ) {
         let kill_suidgid = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if caller.uid == Caller::INVALID_ID {
-            // Writes are too frequent to look up the caller. The flag shows whether it is
-            // privileged, which is all that matters here.
+            // The kernel sent no caller IDs, and writes are too frequent to look them up. Only the
+            // caller's privilege matters here, and `FUSE_WRITE_KILL_SUIDGID` is set if it is
+            // unprivileged.
             (caller.uid, caller.gid) = if kill_suidgid {
                 Caller::UNPRIVILEGED
             } else {

@@ -15,15 +15,17 @@ use std::os::fd::BorrowedFd;
 const ABSENT: u64 = 0; // RWH_WRITE_LIFE_NOT_SET
 const PRESENT: u64 = 1; // RWH_WRITE_LIFE_NONE
 
-/// Sets or clears the marker on the directory `root`. This does not touch the disk.
+/// Sets or clears the page cache marker, an in-memory write hint, on the directory `root`. This
+/// does not touch the disk.
 pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
     if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { ABSENT }) {
         tracing::debug!(%err, "cannot change the page cache marker");
     }
 }
 
-/// Returns true if the marker is missing. On a kernel without write hints this returns false, and
-/// only the boot ID detects the loss of the cache.
+/// Returns true if the page cache marker is missing from `root`, so that unflushed writes may have
+/// been lost. On a kernel without write hints this returns false, and only the boot ID detects the
+/// loss of the cache.
 pub(super) fn is_missing(root: BorrowedFd<'_>) -> bool {
     sys::get_write_hint(root).is_ok_and(|hint| hint != PRESENT)
 }

@@ -231,8 +231,8 @@ impl ReplicaState {
         self.map_activity(|_| Activity::Mirrored(side, Cache::Intact))
     }
 
-    /// Transition: the secondary was not notified after all. `previous` is the state before
-    /// [`ReplicaState::begin_mirroring`].
+    /// Transition: the primary did not notify the secondary of the completed resync after all.
+    /// `previous` is the state before [`ReplicaState::begin_mirroring`].
     #[must_use]
     pub fn abort_mirroring(self, previous: ReplicaState) -> ReplicaState {
         self.map_activity(|activity| previous.activity().unwrap_or(activity))

@@ -32,7 +32,7 @@ pub struct Local {
 pub enum Preserve {
     /// The receiver has no unique data.
     Nothing,
-    /// Data of the same set that the sender may lack. It needs a conflict copy.
+    /// Data of the same replicated data set that the sender may lack. It needs a conflict copy.
     Conflict(ConflictScope),
     /// The whole content of the directory, which is unrelated to the sender's data.
     Everything,
@@ -262,8 +262,8 @@ fn with_compare_note(reason: &str, compare: Compare) -> String {
 /// record of. The sender's disk is then an older image, whatever its generation claims.
 fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool {
     // The receiver records the session and checkpoint numbers before the sender does, so a crash
-    // can leave it one checkpoint ahead. It can also be ahead by sessions that never got in sync,
-    // but is then inconsistent.
+    // can leave it one checkpoint ahead. It can also have a higher session number from sessions
+    // that never got in sync, but its data is then inconsistent, which the caller has ruled out.
     receiver.session > sender.session || receiver.checkpoint.saturating_sub(sender.checkpoint) > 1
 }
 
@@ -292,14 +292,16 @@ fn required_conflict_scope(
     }
     let has_all_writes = local_identity.state.has_all_mirrored_writes() && !local.lost_power;
     let origin = sender.state.origin();
-    // The operator may also have chosen a disk that was restored from an old image.
+    // A forced promotion needs a conflict copy if the receiver has all mirrored writes, and also if
+    // the activity logs do not cover the differences: the operator may have promoted a disk that
+    // was restored from an old image.
     let is_overruled = origin == Origin::Forced && (has_all_writes || compare != Compare::Changed);
     let may_differ_anywhere = has_diverged
         || is_overruled
         || is_sender_restored_from_image(sender, local_identity)
         || local_identity.state.has_unreplicated_writes();
-    // This applies even if the receiver has lost its cache too: the two kernels may have written
-    // back different pages.
+    // If the sender may lack acknowledged writes, a conflict copy is needed even if the receiver
+    // has lost its page cache too: the two kernels may have written back different pages.
     if !may_differ_anywhere && !origin.may_lack_writes() {
         return None;
     }
@@ -753,7 +755,7 @@ mod tests {
             "same_generation",
             Compare::Content,
         );
-        // The full comparison is required until the pair has been in sync.
+        // Once the pair has been in sync, the full comparison is no longer required.
         receiver.adopt_history(&sender);
         receiver.record_in_sync(Side::Secondary, BOOT.into());
         assert_accepts(
@@ -777,7 +779,8 @@ mod tests {
             "local_outdated",
             Compare::Changed,
         );
-        // An unfinished resync does not move the common base.
+        // An unfinished resync does not change the common base, the last point at which the
+        // replicas were equal.
         receiver.state = receiver.state.begin_receiving();
         assert_accepts(
             &sender,
@@ -840,8 +843,8 @@ mod tests {
             "local_outdated",
             Compare::Content,
         );
-        // The rolled-back copy is promoted. The previous primary then returns with data that it
-        // lacks.
+        // The copy that was restored from an old image is promoted. The previous primary then
+        // returns with data that this copy lacks.
         continue_degraded(&mut receiver);
         assert_refuses(&receiver, build_receiver_state(&sender), false, "diverged");
         assert_eq!(

@@ -49,12 +49,13 @@ pub enum Request {
     /// Makes the primary connect immediately, because the peer's engine is now listening.
     #[serde(rename = "dial")]
     ConnectNow {},
-    /// Disconnects the secondary, because another replica of the module continues degraded from
-    /// generation `from`.
+    /// Makes the primary disconnect its secondary, because the engine of another directory of the
+    /// module continues degraded from generation `from`.
     Degrade {
         from: Uuid,
     },
-    /// Returns the generation that succeeded `from`, as a [`RenewResponse`].
+    /// Requests a new generation after `from`, on behalf of the engine of another directory of the
+    /// module. Returns a [`RenewResponse`], which contains that generation once it exists.
     Renew {
         from: Uuid,
     },
@@ -84,7 +85,7 @@ pub enum Request {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Allows the resync to proceed without an outstanding conflict copy. Returns
+    /// Allows the resync to proceed without the conflict copy that it is waiting for. Returns
     /// [`WaiveResponse`].
     KeptWaive {
         #[serde(default)]
@@ -221,7 +222,7 @@ pub struct EngineView {
     /// between attempts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resync_blocked: Option<String>,
-    /// Recent notices that are not state changes.
+    /// Recent messages for the operator about events other than state changes.
     #[serde(default)]
     #[serde(rename = "told")]
     pub notices: Vec<EngineNotice>,
@@ -527,7 +528,7 @@ pub struct RenewResponse {
     pub schema: u32,
     /// The new generation, or `None` if none has been started yet.
     pub generation: Option<Uuid>,
-    /// The generations between the requested one and `generation`.
+    /// The generations between the request's `from` generation and `generation`.
     pub superseded: Vec<Uuid>,
     /// The reason why no new generation will be started.
     pub refused: Option<String>,

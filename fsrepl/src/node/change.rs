@@ -31,8 +31,8 @@ pub enum IdentityChange {
     },
     /// A generation on another node has superseded this replica's history. This closes the session.
     Superseded,
-    /// Records the intent to start this generation, before permission is requested. An existing
-    /// intent is kept.
+    /// Records the intent to start this generation, before the peer or the quorum is asked for
+    /// permission to start it. An existing intent is kept.
     #[serde(rename = "intend")]
     RecordIntent(Uuid),
     /// Abandons the recorded intent to start a new generation.

@@ -86,7 +86,8 @@ impl FlushRecord {
 pub(super) enum SnapshotPlan {
     /// The directory has never held a complete copy of this replica set.
     NoData,
-    /// An earlier resync was interrupted. Its snapshot, if any, is the last usable state.
+    /// An earlier resync was interrupted. Its pre-resync snapshot, if any, is the last usable
+    /// state.
     Continue,
     /// The tree is usable as it is and becomes the snapshot.
     Create {
@@ -165,8 +166,9 @@ pub(super) fn is_crash_consistent(meta_dir: &OwnedFd, identity: &Identity) -> bo
             == Some(Consistency::Crash)
 }
 
-/// Describes the snapshot of an unfinished resync, or why there is none. Returns `None` if no
-/// resync is unfinished, and during the initial copy. `budget` is the configured one, if known.
+/// Describes the pre-resync snapshot of an unfinished resync, or why there is none. Returns `None`
+/// if no resync is unfinished, and during the initial copy. `budget` is the disk space configured
+/// for the snapshot, if known.
 pub(super) fn read_snapshot_status(
     meta_dir: &OwnedFd,
     identity: &Identity,
@@ -175,7 +177,8 @@ pub(super) fn read_snapshot_status(
     if identity.data_state() != DataState::Inconsistent || identity.current.is_nil() {
         return None;
     }
-    // A missing snapshot is derived rather than recorded, because the disk may be full.
+    // The absence of a snapshot is inferred here instead of being recorded on disk, because the
+    // disk may be full.
     let missing = |reason: String| SnapshotStatus {
         state: SnapshotState::GivenUp,
         reason: Some(reason),
@@ -188,7 +191,7 @@ pub(super) fn read_snapshot_status(
     let header = match snapshot::read_header(meta_dir) {
         Ok(Some(header)) if header.generation == identity.current => header,
         Ok(_) if budget == Some(0) => {
-            let reason = "the keep budget is 0, or the module has several directories";
+            let reason = "`keep_budget` is 0, or the module has several directories";
             return Some(missing(reason.into()));
         }
         Ok(_) => {

@@ -92,11 +92,12 @@ fn recent_span(meta_dir: &OwnedFd, duration: Duration) -> Sys<Span> {
     })
 }
 
-/// Starts a thread that scans on demand. Send it a time whenever the backing directory was briefly
-/// unprotected while the engine was running.
+/// Starts a thread that scans for out-of-band modifications on demand. Whenever the backing
+/// directory was briefly unprotected while the engine was running, send the time of that event to
+/// the returned channel.
 ///
-/// The thread calls `run_scan` once for all requests that arrive before the scan starts. The period
-/// also covers the engine's own recent changes.
+/// The thread calls `run_scan` once for all requests that arrive before the scan starts. The
+/// scanned period also covers the engine's own recent changes.
 pub fn spawn_scanner(
     meta_dir: OwnedFd,
     run_scan: impl Fn(Span) + Send + 'static,
@@ -144,7 +145,8 @@ pub fn scan_for_changes(
     let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));
     let root = rustix::io::dup(objects.root())?;
     if changed(&fstat(&root)?) {
-        // The marker files change the metadata directory, not the root.
+        // The engine's own start and stop marker files cannot have caused this: they change the
+        // `ctime` of the metadata directory, not that of the root.
         record_change(&mut result, &[], None);
         mark(ObjectId::ROOT, Kind::Directory);
     }

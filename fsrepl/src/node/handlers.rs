@@ -202,9 +202,10 @@ pub(super) fn build_base_view(version: u64, line: StateLine, since: SystemTime) 
     }
 }
 
-/// Handles the notice that another replica of the module continues degraded from generation `from`.
-/// This replica begins a new generation, unless it has done so already. When this returns, it
-/// acknowledges no further writes as part of the generation that the secondary has.
+/// Handles a message from the engine of another directory of this module: that engine continues
+/// degraded and leaves generation `from`. This replica begins a new generation too, unless it has
+/// done so already. When this returns, it acknowledges no further writes as part of the generation
+/// that the secondary has.
 fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Value, Failure> {
     let identity = shared.identity.lock().clone();
     if identity.current == from {
@@ -213,15 +214,16 @@ fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Val
         return Err(Failure::new(
             FailureKind::Refused,
             "cannot continue degraded",
-            "this replica has not reached that generation yet",
+            "this replica has not reached the requested generation yet",
             "try again",
         ));
     }
     encode_response(DONE)
 }
 
-/// Handles the request of another replica of the module to continue from generation `from`. Returns
-/// the generation that this replica has begun since, if any, and the generations in between.
+/// Handles a request from the engine of another directory of this module to replace generation
+/// `from` with a new one. Returns the generation that this replica has begun since `from`, if any,
+/// and the generations in between.
 fn handle_renew_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<RenewResponse, Failure> {
     let identity = shared.identity.lock().clone();
     if identity.current == from {
@@ -248,7 +250,7 @@ fn handle_renew_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Renew
         None => Err(Failure::new(
             FailureKind::Refused,
             "cannot continue degraded",
-            "this replica never had that generation",
+            "this replica never had the requested generation",
             "",
         )),
     }
@@ -270,7 +272,7 @@ fn record_identity_change(
     }
     if !change.applies_to(&shared.identity.lock()) {
         return Err(stale_change_failure(
-            "it was meant for another session or generation",
+            "the identity change was meant for another session or generation",
         ));
     }
     shared.store_identity(|identity| change.apply(identity))?;

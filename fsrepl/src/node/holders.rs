@@ -280,8 +280,8 @@ fn find_directory_use(
     program: Option<&Path>,
     device: Option<&str>,
 ) -> Option<HeldBy> {
-    // Skip the mappings of other engines: they map nothing from any replicated directory, and there
-    // may be hundreds of them.
+    // Do not read the memory mappings of other engines: engines map nothing from any replicated
+    // directory, and there may be hundreds of engines.
     let is_engine =
         || program.is_some() && fs::read_link(process.join("exe")).ok().as_deref() == program;
     // Match the path first, so that unrelated files, which may be on an unresponsive server, are

@@ -91,7 +91,9 @@ impl Marker {
                 .and_then(|()| unlinkat(meta_dir, &name, AtFlags::empty()));
             match removed {
                 Ok(()) | Err(Errno::NOENT) => {}
-                Err(err) => tracing::warn!(%err, name, "failed to remove a marker"),
+                Err(err) => {
+                    tracing::warn!(%err, name, "failed to remove a marker file of the scan for out-of-band modifications")
+                }
             }
         }
     }

@@ -295,7 +295,8 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
     ))
 }
 
-/// Returns true if a read-only cover is mounted on `dir`.
+/// Returns true if a read-only cover (a read-only bind mount of the directory over itself) is
+/// mounted on `dir`.
 pub fn has_read_only_cover(dir: &Path) -> bool {
     mounts::canonicalize_mount_point(dir)
         .is_ok_and(|dir| matches!(find_cover_mount_id(&dir), Ok(Some(_))))

@@ -60,7 +60,8 @@ struct GuardState {
 #[derive(Debug)]
 struct Replica {
     fs_device: String,
-    /// Detached clones of the mount. An unmounted mount can be neither reattached nor cloned.
+    /// Detached clones of the FUSE mount, for restoring it after it was unmounted. They are created
+    /// in advance, because an unmounted mount can be neither reattached nor cloned.
     spares: Vec<OwnedFd>,
 }
 
@@ -439,8 +440,8 @@ impl MountRepair {
             ));
         } else if self.cover_restored || self.was_exposed && !primary {
             sentences.push(format!(
-                "The read-only cover of {dir}, which only the primary may change, was unmounted \
-                 and has been restored."
+                "The read-only cover of {dir} was unmounted and has been restored. It ensures \
+                 that only the primary changes the directory."
             ));
         }
         if self.other_dir_exposed {

@@ -132,11 +132,12 @@ impl OfflineReplica {
     }
 
     /// Permanently turns the replica back into a plain directory, by removing its metadata and its
-    /// registry record.
+    /// record in the node's state directory.
     ///
-    /// The identity is revoked first. If it outlived an interrupted release, anything written to
+    /// The identity is revoked first. If it outlived an interrupted conversion, anything written to
     /// the plain directory afterwards would pass for an outdated copy and be overwritten. The
-    /// record in the state directory is removed late, so that the command can be repeated.
+    /// record in the state directory is removed late, so that an interrupted conversion can be
+    /// repeated.
     ///
     /// # Errors
     /// Fails if the metadata cannot be removed. The application's files are untouched.

@@ -22,8 +22,8 @@ pub struct RuntimeDirs {
 }
 
 impl RuntimeDirs {
-    /// Returns the path to which foreign mounts over the directory of engine `name` are moved. A
-    /// number is appended.
+    /// Returns the path to which another file system is moved if it gets mounted over the directory
+    /// of engine `name`. The caller appends a number.
     pub(super) fn relocation_path(&self, name: &str) -> PathBuf {
         self.run.join(format!("{name}.aside"))
     }

@@ -27,8 +27,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
-/// Treats an empty replica as modified out of band. Call it at a start without a period to scan,
-/// which is the case after a crash, and only for a replica that has had a session.
+/// Treats an empty replica as modified out of band. Call it at a start at which the period without
+/// a running engine is unknown and cannot be scanned for modifications, as after a crash, and only
+/// for a replica that has had a replication session.
 ///
 /// If the peer is empty too, this has no effect.
 pub(super) fn mark_modified_if_empty(
@@ -42,7 +43,8 @@ pub(super) fn mark_modified_if_empty(
     let earlier = Marker::Modified.list_spans(meta_dir)?;
     let span = ctime_scan::span_until_now(meta_dir)?;
     Marker::Modified.set_for_spans(meta_dir, &[span])?;
-    // The new period contains the others, which would pile up in a crash loop.
+    // The new marker's period contains those of the earlier markers. Remove them, or they would
+    // pile up in a crash loop.
     let earlier: Vec<Span> = earlier.into_iter().filter(|old| *old != span).collect();
     Marker::Modified.remove_for_spans(meta_dir, &earlier);
     activity_log
@@ -60,8 +62,8 @@ pub(super) struct OutOfBand {
 }
 
 impl OutOfBand {
-    /// Loads the markers of earlier runs. If `unscanned` is not empty, the caller must call
-    /// [`OutOfBand::scan_and_mark_dirty`].
+    /// Loads the periods with out-of-band modifications that earlier runs have recorded. If
+    /// `unscanned` is not empty, the caller must call [`OutOfBand::scan_and_mark_dirty`].
     pub(super) fn open(meta_dir: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
         Ok(OutOfBand {
             meta_dir: meta_dir.try_clone()?,
@@ -72,8 +74,8 @@ impl OutOfBand {
     }
 
     /// Marks the objects that were modified in `spans` as dirty. Calls `disconnect` at the first
-    /// finding, to stop a resync that is not protected yet, and again to replicate the dirty
-    /// regions.
+    /// finding, to stop a resync for which the secondary has made no conflict copy, and again at
+    /// the end, so that a new resync covers the dirty regions.
     ///
     /// The scan is repeated at the next start unless all of its results are durable.
     pub(super) fn scan_and_mark_dirty(
@@ -103,8 +105,8 @@ impl OutOfBand {
                     tracing::warn!(
                         changed = found.changed,
                         paths = ?found.paths,
-                        "modified while nothing was mounted; the secondary keeps its versions as \
-                         a conflict copy and is then resynchronised"
+                        "files were modified while nothing was mounted; the secondary keeps its \
+                         versions as a conflict copy and is then resynchronised"
                     );
                 }
                 if !stop.load(SeqCst) {
@@ -115,9 +117,10 @@ impl OutOfBand {
                 tracing::error!(
                     %err,
                     "failed to scan for modifications made while nothing was mounted; the next \
-                     start retries, and `understudy verify` compares the nodes now"
+                     start retries; to compare the nodes now, run `understudy verify`"
                 );
-                // The tree may be modified. The `Unscanned` markers are the durable record.
+                // The tree may be modified, so require a conflict copy. Nothing is written here,
+                // because the `Unscanned` markers already record these periods on disk.
                 self.modified.lock().extend(spans);
             }
         }

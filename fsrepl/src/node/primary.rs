@@ -89,7 +89,8 @@ fn run_replicated(
     let found = Identity::load(tree)?;
     registry.check_identity_present(tree.path(), found.as_ref().map(|identity| identity.set))?;
     let mut identity = check_may_serve(options, found)?;
-    // An engine that was killed may have left writes in the page cache that the disk rejects.
+    // An engine that was killed may have left writes in the page cache. Flush them now to find out
+    // whether the disk rejects them.
     if identity.state.cache_state() == Some(Cache::Intact)
         && let Err(err) = crate::sys::syncfs(tree)
     {
@@ -250,9 +251,9 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
     }
 }
 
-/// Marks the objects that were modified while the backing directory was briefly writable without
-/// replication, and starts a resync. `span` also covers the application's latest writes, so no
-/// conflict copy is requested.
+/// Marks as dirty the objects that were modified while the backing directory was briefly writable
+/// without replication, and starts a resync. No conflict copy is requested, because `span` also
+/// covers the application's latest writes, which cannot be told apart from out-of-band ones.
 fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
     let found = ctime_scan::scan_for_changes(
         &shared.replicated_dir.objects,
@@ -270,7 +271,7 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
             tracing::warn!(
                 changed = found.changed,
                 paths = ?found.paths,
-                "modified while nothing was mounted; resynchronising the secondary"
+                "files were modified while nothing was mounted; resynchronising the secondary"
             );
             shared.primary.disconnect_peer(
                 "the directory was modified while nothing was mounted",
@@ -409,8 +410,8 @@ fn serve_until_stopped(
             None => {}
         }
     }
-    // Drain before unmounting, because the node that takes over treats the unmount as the end of
-    // the application's writes.
+    // Before unmounting, wait until the secondary has all acknowledged writes or is recorded as
+    // outdated. The node that takes over treats the unmount as the end of the application's writes.
     let fenced = shared.fenced.load(SeqCst);
     let drained = !fenced && shared.primary.drain_write_behind(LEAVE_TIMEOUT);
     if !fenced && !drained {
@@ -437,7 +438,8 @@ fn serve_until_stopped(
     }
     match shutdown? {
         Some(forced_unmount) if options.clustered.is_none() => Err(forced_unmount),
-        // All acknowledged writes are on both nodes, so for a cluster this is a clean shutdown.
+        // Even after a forced unmount, all acknowledged writes are on both nodes, so for a cluster
+        // this is a clean shutdown.
         forced_unmount => {
             forced_unmount
                 .into_iter()
@@ -535,8 +537,9 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
             0
         }
     };
-    // Flushed changes may exist only on this node. Without a clean close, they are saved as a
-    // conflict copy when it next becomes secondary, as after a crash.
+    // With `ack = "async"`, flushed changes that the secondary has not confirmed may exist only on
+    // this node. In that case, do not record a clean close, so that they are saved as a conflict
+    // copy when this node next becomes secondary, as after a crash.
     let activity = shared.identity.lock().state.activity();
     if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
         shared.store_identity(Identity::close_after_flush)?;

@@ -20,8 +20,8 @@ pub struct PrivateTree {
 }
 
 impl PrivateTree {
-    /// Clones the mount that is currently visible at `dir`. Remove stale mounts before this call,
-    /// and cover the directory after it.
+    /// Clones the mount that is currently visible at `dir`. Remove the mounts left by killed
+    /// engines before this call, and mount the read-only cover on the directory after it.
     pub fn open(dir: &Path) -> Result<PrivateTree, Failure> {
         if let Some(link) = mounts::find_untrusted_symlink(dir) {
             let reason = format!(

@@ -96,7 +96,8 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     outcome
 }
 
-/// Starts the guard that restores the read-only covers whenever they are removed.
+/// Starts the guard that restores the read-only mounts over the replica's directory whenever they
+/// are removed.
 fn start_mount_guard(
     guard: &Arc<MountGuard>,
     dir: &Path,
@@ -109,8 +110,9 @@ fn start_mount_guard(
         stop.sender(),
         dir.to_owned(),
     );
-    // This scan also finds changes recently replicated from the primary, possibly only those, so no
-    // conflict copy is made.
+    // Scan for out-of-band modifications whenever the directory was left writable. The scan also
+    // finds changes recently replicated from the primary, possibly only those, so no conflict copy
+    // is made.
     let scan_requests =
         ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
             scan_secondary.scan_out_of_band(&[span], false)

@@ -65,7 +65,8 @@ pub(super) fn prepare_snapshot(
         consistency,
     };
     match snapshot::prepare_snapshot(meta_dir, header) {
-        // Only the resync can free space here, by applying the primary's deletions.
+        // The disk is full. Continue without a snapshot, because only the resync can free space, by
+        // applying the primary's deletions.
         Err(err) if is_out_of_space(&err) => {
             tracing::warn!(
                 %err,
@@ -108,7 +109,8 @@ pub(super) fn activate_snapshot(
             })?;
             None
         }
-        // The error may be transient, and the snapshot may become the only usable copy.
+        // Fail instead of discarding the snapshot: the error may be transient, and the snapshot may
+        // become the only usable copy.
         Err(err) => {
             return Err(format!(
                 "failed to open the pre-resync snapshot: {err}; check the disk, or set the keep \
@@ -155,8 +157,9 @@ pub(super) fn remove_stale_snapshot(meta_dir: &OwnedFd, identity: Option<&Identi
     }
 }
 
-/// Drops the snapshot and the flush record. The identity must already record durably that the copy
-/// is up to date: at the end of a resync, or when this node becomes primary.
+/// Drops the pre-resync snapshot and the record that the whole tree is on disk ([`FlushRecord`]).
+/// The identity must already record durably that the copy is up to date: at the end of a resync, or
+/// when this node becomes primary.
 pub(super) fn drop_snapshot(objects: Option<&Objects>, meta_dir: &OwnedFd) {
     if let Some(objects) = objects {
         objects.set_snapshot_writer(None);

@@ -71,7 +71,8 @@ pub(super) struct Secondary {
     /// The dirty regions from out-of-band modifications that no session has queried yet. The lock
     /// is held while the activity log is cleared or such regions are added to it.
     out_of_band_keys: Mutex<Vec<RegionKey>>,
-    /// The last request for a conflict copy that was completed. Held during the copy.
+    /// The timestamp of the last request for a conflict copy that was completed, so that a repeated
+    /// request makes no second copy. The lock is held while copying.
     preserved_request: Mutex<Option<Timestamp>>,
     identity: Mutex<Option<Identity>>,
     registry: Registry,
@@ -194,8 +195,8 @@ impl Secondary {
         Ok(())
     }
 
-    /// Prepares for the engine's exit. A complete copy is flushed, so that it keeps its precedence
-    /// over a crashed primary even if this node is rebooted.
+    /// Prepares for the engine's exit. Unless the local data is inconsistent, it is flushed, so
+    /// that it is still preferred to a crashed primary's data after a reboot of this node.
     pub fn close(&self) {
         if self.data_state() == DataState::Inconsistent {
             return self.persist_object_ids();
@@ -249,7 +250,7 @@ impl Secondary {
             .as_ref()
             .is_some_and(|identity| change.applies_to(identity));
         if !is_applicable {
-            return Err("it was meant for another session or generation".into());
+            return Err("the identity change was meant for another session or generation".into());
         }
         self.update_identity(|identity| change.apply(identity))
     }
@@ -652,7 +653,8 @@ impl Secondary {
                         block,
                         ranges: chunks,
                     } => {
-                        // After a failed flush, the page cache can hold data that is not on disk.
+                        // Read with direct I/O if cached writes were lost: after a failed flush,
+                        // the page cache can hold data that is not on disk.
                         let cache = self
                             .identity()
                             .and_then(|identity| identity.state.cache_state());
@@ -762,7 +764,8 @@ impl Secondary {
         if accepted.is_ok() {
             slot.mark_trusted();
         }
-        // The slot limits unauthenticated connections, not sessions.
+        // Release the connection slot after the handshake, because the slots limit only
+        // unauthenticated connections.
         drop(slot);
         let outcome = match accepted {
             Ok(established) if established.channel == Channel::Ordered => {
@@ -806,8 +809,8 @@ impl SessionObserver for Secondary {
             let current = current.as_ref().ok_or("the session has ended")?;
             (current.sender.clone(), current.from)
         };
-        // Clear the activity log before writing the identity, which states that the log begins at
-        // this point.
+        // Clear the activity log before writing the identity, because the new identity states that
+        // the activity log holds only the changes from now on.
         let mut out_of_band_keys = self.out_of_band_keys.lock();
         let cleared = if out_of_band_keys.is_empty() {
             // The resync has undone every out-of-band modification that was found.

@@ -124,10 +124,12 @@ impl PrimaryShared {
     /// Flushes the backing file system.
     ///
     /// The kernel reports a writeback error once and may drop the affected pages, so a later
-    /// success proves nothing. For the rest of this run, the identity therefore records a lost
-    /// cache, even after a resync, and the activity log keeps its entries.
+    /// success proves nothing. After a failure, and until this engine exits, the replica's identity
+    /// therefore records that unflushed writes were lost, even after a resync, and the activity log
+    /// keeps its entries.
     pub fn flush(&self) -> crate::sys::Sys<()> {
-        // A flush that began while the pair was in sync may have missed the last mirrored writes.
+        // Check for degraded mode before the flush. One that began while the pair was still in sync
+        // may miss the last mirrored writes, so it must not be recorded as covering them.
         let completes_origin = self.unflushed_generation();
         if completes_origin.is_some() {
             faults::delay("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
@@ -320,8 +322,9 @@ fn run_housekeeping(shared: &Arc<PrimaryShared>) {
 
 /// Flushes both nodes and commits the object table. Returns true if both disks were flushed.
 ///
-/// Dirty regions are cleared and the ID high-water mark is raised only if the same session was in
-/// sync throughout, because recovery may rely only on data that is on both disks.
+/// Dirty regions are cleared and the ID high-water mark (above which all objects count as dirty) is
+/// raised only if the same session was in sync throughout, because recovery may rely only on data
+/// that is on both disks.
 fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     let table = &shared.replicated_dir.objects.table;
     let highest_id = ObjectId(table.next_id().0 - 1);
@@ -344,7 +347,7 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
         && mirrored.is_some()
         && shared.mirrored_epoch() == mirrored;
     faults::point("checkpoint");
-    // Commit the IDs in degraded mode too, because applications see them as inode numbers.
+    // Commit the object IDs in degraded mode too, because applications see them as inode numbers.
     let committed = local_flush.map_err(Into::into).and_then(|()| {
         table.commit(if both_flushed {
             highest_id
@@ -373,11 +376,11 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     both_flushed
 }
 
-/// Waits until the operations that were in flight at the end of the epoch have sequence numbers, so
-/// that the following flush covers them.
+/// Waits until the operations that were in flight when this checkpoint ended the activity log's
+/// epoch have sequence numbers, so that the following flush covers them.
 ///
-/// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. After an
-/// initial sync, they cover the whole tree.
+/// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. That is
+/// costly after an initial sync, when the whole tree is dirty.
 fn wait_for_epoch_drain(activity_log: &ActivityLog) {
     let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
     while !activity_log.is_epoch_drained() && Instant::now() < deadline {
@@ -391,7 +394,8 @@ struct Supervisor {
     first_contact: Option<Sender<FirstContact>>,
     epoch: u32,
     started: Instant,
-    /// The reason why the last resync failed. A retry is not reported unless it runs for some time.
+    /// The reason why the last resync failed. It stays in the status until a retry has run for some
+    /// time.
     last_failure: Option<String>,
     /// The number of consecutive resyncs that stalled.
     stalled_resyncs: u32,
@@ -407,9 +411,9 @@ impl Supervisor {
                 self.shared
                     .enter_degraded_mode(DIRECTORY_LOST, "directory_lost")?;
             }
-            // The secondary may hold the only durable copy of some writes, and decides about a
-            // conflict copy only once, from the hello. So the outcome of this flush must be known
-            // first. A failure is recorded in the identity.
+            // Flush before connecting, and record a failure in the identity. The secondary may hold
+            // the only durable copy of some writes, and it decides whether to save them as a
+            // conflict copy only once, from the identity in this node's hello.
             if self.shared.unflushed_generation().is_some() {
                 let _ = self.shared.flush();
             }
@@ -627,8 +631,8 @@ impl Supervisor {
             let is_queue_empty = || shared.replicated_dir.resync_queue.lock().is_empty();
             let floor = shared.replicated_dir.objects.table.next_id().0 - 1;
             if state_before_closing.get().is_none() {
-                // Record this before the secondary can record that it is up to date, because from
-                // then on it may be promoted.
+                // Record that this node is no longer alone before the secondary can record that it
+                // is up to date, because from then on the secondary may be promoted.
                 let boot = boot_id().unwrap_or_default();
                 let previous = shared.identity.lock().state;
                 if let Err(err) = shared.store_identity(|identity| {
@@ -699,7 +703,8 @@ impl Supervisor {
     ) -> Result<(), String> {
         let shared = &self.shared;
         let is_connected = || shared.primary.attached_epoch() == Some(self.epoch);
-        // An initial sync replaces nothing.
+        // Only an initial sync compares by attributes, and it overwrites no replicated data on the
+        // secondary.
         if compare != Compare::Attributes {
             let dirty = shared.activity_log.dirty_regions();
             let needs_result = compare == Compare::Content
@@ -752,8 +757,9 @@ impl Supervisor {
             Compare::Changed => {
                 let local_dirty = shared.activity_log.dirty_regions();
                 let remote_dirty = bulk.fetch_dirty_regions()?;
-                // The secondary clears its dirty regions early, so keep them here until both disks
-                // are known to have the resynced data and its IDs.
+                // The secondary clears its dirty regions as soon as the resync completes, so keep
+                // them here until both disks are known to have the resynced data and its object
+                // IDs.
                 self.mark_dirty(shared, remote_dirty.keys())?;
                 let plan = Plan::from_dirty_regions(
                     &local_dirty

@@ -77,8 +77,8 @@ fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyErr
         return overwrite_secondary_by_resync(shared, job, &Differences::default());
     }
     if request.full {
-        // An ordinary resync first transfers the changes that the activity logs explain, so that
-        // only unexplained differences are preserved.
+        // Let an ordinary resync first transfer the changes recorded in the activity logs, so that
+        // only the remaining, unexpected differences are saved as a conflict copy.
         wait_until_in_sync(shared, job)?;
     }
     let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
@@ -296,8 +296,8 @@ fn overwrite_secondary_by_resync(
         )
     };
     shared.primary.disconnect_peer(reason, code);
-    // Check in this order: a new session that is in sync after the repair request was consumed has
-    // carried out the repair.
+    // Check first that a resync has consumed the repair request, and only then that a new session
+    // is in sync. In this order, that session must have carried out the repair.
     let is_repaired = || {
         let is_planned = regions.lock().is_empty() && !shared.full_resync_requested.load(SeqCst);
         is_planned

@@ -90,7 +90,8 @@ impl Writeback {
         let failure = |kind, cause: String, hint| {
             Failure::new(kind, "cannot write back memory-mapped files", cause, hint)
         };
-        // The engine's own record names the real cause; the kernel reduces it to EIO or ENOSPC.
+        // Prefer the writeback error that the engine recorded, because the kernel reduces it to EIO
+        // or ENOSPC.
         if let Some((id, err)) = volume.writeback_error.lock().take() {
             return Err(failure(
                 FailureKind::Failed,

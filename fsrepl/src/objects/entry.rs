@@ -53,7 +53,8 @@ pub struct Entry {
     /// The resync session in which the secondary received the content and attributes of this
     /// object, or 0 if none.
     pub content_epoch: u32,
-    /// Changes whenever the object's descriptor is closed because it must be reopened.
+    /// Changes whenever the object's descriptor is closed in order to be reopened, so that a thread
+    /// opening it concurrently can detect that its descriptor is stale.
     pub close_count: u32,
     /// The FUSE lookup count: references returned to the kernel and not yet released with FORGET.
     pub lookups: u64,
@@ -219,7 +220,8 @@ pub(super) struct EvictedEpochs {
 }
 
 impl EvictedEpochs {
-    /// Saves the epochs of an entry that is being evicted. Only the newest session is retained.
+    /// Saves the resync session numbers (epochs) of an entry that is being evicted. Only those of
+    /// the newest session are retained.
     pub(super) fn save_epochs(&mut self, id: ObjectId, (names, content): (u32, u32)) {
         let newest = names.max(content);
         if newest > self.epoch {

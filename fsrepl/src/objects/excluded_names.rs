@@ -17,14 +17,14 @@ pub struct ExcludedNames {
 }
 
 impl ExcludedNames {
-    /// Records that some object is gaining a name that is not excluded. This invalidates concurrent
-    /// checks of its names.
+    /// Records that some object is gaining a name that is not excluded. Any concurrent check that a
+    /// file has only excluded names must then be repeated.
     pub fn record_new_replicated_name(&self) {
         self.crossings.fetch_add(1, SeqCst);
     }
 
-    /// Returns how often an object has gained a name that is not excluded. A change of this count
-    /// invalidates a check of an object's names.
+    /// Returns how often any object has gained a name that is not excluded. If this count changes
+    /// during a check that a file has only excluded names, the check must be repeated.
     pub fn new_replicated_name_count(&self) -> u64 {
         self.crossings.load(SeqCst)
     }

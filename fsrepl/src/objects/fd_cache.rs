@@ -76,12 +76,12 @@ impl DirCursor {
         (self.buffered_from, self.buffered) = (offset, buffered);
     }
 
-    /// Marks the position as unknown.
+    /// Marks the read position of the directory descriptor as unknown.
     pub fn invalidate_position(&mut self) {
         self.position = None;
     }
 
-    /// Discards the buffered entries and marks the position as unknown.
+    /// Discards the buffered directory entries and marks the read position as unknown.
     pub fn clear(&mut self) {
         self.position = None;
         self.buffered.clear();

@@ -376,8 +376,8 @@ impl Objects {
         self.unnamed.initialize(meta_dir)
     }
 
-    /// Empties the secondary's staging directory and registers it as [`ObjectId::STAGING`]. Called
-    /// before and after each session.
+    /// Empties the secondary's staging directory, which holds files that receive their name later,
+    /// and registers it as [`ObjectId::STAGING`]. Called before and after each session.
     pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
@@ -397,7 +397,8 @@ impl Objects {
         Ok(())
     }
 
-    /// Forgets a staged file that is being removed. Its cached descriptor would keep its space.
+    /// Forgets a file that is being removed from the secondary's staging directory. Otherwise its
+    /// cached descriptor would keep its disk space allocated.
     fn forget_staged(&self, id: ObjectId, inode: u64) {
         if self.table.with_entry(id, |entry| entry.inode) == Some(inode) {
             self.record_removal(id, inode);
@@ -406,8 +407,9 @@ impl Objects {
 
     /// Removes a directory that the primary removed but that is not empty on this node.
     ///
-    /// The remaining entries are excluded, local files and are removed with it. Fails with
-    /// `ENOTEMPTY` if nothing is excluded, because the trees have then diverged.
+    /// The remaining entries are local files that are excluded from replication, and are removed
+    /// with it. Fails with `ENOTEMPTY` if no exclusions are configured, because the trees have then
+    /// diverged.
     pub fn remove_dir_with_excluded_entries(&self, dir: impl AsFd, name: &CStr) -> Sys<()> {
         if self.has_leftovers.load(SeqCst) {
             self.unnamed.remove_in_background(dir, name)
@@ -570,8 +572,8 @@ impl Objects {
             return Ok(());
         };
         let object = self.open_for_metadata(id)?;
-        // The kernel has usually stamped the file with the same tick. Writing it again would only
-        // change ctime.
+        // The kernel has usually set the same modification time already, within the same clock
+        // tick. Writing it again would only change ctime.
         let stat = rustix::fs::statat(&*object, c"", AtFlags::EMPTY_PATH)?;
         if mtime(&stat) == stamp {
             return Ok(());

@@ -36,8 +36,8 @@ const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 /// The metadata that is stored together with the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
-    /// The ID high-water mark. Objects up to this ID are in the tables and on the disks of both
-    /// nodes.
+    /// The highest object ID up to which all objects are in the object tables and on the disks of
+    /// both nodes (the ID high-water mark).
     pub floor: ObjectId,
     /// The first ID that has not been assigned yet.
     pub next: ObjectId,

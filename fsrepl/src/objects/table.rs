@@ -416,7 +416,8 @@ impl Table {
         self.forget_inode(inode, id);
     }
 
-    /// Makes the inode number of a pinned orphan resolve to it again, before it gets a name.
+    /// Makes the inode number of an unlinked file that is still held open resolve to that file
+    /// again. Call it before the file gets a new name.
     pub(super) fn link_inode(&self, inode: u64, id: ObjectId) {
         self.inode_shard(inode).lock().insert(inode, id.0);
     }
@@ -552,8 +553,9 @@ impl Table {
                     .for_each(|(id, entry)| visit(*id, entry));
             }
         }
-        // Collect the removals before reading. A removed object may still be in the data that is
-        // read, while its pending removal is committed before the check below.
+        // Collect the pending removals before reading the store. Otherwise, the read could still
+        // return a removed object whose removal is committed, and so no longer pending, by the time
+        // of the check below.
         let removed = self.changes.lock().removed_ids();
         for (id, kind) in self.read_store(|store| store.list_objects_in_range(first.0..=last.0)) {
             if !removed.contains(&id.0) {

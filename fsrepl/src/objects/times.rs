@@ -102,9 +102,9 @@ impl Times {
         stamp
     }
 
-    /// Prevents housekeeping from writing times until the guard is dropped. A time that it has
-    /// taken but not yet written is neither in memory nor on disk. Take this lock before any object
-    /// lock.
+    /// Prevents the housekeeper from writing pending modification times until the guard is dropped.
+    /// Without the guard, a time that the housekeeper has taken but not yet written is visible
+    /// neither in memory nor on disk. Take this lock before any object lock.
     pub fn pause_writeback(&self) -> MutexGuard<'_, ()> {
         self.writing.lock()
     }

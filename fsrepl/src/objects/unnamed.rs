@@ -37,8 +37,8 @@ impl Unnamed {
         let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let dir = openat(&meta_dir, DIRECTORY, flags, Mode::empty())?;
         remove_all_entries(&dir)?;
-        // A staged file must get only the ACL and flags that the primary sends, but this directory
-        // may have inherited some from the root of the tree.
+        // A file that is filled here before it gets its name must have only the ACL and flags that
+        // the primary sends, but this directory may have inherited some from the root of the tree.
         match sys::remove_xattr(dir.as_fd(), c"system.posix_acl_default") {
             Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP | Errno::ROFS) => {}
             Err(err) => return Err(err),
@@ -49,9 +49,9 @@ impl Unnamed {
         Ok(())
     }
 
-    /// Empties the directory on a secondary and returns it, or `None` before
-    /// [`Unnamed::initialize`]. `on_removal` receives the ID and inode number of each staged file
-    /// that has no other name.
+    /// Empties the directory so that a secondary can fill new files in it before they get their
+    /// names. Returns the directory, or `None` before [`Unnamed::initialize`]. `on_removal`
+    /// receives the ID and inode number of each removed file that has no other name.
     pub fn clear_for_staging(
         &self,
         on_removal: impl Fn(ObjectId, u64),

@@ -104,8 +104,8 @@ impl<T> InFlight<T> {
                 return None;
             }
             CompletionPoint::Ordered if !self.check_and_record_full(now) => return Some(done),
-            // Wait for half of the backlog only, so that the connection stays busy while the writer
-            // wakes up.
+            // The backlog is full. Wait only until half of it is acknowledged, so that the
+            // connection stays busy while the writer wakes up.
             CompletionPoint::Ordered => self
                 .unacked
                 .get(self.unacked.len() / 2)

@@ -136,8 +136,8 @@ impl Refusal {
 mod tests {
     use super::*;
 
-    /// Regression test: a `Welcome` with such an ID made the primary assign the same ID to all new
-    /// files.
+    /// Regression test: a `Welcome` whose next free object ID was out of range made the primary
+    /// assign the same ID to all new files.
     #[test]
     fn welcome_with_out_of_range_id_is_rejected() {
         let welcome = |next| Welcome {

@@ -138,8 +138,8 @@ pub fn is_locally_detected(code: &str) -> bool {
     [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
 }
 
-/// Returns the reason for an MTU black hole on the path to `peer`. It contains no measurements,
-/// because it is reported again on every attempt.
+/// Returns the operator message and reason code that report an MTU black hole on the path to
+/// `peer`. The message contains no measurements, because it is reported again on every attempt.
 pub fn describe_mtu_black_hole(peer: &str) -> Reason {
     let reason = format!(
         "large packets to {peer} are dropped while small ones arrive: a device on the path has a \

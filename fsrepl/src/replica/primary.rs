@@ -45,8 +45,8 @@ struct Stream {
     /// Set if the loss of the secondary could not be recorded or the arbiter refused degraded mode.
     /// Suspended operations then fail with this error.
     refused: Option<rustix::io::Errno>,
-    /// For each other engine of the module, the last sequence number sent in an AFTER frame in this
-    /// session.
+    /// For each other engine of the module, the last of its sequence numbers that the secondary was
+    /// instructed to wait for in this session (with an `AFTER` frame).
     sent_dependencies: Vec<Seq>,
 }
 
@@ -145,7 +145,8 @@ pub struct Primary {
     /// True if the secondary's protocol version cannot preserve the order across directories.
     /// Write-behind is then disabled.
     peer_lacks_write_order: AtomicBool,
-    /// The number of requests that are blocked by the stream.
+    /// The number of requests that may be blocked on the stream lock or on adding an operation to
+    /// the send queue.
     blocked_requests: AtomicUsize,
     /// The replication metrics.
     pub counters: Counters,
@@ -240,7 +241,8 @@ impl Primary {
         )
     }
 
-    /// Returns true if write-behind has been throttled by the secondary for longer than a burst.
+    /// Returns true if the secondary has throttled write-behind for at least `CONGESTED_AFTER`, so
+    /// that the cause is not just a burst of writes.
     pub fn is_congested(&self) -> bool {
         self.write_behind.load(SeqCst) && self.in_flight.lock().is_congested(self.now())
     }
@@ -250,7 +252,8 @@ impl Primary {
         applied < self.counters.last_seq.load(SeqCst)
     }
 
-    /// Returns true if a request is blocked by the stream. Does not block.
+    /// Returns true if a file system request is blocked waiting for the replication stream. Does
+    /// not block.
     pub fn has_blocked_requests(&self) -> bool {
         self.blocked_requests.load(SeqCst) > 0
     }
@@ -400,8 +403,8 @@ impl Primary {
         let is_suspended = stream.apply_event(Event::Lost) == Action::Suspend;
         self.write_order.set_suspended(is_suspended);
         if is_suspended {
-            // Early acknowledgements stay counted, so the same bound applies until the arbiter
-            // decides.
+            // Changes that were acknowledged early still count towards the write-behind limits, so
+            // the same limits apply until the arbiter decides whether this node may continue.
             stream.suspended.extend(self.in_flight.lock().drain());
         } else {
             self.in_flight.lock().clear_backlog();
@@ -468,8 +471,9 @@ impl Primary {
             };
             match mode {
                 Mode::Alone | Mode::Syncing(_) => return true,
-                // Wait for the other directories too. If they lose the secondary, this engine is
-                // needed for the module to continue degraded.
+                // Wait for the engines of the module's other directories too. If they lose the
+                // secondary, the module can continue degraded only while this engine is still
+                // running.
                 Mode::Mirror
                     if self.acked.load(SeqCst) >= last
                         && self
@@ -517,7 +521,7 @@ impl Primary {
         drop(stream);
         debug_assert!(
             queued.completed.is_none(),
-            "must wait for the secondary's flush"
+            "the operation must not complete before the secondary has flushed"
         );
         queued.dispatch();
         true
@@ -566,7 +570,7 @@ impl Primary {
         drop(stream);
         debug_assert!(
             queued.completed.is_none(),
-            "must wait for the secondary's flush"
+            "the operation must not complete before the secondary has flushed"
         );
         queued.dispatch();
     }
@@ -608,9 +612,9 @@ impl Primary {
         }
     }
 
-    /// Assigns the next sequence number to `op` and seals it into the send queue. Blocks while the
-    /// queue is full. `urgency` is lowered for an operation that is acknowledged early, and raised
-    /// when a batch is full.
+    /// Assigns the next sequence number to `op`, encrypts (seals) it and appends it to the send
+    /// queue. Blocks while the queue is full. `urgency` is lowered for an operation that is
+    /// acknowledged early, and raised when a batch is full.
     fn enqueue(
         &self,
         stream: &mut Stream,
@@ -648,12 +652,14 @@ impl Primary {
                 };
             }
         }
-        // With several directories, another engine's request may depend on this operation.
+        // Defer sending only if the module has a single directory. With several, a request in
+        // another directory's engine may depend on this operation.
         if early_completion.is_some() && !self.write_order.is_shared() {
             urgency = Urgency::Soon;
         }
-        // The operation's position is fixed, and later ones wait for this lock. Replying now lets
-        // the application prepare the next large write while this one is sealed.
+        // The operation's position in the stream is fixed, and later operations wait for the stream
+        // lock. Replying now lets the application prepare the next large write while this one is
+        // encrypted.
         if let Some(done) = early_completion.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }

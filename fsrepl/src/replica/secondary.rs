@@ -258,8 +258,8 @@ impl Session {
         if !self.link.is_writable() {
             return;
         }
-        // The primary's TCP stack has acknowledged the last frame, so small packets pass in both
-        // directions.
+        // Report that nothing was received only if the primary's TCP stack has acknowledged the
+        // last frame, which proves that small packets pass in both directions.
         let nothing_received = self.last_sent.load(SeqCst) > self.last_received.load(SeqCst)
             && self.is_sent_data_acked();
         // The receiving thread detects any connection failure.
@@ -407,8 +407,8 @@ impl Session {
         }
     }
 
-    /// Returns the objects that this session has recreated and that must be reported to the
-    /// primary.
+    /// Takes the next batch of objects that this node has created during the resync and has not yet
+    /// reported to the primary.
     pub fn take_created_ranges(&self) -> Vec<CreatedRange> {
         let pending_objects = self.pending_objects.lock().clone();
         let mut pending_objects = pending_objects.lock();
@@ -608,9 +608,9 @@ impl Applier<'_> {
             self.process_frame(&frame)?;
         }
         let applied = self.session.applied.load(SeqCst) - before;
-        // If the batch only waits for flushes, their acknowledgements cover it, which saves the
-        // primary a wakeup. A keepalive on an idle connection is acknowledged here, because this
-        // thread is awake anyway.
+        // If the primary waits only for the flushes in this batch, their acknowledgements cover the
+        // whole batch, and omitting a separate one saves the primary a wakeup. A keepalive on an
+        // idle connection is acknowledged here, because this thread is awake anyway.
         let acked_by_flush = if self.pending_flushes.is_empty() {
             0
         } else {
@@ -781,7 +781,7 @@ impl Applier<'_> {
             },
         };
         let end = op.offset + op.payload.len() as u64;
-        // The resync's writes carry no modification time.
+        // A write that belongs to a resync is recognised by having no modification time.
         let streamed = op.kind == kind::WRITE
             && op.mtime == Timestamp::default()
             && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;

@@ -1,6 +1,7 @@
 //! The content phase of a resync. Objects are processed one after another, each chunk under the
-//! object's lock. Blocks whose digests match on the secondary are not sent. A round covers many
-//! objects, and the digests for the next rounds are requested while the current one is sent.
+//! object's lock. Blocks whose digests match on the secondary are not sent. One query to the
+//! secondary covers a batch of many objects, called a round. The digests for the next rounds are
+//! requested while the current one is sent.
 
 use super::digest::{self, Digest};
 use super::file::{BlockComparison, FileState, FileSync, NextAction, Part, Range};
@@ -501,7 +502,8 @@ impl ResyncSource<'_> {
             let found = if let Some(id) = self.contents.continued.take() {
                 Some(match self.volume.objects.open_for_reading(id) {
                     Ok(object) => self.take_next_part(id, &object, max_bytes),
-                    // The file was removed, or the error recurs and is handled when it is sent.
+                    // The file was removed or cannot be opened. A persistent error recurs when the
+                    // file is sent, and is handled there.
                     Err(_) => self
                         .contents
                         .files

@@ -123,8 +123,8 @@ pub struct FileSync {
     /// In a fully dirty file, the offset up to which everything has been sent.
     sent_until: u64,
     pub part: Part,
-    /// The offsets of the blocks that need fine digests. `deferred` holds the ranges that wait for
-    /// them.
+    /// The offsets of the blocks that need fine digests (of smaller blocks). `deferred` holds the
+    /// ranges that wait for them.
     pub blocks_to_refine: Vec<u64>,
     deferred: VecDeque<Range>,
     /// The portions of dirty extents that lay beyond the end of the file. Setting the size removes
@@ -279,8 +279,9 @@ impl FileSync {
         }
     }
 
-    /// Returns the offset up to which changes must be replicated, or `None` if either all changes
-    /// or none are replicated.
+    /// Returns the offset up to which the application's changes to this file must be replicated, or
+    /// `None` if no such limit applies, because the file is only partially dirty or its transfer
+    /// has ended.
     pub fn resync_cursor(&self) -> Option<u64> {
         (self.fully_dirty && self.state != FileState::Done).then_some(self.sent_until)
     }

@@ -42,7 +42,8 @@ impl ResyncSource<'_> {
                         .unwrap_or(id)
                 };
                 if !self.send_directory(highest)? {
-                    // The descendant is gone with its ancestor.
+                    // The directory `highest` no longer exists, so neither does `id`, which is that
+                    // directory or lies below it.
                     self.send_object_removed(highest)?;
                     return self.send_object_removed(id);
                 }

@@ -234,9 +234,10 @@ impl<'a> ResyncSource<'a> {
         // These entries are from an earlier session. In this one, nothing is queued before a
         // directory is in sync.
         self.volume.resync_queue.lock().clear();
-        // The secondary has emptied its staging directory. This must precede
-        // `start_live_replication`: a link that still finds its file staged has then marked its
-        // directory dirty before the resync plan is made.
+        // The secondary has emptied its staging directory, which holds copies of unnamed files that
+        // are about to be linked. Clear our list of them before `start_live_replication`: a link
+        // operation that still finds its file in the list has then marked its directory dirty
+        // before the resync plan is made.
         self.volume.resync_state.staged.lock().clear();
         self.start_live_replication();
         let mut purged = false;
@@ -289,11 +290,12 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
-    /// Starts replicating live operations on objects that are in sync.
+    /// Starts replicating the application's operations on objects that are in sync.
     ///
     /// Until now, this session has replicated none, and each of them was recorded in the activity
-    /// log before it was skipped. The content of the activity log is added to the plan after the
-    /// scope has taken effect, so no operation is missed.
+    /// log before it was skipped. The content of the activity log is added to the resync plan only
+    /// after the [`Scope`] that selects the operations to replicate has taken effect, so no
+    /// operation is missed.
     fn start_live_replication(&mut self) {
         self.volume
             .resync_state
@@ -319,8 +321,8 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
-    /// Returns the objects above the plan's ID high-water mark, and adds their parent directories
-    /// to the plan.
+    /// Returns the new objects, whose IDs are above the resync plan's high-water mark, and adds
+    /// their parent directories to the plan.
     ///
     /// The secondary may lack these objects or have no ID for them, so the entries of their parents
     /// must be sent. Usually the parents are dirty already. They are not if a checkpoint just
@@ -346,7 +348,7 @@ impl<'a> ResyncSource<'a> {
         new_objects
     }
 
-    /// Queues the existing objects that the plan covers.
+    /// Queues the existing objects that the resync plan covers.
     fn queue_planned_objects(&mut self, new_objects: Vec<(ObjectId, Kind)>) {
         let table = &self.volume.objects.table;
         let mut found: FxHashSet<(ObjectId, bool)> = FxHashSet::default();

@@ -98,7 +98,7 @@ impl fmt::Display for TransportStatus {
 /// Which threads call [`Receiver::recv`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReaderThread {
-    /// Always the same thread, so a receive request can stay armed between calls.
+    /// Always the same thread, so an io_uring multishot receive can stay pending between calls.
     Fixed,
     /// Different threads, one at a time.
     Any,
@@ -257,8 +257,8 @@ impl Link {
 }
 
 impl Drop for Link {
-    /// The kernel destroys rings asynchronously, and an armed receive keeps the socket open until
-    /// then. The peer must not have to wait for that.
+    /// Shuts the socket down so that the peer sees the close at once. The kernel destroys io_uring
+    /// rings asynchronously, and a pending receive would keep the socket open until then.
     fn drop(&mut self) {
         self.shutdown();
     }

@@ -218,14 +218,16 @@ impl MultishotRing {
                 self.is_armed = true;
             }
             let entered = submit_and_wait(&mut self.ring);
-            // The first completion reports on our buffer. A second one can only end the request.
+            // The first completion is the result for the caller's buffer. There is no other buffer,
+            // so a second one can only report that the multishot request has ended.
             let mut first = None;
             for completion in self.ring.completion() {
                 self.is_armed &= cqueue::more(completion.flags());
                 first.get_or_insert(completion.result());
             }
             match first {
-                // The kernel may post the end of the previous call's request late.
+                // This `ENOBUFS` may be the late end of the previous call's multishot request, so
+                // arm a new one and retry once.
                 Some(result) if result == -libc::ENOBUFS && may_rearm => may_rearm = false,
                 Some(result) => return decode_completion_result(result),
                 None => entered?,

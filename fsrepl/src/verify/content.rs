@@ -1,5 +1,6 @@
-//! Content comparison by block digests. Each round covers many chunks. The next round is queried
-//! while the current one is read locally, so both nodes read at the same time.
+//! Compares file contents on both nodes by block digests, in rounds of many chunks. The secondary's
+//! digests for the next round are requested while the current round is read locally, so both nodes
+//! read at the same time.
 
 use super::{
     Difference, DifferenceKind, Verifier, VerifyError, differences, invalid_response_error,
@@ -273,7 +274,8 @@ impl Verifier<'_> {
             );
         }
         drop(guard);
-        // A file that is missing entirely is reported by name.
+        // A file that the secondary lacks entirely is reported as a missing name, not as different
+        // content.
         if !ranges.is_empty() && !self.absent.contains(id) && !self.is_excluded(id) {
             let path = differences::resolve_object_path(replicated_dir, id);
             self.record_difference(

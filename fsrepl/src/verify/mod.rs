@@ -320,8 +320,8 @@ impl<'a> Verifier<'a> {
     fn read_local_details(&self, id: ObjectId) -> Result<Option<ObjectDetails>, VerifyError> {
         let replicated_dir = self.replicated_dir;
         match read_object_details(&replicated_dir.objects, id, &replicated_dir.exclude) {
-            // Equal digests prove nothing about entries without an ID. Omitting the digest makes
-            // the caller compare the entries one by one.
+            // Equal digests of a directory's entries prove nothing about entries that have no
+            // object ID. Omitting the digest makes the caller compare the entries one by one.
             Ok((detail, listing)) if listing.has_unknown => Ok(Some(ObjectDetails {
                 names: None,
                 ..detail
@@ -539,8 +539,10 @@ impl Verifier<'_> {
                         continue;
                     };
                     if our.0 == 0 && their.0 == 0 {
-                        // Created out of band on both nodes. Content is compared by ID, so these
-                        // may be equal, but a resync of the directory would overwrite one of them.
+                        // The name has no object ID on either node, so it was created out of band
+                        // on both. Content is compared by ID, so the two objects cannot be compared
+                        // and may be equal. Select them for the conflict copy, because a resync of
+                        // the directory would overwrite one of them.
                         self.found.select_name(dir, name, DifferenceKind::Replaced);
                     } else if our != their {
                         self.found.mark_for_resend(*our);

@@ -116,7 +116,8 @@ fn direct_io_finds_a_corrupt_byte() {
     )
     .is_err()
     {
-        // Without O_DIRECT, `verify` must report that instead of a result.
+        // If the file system does not support O_DIRECT, `verify` must report that instead of a
+        // result.
         assert!(matches!(
             run_verify(
                 &pair,

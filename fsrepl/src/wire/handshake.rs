@@ -31,8 +31,8 @@ const VERSIONS: VersionRange = VersionRange {
     oldest: 1,
     newest: 3,
 };
-/// The first version in which the secondary stages unnamed files
-/// ([`crate::id::ObjectId::STAGING`]).
+/// The first protocol version in which the secondary receives unnamed files in a staging directory
+/// ([`crate::id::ObjectId::STAGING`]) until they are given a name.
 pub const STAGING_VERSION: u16 = 2;
 /// The first version in which the secondary preserves write order across the directories of a
 /// module ([`crate::op::kind::AFTER`]).

@@ -17,9 +17,9 @@ libfuzzer_sys::fuzz_target!(init: select_target(), |input: &[u8]| {
 });
 
 fn select_target() {
-    // The hook of libfuzzer-sys aborts on the spot. That would count panics that the product
-    // contains on purpose, and a confined thread could not save the input. Without the hook, a
-    // panic unwinds to libfuzzer-sys, which aborts there.
+    // The panic hook of libfuzzer-sys aborts immediately. That would report panics that the product
+    // catches on purpose as crashes, and a thread in a chroot could not save the input. Without the
+    // hook, a panic unwinds to libfuzzer-sys, which aborts there.
     drop(std::panic::take_hook());
     let Ok(name) = env::var("FUZZ_TARGET") else {
         write_seeds().expect("write the seeds");

@@ -34,7 +34,8 @@ pub const TARGETS: &[Target] = &[
 /// The time between two records of an input.
 const STEP: Duration = Duration::from_millis(100);
 
-/// Each record is tried as a datagram without the key, and then sealed as a farm packet.
+/// Each record must be rejected as an unauthenticated datagram, and accepted once it is sealed with
+/// the key. It is then decoded as a farm packet.
 fn fuzz_datagrams(input: &[u8]) -> bool {
     let sealer = DatagramSealer::new(&fixed_key_ring()).expect("create a sealer");
     let mut opener = DatagramOpener::new(fixed_key_ring());

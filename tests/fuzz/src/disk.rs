@@ -123,8 +123,8 @@ fn recompute_activity_log_checksums(image: &mut [u8]) {
 }
 
 fn build_activity_log_seeds() -> Vec<Vec<u8>> {
-    // In the first ring blocks, which hold the newest records: the ID high-water mark, and a dirty
-    // object.
+    // Patch the ID high-water mark and a dirty object in the first ring blocks, which hold the
+    // newest records.
     let patches = join_records([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
     vec![vec![0], [&[1][..], &patches].concat()]
 }

@@ -49,8 +49,9 @@ pub const TARGETS: &[Target] = &[
 
 const HELLO: &[u8] = b"hello";
 
-/// Bit 1 of the first byte selects keys. Without them, frames carry no authentication, so the input
-/// reaches the code that only a peer with the key could reach otherwise.
+/// Bit 1 of the first byte selects whether the handshake uses keys. Without them, frames carry no
+/// authentication, so the input reaches the code that only a peer with the key could reach
+/// otherwise.
 fn fuzz_handshake(input: &[u8]) -> bool {
     let is_keyed = input.first().is_some_and(|byte| byte & 2 != 0);
     let auth = match is_keyed {

@@ -263,7 +263,7 @@ impl Worker {
         let op = &mut history
             .get_mut(&request.register)
             .expect("recorded when the request was generated")[request.version as usize - 1];
-        // Operations on names are never flushed.
+        // Updates of `Name` registers (a rename or an unlink) are never flushed, even with `sync`.
         (op.acknowledged, op.flushed) = (
             acknowledged,
             request.sync && !matches!(request.register, Register::Name(..)),

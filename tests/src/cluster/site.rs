@@ -608,9 +608,9 @@ fn attach_host_to_network(
     ]);
 }
 
-/// Returns a MAC address that is stable across boots, like that of a real machine. With random
-/// addresses, and a bridge that takes its own from its ports, a node and the witness could not
-/// reach each other until their old neighbour entries had expired.
+/// Returns a MAC address that is stable across boots, like that of a real machine. A bridge takes
+/// its MAC address from one of its ports. With random addresses, a node and the witness could
+/// therefore not reach each other until their old neighbour entries had expired.
 fn mac_address(network: &Network, host: u8) -> String {
     format!("02:77:00:00:{:02x}:{host:02x}", network.number)
 }

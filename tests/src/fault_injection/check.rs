@@ -63,9 +63,9 @@ pub enum Impact {
 #[derive(Clone, Copy, Debug)]
 pub struct Exposure {
     worst: Impact,
-    /// The time of the latest cache loss.
+    /// The time at which a node last lost its unflushed data.
     cache_loss: Option<Duration>,
-    /// The time of the latest cache loss that was not a single failure of a synchronised pair.
+    /// Like `cache_loss`, but ignoring losses in which only one node of an in-sync pair failed.
     unprotected_cache_loss: Option<Duration>,
 }
 
@@ -98,7 +98,8 @@ impl Exposure {
         let loss = match mode {
             AckMode::Disk => None,
             AckMode::Memory | AckMode::Fsync => self.unprotected_cache_loss,
-            // The primary resumes with its own disk if it returns before a takeover.
+            // Even a single loss counts: the primary resumes with its own disk if it returns before
+            // a takeover.
             AckMode::Async => self.cache_loss,
         };
         loss.is_some_and(|at| ack.sent < at)
@@ -116,7 +117,8 @@ pub enum Violation {
     NotPreserved(Ack),
     /// A record is missing although one that was sent after its acknowledgement survived.
     NotAPrefix { missing: Ack, present: Ack },
-    /// An instance acknowledged a record that was sent after its successor's acknowledgement.
+    /// Two instances of the server were active at once: the stale one acknowledged a record that
+    /// was sent after its successor had already acknowledged one.
     TwoPrimaries { stale: Ack, successor: Ack },
     /// A file contains data that was never written to it.
     Corrupt(String),
@@ -187,11 +189,12 @@ pub fn check_earlier_records_present(settled: &[Ack], live: &Contents) -> Vec<Vi
     missing.copied().map(Violation::LostLater).collect()
 }
 
-/// Checks that the terms of server instances on different nodes do not overlap.
+/// Checks that server instances on different nodes never acknowledged records during overlapping
+/// periods.
 ///
-/// Only acknowledgements that wait for the secondary count; the others need no permission. A
-/// response may be delayed arbitrarily, so one acknowledgement is known to follow another only if
-/// its request was sent after the other was received.
+/// Only acknowledgements that wait for the secondary count, because even a superseded primary can
+/// still give the others. A response may be delayed arbitrarily, so one acknowledgement is known to
+/// follow another only if its request was sent after the other was received.
 pub fn check_single_primary(mode: AckMode, acks: &[Ack]) -> Vec<Violation> {
     let mut terms: BTreeMap<Instance, Vec<&Ack>> = BTreeMap::new();
     for ack in acks {

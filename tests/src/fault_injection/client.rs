@@ -18,7 +18,8 @@ use testbed::net::Namespace;
 /// Pause between the requests of one writer. It keeps the load light.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
-/// Longer than most faults last, so that late acknowledgements are received too.
+/// How long a writer waits for a response. It is longer than most faults last, so that late
+/// acknowledgements are received too.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often a waiting writer checks whether it should stop.
 const STOP_POLL: Duration = Duration::from_millis(100);

@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use testbed::net::Namespace;
 
-/// Rounds whose records stay on disk and are checked again. Older ones are removed, so that the
-/// cost of a round is constant.
+/// The number of rounds whose records stay on disk and are checked again. Older ones are removed,
+/// so that the cost of a round is constant.
 const RETAINED_ROUNDS: u64 = 3;
 /// Records that are written before the first fault, so that there is unflushed data to lose.
 const WARM_UP_RECORDS: usize = 10;

@@ -55,7 +55,8 @@ impl LoopDisk {
 
     /// Mounts the file system, which replays its journal, and undoes [`LoopDisk::fill`].
     pub fn mount(&self, host: &Host) {
-        // Otherwise the kernel would reuse the previous superblock with its page cache.
+        // Wait until the previous mount is fully released. Otherwise the kernel would reuse its
+        // superblock and page cache.
         assert!(
             self.wait_until_unused(Duration::from_secs(60)),
             "{} is still in use",

@@ -72,7 +72,8 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// The target of a pause on a node. There is one at a time, because resuming affects the host.
+/// What is paused on a node. Only one pause per node is allowed at a time, because ending a pause
+/// resumes every process of the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Paused {
     Process(Process),

@@ -106,8 +106,8 @@ impl Generator {
                 Transition::Resync
             }
             3 => {
-                // A page cache loss is required to lose no data only if it is the first fault of a
-                // round, so inject one here.
+                // The checker requires data to survive the loss of a page cache only if that is the
+                // first fault of a round, so inject one here.
                 let disk = self.pick_disk(Primary);
                 let scope = self.rng.pick(&[StopScope::Node, StopScope::Cluster]);
                 let fault = self.rng.pick(&[

@@ -209,8 +209,8 @@ impl Workload {
         self.set_root(self.root.clone());
     }
 
-    /// Stops the storm threads. The engine must be running or dead, because a hung engine would
-    /// block them.
+    /// Stops the threads that make random changes in `storm`. The engine must be running or dead,
+    /// because a hung engine would block them.
     pub fn stop_concurrent_writers(&mut self) {
         if let Some((stop, workers)) = self.storm.take() {
             stop.store(true, Relaxed);

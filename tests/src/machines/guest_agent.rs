@@ -27,7 +27,8 @@ use std::time::Duration;
 
 /// The replicated directory.
 pub const DATA_DIR: &str = "/disk/data";
-/// The number of threads of a ledger workload.
+/// The number of threads of the ledger workload, whose acknowledged writes are recorded and checked
+/// later.
 pub const THREADS: usize = 2;
 /// The number of cold files, which exist before the first start and are modified in place. The next
 /// two constants are their length in blocks and the block size.

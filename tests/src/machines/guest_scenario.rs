@@ -14,8 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The guest's init script. The root file system is a local tmpfs, because an NFS server must be
-/// able to traverse it. The largest program is read in advance, because waiting for the host counts
-/// as idle time.
+/// able to traverse it. The `understudy` binary is read into the cache in advance, because waiting
+/// for the host counts as idle time and advances the guest's clock.
 const INIT_SCRIPT: &str = r#"set -e
 $b mount -t tmpfs -o mode=755 root /disk
 cd /disk

@@ -132,8 +132,8 @@ impl PowerCutPair {
         pair.start_primary(0, "");
         pair.assert_ready(0);
         pair.wait_in_sync();
-        // The initial sync marks everything as dirty, and that stays on disk until a checkpoint or
-        // a clean shutdown.
+        // Stop the primary cleanly. The initial sync marks everything as dirty, and that stays on
+        // disk until a checkpoint or a clean shutdown.
         pair.machines[0].send_command("stop");
         pair.machines[0].wait_for_engine_output("the engine's exit", find_exit_code);
         pair.start_primary(0, "");
@@ -326,8 +326,9 @@ impl PowerCutPair {
     /// Cuts the power of `targets`. Then checks that the disks of `up_to_date`, which were in sync
     /// or primary, contain every flushed write.
     fn cut_power(&mut self, targets: &[usize], up_to_date: &[usize]) {
-        // At an acknowledgement, nearly everything is already flushed. Let a disk choose the moment
-        // instead, so that the cut can fall between a write and its flush.
+        // A cut directly after an acknowledgement would find nearly everything flushed. Stall one
+        // disk after a random number of operations instead, so that the cut can fall between a
+        // write and its flush.
         let (first, count) = (
             self.rng.pick(targets),
             self.rng.random_below(MAX_WRITES_BEFORE_CUT),

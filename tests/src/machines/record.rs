@@ -3,8 +3,9 @@
 //!
 //! A line `i KEY VERSION [removes]` precedes the write of a version, and `a KEY VERSION [flushed]`
 //! follows its acknowledgement. The keys `s THREAD SLOT`, `l THREAD` and `n THREAD NAME` are
-//! registers of the current ledger. `c FILE BLOCK` is a block of a cold file; these files exist
-//! before the first start and are occasionally modified in place.
+//! registers (locations whose content encodes a version) in the current ledger, the directory that
+//! the workload writes to. `c FILE BLOCK` is a block of a cold file; these files exist before the
+//! first start and are occasionally modified in place.
 
 use super::guest_agent::{
     BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, build_cold_block, cold_file_path,
@@ -26,7 +27,8 @@ pub enum Durability {
     Flushed,
 }
 
-/// Formats a register as a key of the line protocol.
+/// Formats a register (a location that the workload writes versions to) as a key of the line
+/// protocol.
 pub fn format_register_key(register: Register) -> String {
     match register {
         Register::Slot(thread, n) => format!("s {thread} {n}"),

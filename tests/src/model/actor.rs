@@ -192,8 +192,9 @@ impl Actor {
                 length,
             } => {
                 let (from, to) = (self.slot_descriptor(from)?, self.slot_descriptor(to)?);
-                // Direct I/O needs aligned ranges here too, and FUSE does not report how the files
-                // of a copy were opened.
+                // Skip copies that involve `O_DIRECT`. The backing file system requires aligned
+                // ranges for them, but FUSE does not tell the engine how the files of a copy were
+                // opened, so the results would differ.
                 if [from, to]
                     .into_iter()
                     .any(|fd| fs::fcntl_getfl(fd).is_ok_and(|flags| flags.contains(OFlags::DIRECT)))
@@ -276,8 +277,8 @@ fn format_digest(bytes: &[u8]) -> String {
 fn describe_stat(stat: &Stat) -> String {
     let directory = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
     let size = if directory { 0 } else { stat.st_size };
-    // Times taken from the clock differ between the two directories, so report only the small ones
-    // that were set explicitly.
+    // Times taken from the clock differ between the two directories, so report only those that the
+    // test set explicitly, which are close to the epoch.
     let modified = if stat.st_mtime < 1_000_000 {
         (stat.st_mtime, stat.st_mtime_nsec)
     } else {
@@ -333,8 +334,9 @@ fn modify_path(op: &Op) -> OpResult {
             follow,
         } => {
             let flags = if *follow { AtFlags::empty() } else { nofollow };
-            // For a caller other than the owner, the result differs between the mount and the
-            // backing file system (docs/semantics.md).
+            // Skip a `chown` that changes neither ID, unless run by root. For a caller other than
+            // the owner, its result differs between the mount and the backing file system
+            // (docs/semantics.md).
             if uid.is_none() && gid.is_none() && !rustix::process::getuid().is_root() {
                 return Err(Errno::PERM);
             }

@@ -71,8 +71,8 @@ impl World {
         }
         let run = host.next_run_id();
         let now = host.clock.local_time(self.now);
-        // The epoch belongs to the machine, not to its disk, which may be rolled back. A reused
-        // epoch would be treated as a replay.
+        // The heartbeat epoch is counted per machine and not on its disk, which may be rolled back.
+        // The peer would treat heartbeats with a reused epoch as a replay.
         let epoch = u64::from(run);
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
         let mut policy = self.config.policy;
@@ -253,8 +253,9 @@ impl World {
             Body::Heartbeat(heartbeat) => {
                 let changes = daemon.peer.handle_heartbeat(&heartbeat, moment);
                 if heartbeat.epoch > daemon.peer_epoch {
-                    // A new daemon has not received this node's state. `PeerChange::Restarted` is
-                    // not enough, because it occurs only if the previous daemon was reachable.
+                    // The peer's daemon has restarted and needs this node's state again.
+                    // `PeerChange::Restarted` is not enough to detect that, because it occurs only
+                    // if the previous daemon was reachable.
                     (daemon.peer_epoch, daemon.acked_version) = (heartbeat.epoch, 0);
                 }
                 self.apply_peer_changes(node, changes);
@@ -679,8 +680,9 @@ impl World {
     fn record_consent(&mut self, node: usize, next: Generation) -> bool {
         let host = &self.hosts[node];
         let follows = host.engine.as_ref().is_some_and(Engine::is_secondary);
-        // A serving engine would have to be fenced first, and a decision made before a new
-        // generation began is void.
+        // Do not consent while this node's engine is serving, because it would have to be fenced
+        // first. Nor if this node has begun a new generation since the controller decided to
+        // consent.
         let serves = host
             .engine
             .as_ref()

@@ -304,7 +304,8 @@ impl World {
         };
         let passed = now.saturating_sub(engine.last_tick);
         engine.last_tick = now;
-        // A local pause does not count against the peer.
+        // Cap the elapsed time, so that a pause of this process does not count as silence of the
+        // peer.
         engine.silence += passed.min(profile.heartbeat_interval * 2);
         let silent = engine.session != 0 && engine.silence >= profile.degrade;
         let primary_role = engine.is_primary();

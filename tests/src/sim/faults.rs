@@ -202,8 +202,8 @@ impl World {
         );
     }
 
-    /// Ends the latest link cut, and with it all earlier ones. Does nothing if `change` has been
-    /// superseded.
+    /// Ends the latest link cut, and with it all earlier ones. Does nothing if `change` is no
+    /// longer the ID of the latest link fault.
     pub(super) fn restore_links(&mut self, change: u32) {
         if change == self.net.link_fault_id {
             self.log

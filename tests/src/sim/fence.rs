@@ -55,7 +55,7 @@ impl World {
         });
         let succeeds = !self.rng.one_in(5);
         let switched = self.now + self.random_agent_latency();
-        // A command that was sent takes effect even if its sender fails or loses power.
+        // A power-off command that was sent takes effect even if its sender fails or loses power.
         if (succeeds || self.rng.one_in(3)) && !self.defects.fence_agent_lies {
             self.queue
                 .push(switched, SimEvent::PowerSwitch { node: 1 - node });

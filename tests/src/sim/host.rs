@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// A set of operations, with one bit for each. A simulation run never has more operations than fit.
 pub(super) type Ops = u128;
-/// The maximum number of operations in a history.
+/// The maximum number of operations in one simulation run.
 pub(super) const MAX_OPS: u32 = 120;
 
 /// A monotonic clock that can drift and jump forward.

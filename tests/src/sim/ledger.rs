@@ -9,7 +9,7 @@
 
 use super::host::{Data, Ops};
 
-/// A guarantee that a history has violated.
+/// A guarantee that a simulation run has violated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Rule {
     /// An acknowledged operation is not in the surviving history.
@@ -122,7 +122,8 @@ impl Ledger {
         (missing != 0 && !may_diverge).then_some((Rule::Stale, missing))
     }
 
-    /// Records that the operator has accepted this node's data.
+    /// Records that the operator has promoted this node with `--accept`, so that acknowledged
+    /// operations that are not in `has` may be missing.
     pub fn accept_loss(&mut self, node: usize, has: Ops) {
         self.excused |= self.acknowledged & !has;
         self.abandoned = [false; 2];

@@ -1,5 +1,5 @@
-//! The log of a history. It is disabled while thousands of histories run, and enabled when one is
-//! replayed.
+//! The log of a simulation run. It is disabled while thousands of runs are executed, and enabled
+//! when one is replayed.
 
 use super::queue::Ms;
 

@@ -1,5 +1,5 @@
-//! The recovery phase of a history. It repairs all faults, acts as the operator, and checks that
-//! the cluster becomes ready.
+//! The recovery phase of a simulation run. It repairs all faults, acts as the operator, and checks
+//! that the cluster becomes ready.
 
 use super::host::AppState;
 use super::ledger::Rule;

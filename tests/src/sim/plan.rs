@@ -1,5 +1,5 @@
-//! Fault plans. The seed determines all faults before the history starts, so that a failing plan
-//! can be shrunk.
+//! Fault plans. The seed determines all faults before the simulation run starts, so that a failing
+//! plan can be shrunk.
 
 use super::queue::{Ms, Proc};
 use crate::rng::Rng;
@@ -167,7 +167,7 @@ pub(super) struct Config {
     pub write_every: Ms,
 }
 
-/// The `lan` profile scaled down, so that many histories fit into a minute.
+/// The `lan` timing profile scaled down, so that many simulation runs fit into a minute.
 pub(super) const SHORT_PROFILE: Profile = Profile {
     heartbeat_interval: ms(80),
     degrade: ms(320),
@@ -221,10 +221,11 @@ impl Config {
     }
 }
 
-/// The input of one history.
+/// The input of one simulation run: a cluster configuration and the faults to inject.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed from which the plan was generated. It also seeds all randomness during the history.
+    /// The seed from which the plan was generated. It also seeds all randomness during the
+    /// simulation run.
     pub seed: u64,
     /// The cluster configuration, as an index into [`build_cluster_configs`].
     pub(super) config: usize,

@@ -1,4 +1,4 @@
-//! Runs plans, and shrinks and explains those that fail.
+//! Runs fault plans, and shrinks and explains those that fail.
 
 use super::defects::Defects;
 use super::ledger::Rule;
@@ -9,7 +9,7 @@ use super::world::{Failure, World};
 use crate::rng::Rng;
 use cluster::failover::{Accept, Command};
 
-/// The result of a history.
+/// The result of a simulation run.
 #[derive(Clone, Debug)]
 pub struct Outcome {
     /// The violation, or `None` if all guarantees held.
@@ -18,11 +18,11 @@ pub struct Outcome {
     pub recovery: Option<Ms>,
     /// The number of acknowledged operations.
     pub acknowledged: u32,
-    /// The log of the history.
+    /// The log of the simulation run.
     pub lines: Vec<String>,
 }
 
-/// Runs many histories. Each starts from a copy of an in-sync pair, which is set up once per
+/// Runs many simulations. Each starts from a copy of an in-sync pair, which is set up once per
 /// configuration.
 #[derive(Debug)]
 pub struct Simulator {
@@ -40,7 +40,7 @@ impl Simulator {
         }
     }
 
-    /// Runs one history.
+    /// Runs one simulation with the faults of `plan`.
     pub fn run_plan(&self, plan: &Plan, verbosity: Verbosity) -> Outcome {
         let mut world = self.initial_worlds[plan.config].clone();
         world.rng = Rng::new(plan.seed);

@@ -1,4 +1,5 @@
-//! Hand-written histories that run with the product's real timings and produce a full transcript.
+//! Hand-written simulation scenarios that run with the product's real timings and produce a full
+//! transcript.
 
 use super::defects::Defects;
 use super::log::Verbosity;
@@ -10,7 +11,7 @@ use cluster::NodeId;
 use cluster::failover::Command;
 use cluster::quorum::QuorumKind;
 
-/// A scripted history. At time 0, node1 is primary and in sync with node2.
+/// A scripted simulation run. At time 0, node1 is primary and in sync with node2.
 #[derive(Debug)]
 pub struct Transcript {
     world: World,

@@ -325,8 +325,8 @@ impl Actor {
         Ok(lsetxattr(path, name, &value, XattrFlags::empty())?)
     }
 
-    /// Toggles an inode flag, and usually restores the previous flags, without immutable and
-    /// append-only.
+    /// Toggles an inode flag. Usually it then restores the previous flags, but leaves immutable and
+    /// append-only cleared.
     fn change_inode_flags(&mut self) -> io::Result<()> {
         let path = self.pick_path();
         // Use `O_CLOEXEC`. An engine that is starting concurrently would otherwise inherit the

@@ -125,7 +125,8 @@ impl Host {
         };
         // Killing init destroys the PID namespace, so no other process can react.
         send_signal(self.init, Signal::KILL);
-        // The namespace ends only when its last process has been reaped by its parent.
+        // Resume the stopped `nsenter` processes, because the namespace ends only when they have
+        // reaped their children in it.
         stopped
             .into_iter()
             .for_each(|pid| send_signal(pid, Signal::CONT));

@@ -53,7 +53,7 @@ impl Namespace {
         result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     }
 
-    /// Splits `line` at whitespace and runs it in the namespace with [`crate::run`].
+    /// Splits `line` at whitespace and runs it in the namespace with [`crate::run_checked`].
     pub fn run_command_line(&self, line: &str, input: &str) -> io::Result<String> {
         let mut arguments = line.split_whitespace();
         self.run_in_namespace(|| {

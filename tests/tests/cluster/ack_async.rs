@@ -205,8 +205,8 @@ fn slow_link_is_reported_as_congestion() {
     });
 }
 
-/// Regression test: the engine exited by itself instead of crashing, so its last flushed writes
-/// were treated as unacknowledged and reverted.
+/// Regression test: the engine of an isolated primary exited by itself instead of crashing, so its
+/// last flushed writes were treated as unacknowledged and reverted.
 #[test]
 fn isolated_primarys_flushed_writes_are_preserved() {
     run_scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {

@@ -902,7 +902,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
             "const parse = JSON.parse, congestion = { bytes: 3 << 20, seconds: 2.5 };
              JSON.parse = (text) => parse(text, (_, on) => (on?.state === 'PRIM' ? { ...on, congestion } : on))",
         );
-        // A status is sent only when it changes.
+        // The daemon sends a status to the page only when it changes, so cause a change.
         site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_text("Die Replikation staut sich: 3.0 MiB");
         browser.check_layout("dark");

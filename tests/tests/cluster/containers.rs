@@ -279,8 +279,8 @@ fn container_engine_storage_is_replicated() {
         }
         site.nodes[0].send_local_module_request("swap");
         site.wait_roles(1);
-        // Only overlayfs creates whiteouts, so this proves that neither engine has fallen back to
-        // copying.
+        // Only overlayfs creates whiteouts, so this proves that neither container engine has fallen
+        // back to copying image layers.
         assert_eq!(
             run_shell_script(b, "find \"$1\" -type c -name removed.txt", &data)
                 .lines()

@@ -190,7 +190,8 @@ fn restored_snapshot_grants_nothing() {
             [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(1)));
         register_pair(&nodes[0]);
         let snapshot = etcd.save_snapshot(&host);
-        // A daemon does this at startup and every 30 seconds.
+        // Record etcd's counter, which later reveals a restore from a snapshot. A daemon does this
+        // at startup and every 30 seconds.
         for (client, name) in nodes.iter().zip(["1", "2"]) {
             client.enable_rollback_detection().expect("start a thread");
             let recorded = || {

@@ -155,7 +155,8 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
 #[test]
 fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence() {
     run_fencing_scenario("c-fence-two", |lab, switch| {
-        // With `ack = "disk"`, a power cut alone would not keep a previous primary from starting.
+        // With `ack = "disk"`, a power cut loses no acknowledged write, so the power cut alone does
+        // not keep the fenced primary from starting again after its reboot.
         let setup = Setup {
             modules: 2,
             ack: "disk",
@@ -222,7 +223,7 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
         assert!(text.contains("timed out after 2s"), "{text}");
         let (_, text) = site.nodes[0].try_run_cli(["status", MODULE]);
         assert!(text.contains("fence confirm"), "{text}");
-        // The third run begins only after the second has failed.
+        // The third run of the fence agent begins only after the second has failed.
         assert!(
             wait_for(REACTION_TIMEOUT, || (switch.fenced_targets().len() >= 3)
                 .then_some(()))
@@ -300,7 +301,8 @@ fn several_directories_share_one_run_of_the_agent_on_either_node() {
         let clients = site.start_clients("c-fence-dirs");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
 
-        // The node that is listed first has no delay, so it wins in either role.
+        // The node that is listed first fences without a delay, so it wins the race whether it is
+        // primary or secondary.
         for runs in 1..=2 {
             site.set_network_cut(0, true);
             switch.await_fence_and_power_off(&mut site, 1);

@@ -70,8 +70,8 @@ fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
         .expect("there are two nodes")
 }
 
-/// Regression test: run on the wrong node, the command replaced the good files with an empty tree
-/// in 1.5 s and preserved none of them.
+/// Regression test: with the wrong node as the source, the first start replaced the good files with
+/// an empty tree in 1.5 s and preserved none of them.
 #[test]
 fn wrong_source_is_refused_and_replaced_files_are_preserved() {
     run_scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
@@ -114,7 +114,7 @@ fn wrong_source_is_refused_and_replaced_files_are_preserved() {
             (&json!(2), &json!(true))
         );
         let id = copies[0]["id"].as_str().expect("an ID").to_owned();
-        // Export it from the other node's command line.
+        // Export the conflict copy, which is on `b`, using the command line on `a`.
         let export_dir = site.nodes[1].host.dir.join("old");
         let output = site.nodes[0].run_cli([
             "kept",

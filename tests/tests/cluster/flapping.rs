@@ -37,8 +37,8 @@ fn flapping_link_does_not_change_roles() {
             site.set_network_cut(0, false);
             match round % 4 {
                 0 => clients.wait_for_acks_from("a", 20, WORK_TIMEOUT),
-                // Cut again as soon as it is the secondary. A short resync may finish between
-                // polls, and an undetected cut causes none.
+                // Cut again as soon as `b` reports that it is the secondary. Do not wait to see a
+                // resync: a short one may finish between polls, and an undetected cut causes none.
                 1 => drop(site.nodes[1].wait_state("SECOND", WORK_TIMEOUT)),
                 2 => drop(site.nodes[1].wait_phase("Second", WORK_TIMEOUT)),
                 // The next cut follows immediately.

@@ -43,8 +43,8 @@ fn resumed_primary_ignores_a_restored_etcd() {
         );
         let memory: Value = serde_json::from_str(&memory).expect("it is JSON");
         let _ = saved.set(etcd.save_snapshot(&site.hub));
-        // Restart the daemon, because it records the etcd counter that detects rollbacks at
-        // startup, and otherwise only every 30 seconds.
+        // Restart the daemon so that it records etcd's rollback detection counter now. It does so
+        // at startup, and otherwise only every 30 seconds.
         site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();
         let count = site.nodes[0].host.dir.join("state/etcd-count");

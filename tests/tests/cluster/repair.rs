@@ -95,9 +95,10 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
     });
 }
 
-/// The files were written recently, so any restart of the replication sessions overwrites them on
-/// the secondary. The repair of the small directory must not restart the sessions before the large
-/// one has been compared and preserved.
+/// The test's files were written recently and are still marked dirty, so any restart of the
+/// replication sessions overwrites them on the secondary. The repair of the small directory must
+/// not restart the sessions before the large one has been compared and the secondary's version
+/// saved as a conflict copy.
 #[test]
 fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
     run_scenario("c-repair-dirs", SCENARIO_TIMEOUT, |lab| {
@@ -137,8 +138,9 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
     });
 }
 
-/// The comparison after the switchover takes longer than the `settle` time after which failback
-/// would start.
+/// Failback must not interrupt a repair that switched over to use the other node as its source.
+/// Here, the comparison after that switchover takes longer than the `settle` time after which
+/// failback would start.
 #[test]
 fn failback_waits_for_a_repair_from_the_other_node() {
     run_scenario("c-repair-failback", SCENARIO_TIMEOUT, |lab| {

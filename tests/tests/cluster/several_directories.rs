@@ -104,9 +104,9 @@ fn killing_one_engine_fails_over_the_module() {
     });
 }
 
-/// One directory loses its secondary, which is too unresponsive to consent. The primary must
-/// continue degraded in both directories, and the secondary must not be promoted with its data,
-/// even if the primary dies.
+/// The secondary's engine for one directory hangs, so it cannot consent to the primary continuing
+/// degraded. The primary must continue degraded in both directories, and the secondary must not be
+/// promoted with its data, even if the primary dies.
 #[test]
 fn secondary_with_one_disconnected_directory_is_not_promoted() {
     run_scenario("c-two-session", LONG_DEADLINE, |lab| {
@@ -229,7 +229,8 @@ fn write_behind_keeps_prefix_and_flushed_writes() {
         site.nodes[0].send_local_module_request("swap");
         site.wait_roles(1);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
-        // With its daemon dead, this node can neither consent nor take over.
+        // With its daemon dead, this node can neither consent to the primary continuing degraded
+        // nor take over.
         site.nodes[0].kill_daemon();
         send_signal(
             site.nodes[0].engine_pid().expect("the engine is running"),

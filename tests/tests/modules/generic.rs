@@ -93,7 +93,8 @@ fn command_starts_is_checked_and_stops() {
 fn immediate_exit_fails_start_or_check() {
     with_template("module-mirror-ends", "mirror", |mut rig| {
         rig.set_variable("APP_COMMAND", "sh -c 'echo out of luck; sleep 0.3; exit 3'");
-        // `start` may succeed if it sees the process before it exits. The check must then fail.
+        // `start` may succeed if it sees the application before the application exits. The health
+        // check must then fail.
         if !rig.run_script("start").success {
             return;
         }

@@ -183,7 +183,8 @@ fn reports_dangerous_settings(mut database: Database<'_>) {
 fn reports_external_tables(mut database: Database<'_>) {
     let elsewhere = create_owned_dir(database.rig.host, "elsewhere", "mysql");
     if database.flavor == Flavor::Mysql {
-        // MySQL accepts only directories that are listed here, and writes no `.isl` files.
+        // MySQL accepts external tables only in directories that are listed here. Unlike MariaDB,
+        // it writes no `.isl` files that point to them.
         database.append_server_options(&format!("innodb_directories = {}\n", elsewhere.display()));
     }
     database.start();

@@ -308,7 +308,7 @@ fn starts_despite_crash_leftovers() {
             (!rig.find_pids_by_name("postgres").contains(&postmaster)).then_some(())
         })
         .expect("the postmaster exits");
-        // Its children may still be running and hold the shared memory.
+        // The killed postmaster's children may still be running and hold the shared memory.
         rig.run_script("start")
             .assert_success()
             .assert_contains("PostgreSQL is ready");

@@ -81,7 +81,9 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
     });
 }
 
-/// An inconsistent secondary makes no conflict copy, so the resync must wait for the flush.
+/// A secondary that a resync has made inconsistent makes no conflict copy. The resync must
+/// therefore not begin until the degraded primary has flushed the writes that it acknowledged while
+/// in sync.
 #[test]
 fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
     run_scenario("cache-loss-slow-flush", LIMIT, |lab| {

@@ -19,8 +19,8 @@ fn directory_attributes_are_never_stale_after_change() {
         pair.start_with(&["--ack", "fsync"]);
         let dir = pair.mount_path().join("dir");
         fs::create_dir(&dir).expect("create");
-        // Check the link count. It is cached together with the time, but differs after every
-        // change.
+        // Check the link count instead of the modification time. The kernel caches both together,
+        // but the count differs after every change.
         let links = |dir: &Path| fs::metadata(dir).expect("stat").nlink();
         // The count is 1 on file systems that do not count subdirectories.
         let empty = links(&dir);
@@ -29,7 +29,8 @@ fn directory_attributes_are_never_stale_after_change() {
             std::thread::scope(|threads| {
                 threads.spawn(|| {
                     barrier.wait();
-                    // Force a request, as any stat does after a listing.
+                    // Force a FUSE request for the attributes, as any stat does after a directory
+                    // listing.
                     statx(
                         CWD,
                         &dir,

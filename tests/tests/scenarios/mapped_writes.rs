@@ -65,8 +65,8 @@ fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
     writer.fill_records(1);
     pair.sync();
-    // Freeze the primary immediately, because writeback that is still running would otherwise
-    // complete.
+    // Freeze the primary immediately. Otherwise, writeback that `sync` failed to wait for could
+    // still complete and hide the fault.
     pair.primary().freeze();
     assert_eq!(count_records(&pair.replica_path(), 1), RECORDS);
     pair.primary().thaw();
@@ -106,7 +106,7 @@ fn check_periodic_writeback(lab: &Arc<Lab>) {
 
 fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
     let mut pair = start_slow_pair(lab);
-    // The application exits first.
+    // The application exits before the engine is stopped.
     let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
     writer.fill_records(1);
     writer.exit();
@@ -114,7 +114,8 @@ fn check_stop_with_dirty_pages(lab: &Arc<Lab>) {
     assert_eq!(count_records(&pair.replica_path(), 1), RECORDS);
     wait_for_writeback_helpers(&pair.a, 0);
 
-    // The last mount disappears with the container's last process.
+    // The application is still running in a container when the engine is stopped, so the last mount
+    // disappears only with the container's last process.
     restart_primary(&mut pair);
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
     send_signal(pair.primary().pid(), Signal::TERM);

@@ -138,8 +138,8 @@ fn mtu_black_hole_during_resync_does_not_block_writes() {
     });
 }
 
-/// The secondary's host closes the connection, and then drops further data without the resets
-/// arriving.
+/// The secondary's host closes the connection and discards further data, but its TCP resets never
+/// reach the primary.
 #[test]
 fn secondary_disconnect_does_not_block_large_writes() {
     run_scenario("hang-up", LIMIT, |lab| {

@@ -85,7 +85,8 @@ fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
             .take()
             .expect("the secondary is running")
             .stop();
-        // The dead mount exists only in the host's mount namespace.
+        // The killed engine's mount exists only in the simulated host's mount namespace, so this
+        // path reaches the backing directory.
         remove_files(&pair.dir_a);
         start_and_wait_until_equal(&mut pair);
         good.assert_preserved(&pair.replica_path());

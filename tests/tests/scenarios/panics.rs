@@ -25,8 +25,8 @@ fn assert_exits_after_panic(mut engine: Engine) {
 fn panic_terminates_secondary() {
     run_scenario("panic-secondary", LIMIT, |lab| {
         let mut pair = Pair::prepare(lab);
-        // The three flushes are the end of the resync, the following checkpoint, and the `sync`
-        // below.
+        // Panic at the third flush, which is the `sync` below. The first two are at the end of the
+        // resync and at the following checkpoint.
         pair.secondary = Some(
             pair.receive_command()
                 .env("UNDERSTUDY_TEST_PANIC", "flushed-all:3")

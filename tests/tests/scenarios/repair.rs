@@ -323,7 +323,8 @@ fn repair_without_free_space_overwrites_nothing() {
 
         let disk = pair.b.external_path(&disk);
         fill_file_system(&disk);
-        // Leave enough for replication, but less than twice the size of the file.
+        // Leave enough free space for replication, but less than twice the size of the file,
+        // because a conflict copy may use only half of the free space.
         let filler = File::options().write(true).open(disk.join("filler"));
         let filler = filler.expect("open the filler");
         let size = filler.metadata().expect("stat").size();

@@ -52,7 +52,8 @@ fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
         "the first session was interrupted: {reported:?}; {}",
         pair.secondary().stderr()
     );
-    // Keep the load running, because errors left by the resync soon make live operations fail.
+    // Keep the load running after the resync. If the resync left any differences, replicated
+    // operations soon fail on them.
     storm.wait_for_attempts(storm.attempts() + 1000, RESYNC_TIMEOUT);
     storm.stop();
     let reported = pair.primary().events_since(0);

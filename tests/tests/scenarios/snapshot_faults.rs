@@ -147,7 +147,8 @@ impl Rig {
             .stop();
     }
 
-    /// Runs a resync until the secondary, started with `start`, dies. The primary then dies too.
+    /// Runs a resync until the secondary, started from `engine_builder`, exits with a failure. Then
+    /// kills the primary.
     fn resync_until_secondary_exits(&mut self, engine_builder: EngineBuilder) {
         self.start_secondary(engine_builder);
         self.start_primary();
@@ -406,7 +407,8 @@ fn eio_while_saving_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
 }
 
-/// All faults hit one rollback, which must make progress and end with the right data.
+/// Interrupts the same rollback with each fault in turn. It must make progress and end with the
+/// right data.
 #[test]
 fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
     run_scenario("snapshot-rollback", LIMIT, |lab| {

@@ -134,8 +134,8 @@ fn check_snapshot_restore_after_primary_loss(
         pair.wait_alone_since(mark);
         make_varied_file_changes(&pair.mount_path());
         pair.primary.take().expect("the engine is running").stop();
-        // Keep the reference copy on the same disk, because XFS also lists ACLs under other
-        // attribute names.
+        // Keep the reference copy on the same disk. XFS lists ACLs under additional attribute
+        // names, so a copy on another file system would compare as different.
         let before = |pair: &Pair| pair.replica_path().with_file_name("before");
         copy_tree(&pair.replica_path(), &before(&pair));
         pair.b.run(["sync"]);

@@ -48,7 +48,8 @@ struct Supervised<'a> {
 }
 
 impl<'a> Supervised<'a> {
-    /// `options` are those of `mount` and of `receive`.
+    /// Starts both engines. `options` holds the arguments of `understudy mount` and of `understudy
+    /// receive`, in that order.
     fn start(pair: &'a Pair, options: [&'a [&'a str]; 2], faults: &PerHost) -> Supervised<'a> {
         let spawn = |host: usize| {
             let start = Self::engine_builder_for_host(pair, host).args(options[host]);
@@ -179,7 +180,8 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
     );
     let output = Supervised::start(pair, [&[], &[]], faults).synchronise_and_stop();
     assert_converged(pair, &[], &edited);
-    // The file in the renamed directory is unmodified, and `edited` has it under its new path.
+    // Only `moved/file` may be missing under its old path: its directory was renamed, so the
+    // unmodified file was checked under its new path as part of `edited`.
     let missing = earlier
         .find_missing_from(&[list_conflict_copies(&pair.dir_b), vec![pair.dir_b.clone()]].concat());
     assert!(

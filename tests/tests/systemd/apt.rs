@@ -6,10 +6,11 @@ use std::path::Path;
 use std::sync::Arc;
 use tests::lab::Lab;
 
-/// Installs `memcached` in the usual way, and publishes an upgrade of it.
+/// Installs `memcached` in the usual way, and publishes an upgrade of it and two test packages.
 ///
-/// `wanted` pulls in the upgrade and two new packages with services, and sends SIGINT to the
-/// installer. `crash` kills dpkg, apt and the installer once, before `anacron` is configured.
+/// The package `wanted` pulls in the upgrade and two new packages with services, and sends SIGINT
+/// to the installer. The package `crash` kills dpkg, apt and the installer once, before `anacron`
+/// is configured.
 const PREPARE: &str = r#"set -e
 mkdir /repo; cd /repo; cp /var/cache/test-packages/*.deb .
 echo 'deb [trusted=yes] file:/repo ./' > /etc/apt/sources.list

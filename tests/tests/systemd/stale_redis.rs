@@ -91,7 +91,7 @@ fn set_up_redis_module(pair: &Pair) {
         "understudy module create cache --from-unit redis-server.service --set \
          directory=/var/lib/redis --set address=10.0.0.100/24 && understudy config push",
     );
-    // Until the module's first start, the redis service is not guarded.
+    // Until the module's first start, systemd still allows the redis service to be started by hand.
     one.run("systemctl restart redis-server && systemctl disable --now redis-server");
     one.run("understudy promote cache --accept first");
     pair.wait_in_sync(0);

@@ -48,7 +48,7 @@ pub struct AddressConflict {
 /// and must not call the announcer.
 pub type ConflictHandler = Box<dyn Fn(AddressConflict) + Send>;
 
-/// This node's addresses on the network.
+/// This node's MAC and link-local addresses on the interface's network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Identity {
     /// The MAC address that is announced for the virtual addresses.

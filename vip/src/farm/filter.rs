@@ -304,10 +304,10 @@ enum Job {
 /// The result of a job in the filter thread.
 #[derive(Debug)]
 pub enum JobResult {
-    /// The result of loading the rules of a plan.
+    /// The result of loading the nftables rules that were generated from this [`Plan`].
     Loaded(Plan, Result<(), FilterError>),
-    /// The lease for responding to ARP was renewed. If renewal failed, the rules are missing, which
-    /// is reported separately as `Repaired`.
+    /// This server's lease for responding to ARP was renewed in the kernel. A renewal fails only if
+    /// the nftables rules are missing, which is reported separately as `Repaired`.
     Renewed,
     /// The result of restoring rules or addresses that another program removed or changed. A
     /// repeated error is reported only once.
@@ -494,9 +494,9 @@ impl FilterWorker<'_> {
         }
     }
 
-    /// Returns true if the rules are still loaded. It probes a set, because listing the rules would
-    /// read all tracked connections. The server that responds to ARP needs no probe, since it
-    /// renews its lease constantly.
+    /// Returns true if the rules are still loaded. It probes one nftables set, because listing the
+    /// rules would read all tracked connections. The server that responds to ARP needs no probe,
+    /// since its constant ARP lease renewals would fail without the rules.
     fn has_rules(&mut self) -> bool {
         self.plan.as_ref().is_none_or(|plan| plan.answers_arp)
             || self

@@ -30,11 +30,11 @@ pub struct MapEntry {
     /// The ID of the server's current run, which changes with every restart. A new run has none of
     /// the old connections.
     pub run: u64,
-    /// The epoch in which this run joined the farm.
+    /// The epoch of the membership map in which the server joined the farm after its latest start.
     pub joined: u64,
 }
 
-/// A previous traffic distribution, which was in effect from `epoch` on.
+/// A previous traffic distribution: the servers that received new connections from `epoch` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastDistribution {
     pub serving: Members,
@@ -79,7 +79,7 @@ pub struct FarmHeartbeat {
     /// The sender.
     pub from: Member,
     pub run: u64,
-    /// The sequence number of this heartbeat within the run.
+    /// The sequence number of this heartbeat since the sender started.
     pub number: u64,
     /// True if the sender has just started and may not create membership maps yet.
     pub joining: bool,

@@ -313,8 +313,9 @@ const LINK_ADDRESS_GROUPS: u32 = 1 | 1 << 4 | 1 << 8;
 /// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_DELADDR`. New addresses are ignored, because the farm adds
 /// them itself.
 const LINK_ADDRESS_EVENTS: [u16; 3] = [16, 17, 21];
-/// The nftables subsystem ID, which is the high byte of the message type. The message types below
-/// concern set elements, which change during normal operation.
+/// The nftables subsystem ID, which is the high byte of a netlink message type.
+/// `SET_ELEMENT_EVENTS` are its message types for set elements, which change during normal
+/// operation.
 const NFTABLES_SUBSYSTEM: u16 = 10;
 const SET_ELEMENT_EVENTS: [u16; 2] = [12, 14];
 /// The size of `struct nlmsghdr`. It is followed by `struct nfgenmsg`.

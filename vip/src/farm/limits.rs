@@ -25,13 +25,13 @@ pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
 /// The number of previous traffic distributions that a farm retains, so that connections
 /// established under them can still be routed.
 pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
-/// The number of previous runs that are retained per server, so that a delayed heartbeat from one
-/// of them is not mistaken for a new run.
+/// The number of previous run IDs (one for each start of a server) that are retained per server, so
+/// that a delayed heartbeat from before a restart is not mistaken for another restart.
 pub const PAST_RUNS: usize = 4;
-/// A new run of a server is accepted only after the previous run has been silent for this long (two
-/// heartbeat intervals).
+/// Heartbeats from a restarted server are accepted only after none has arrived from its previous
+/// run for this long (two heartbeat intervals).
 pub const NEW_RUN_SILENCE: Duration = Duration::from_millis(200);
-/// The highest valid epoch. The limit prevents the counter from overflowing.
+/// The highest valid epoch of a membership map. The limit prevents the counter from overflowing.
 pub const MAX_EPOCH: u64 = 1 << 62;
 
 /// The interval between the heartbeats of a server.
@@ -41,7 +41,8 @@ pub const LOST_AFTER: Duration = Duration::from_millis(700);
 /// The range of values that may be configured instead of [`LOST_AFTER`].
 pub const LOST_AFTER_RANGE: [Duration; 2] = [Duration::from_millis(300), Duration::from_secs(60)];
 
-/// The maximum number of connections that a server tracks per server, address family and protocol.
+/// The maximum number of connections in one tracking set. Each server keeps one such set per farm
+/// member, address family and protocol.
 pub const MAX_FLOWS: u32 = 262_144;
 /// The time for which an established TCP connection is tracked after its last packet.
 pub const TCP_FLOW_TIMEOUT: &str = "1h";

@@ -1,12 +1,13 @@
 //! The farm's membership protocol, as a state machine without I/O. Its inputs are heartbeats and
-//! the time, and its outputs are plans and heartbeats.
+//! the time, and its outputs are heartbeats and plans, from which the packet filter rules are
+//! generated.
 //!
-//! The lowest-numbered live server is the coordinator and creates the maps. Every server adopts the
-//! newest map that it receives (see [`super::heartbeat::MembershipMap`]).
+//! The lowest-numbered live server is the coordinator and creates the membership maps. Every server
+//! adopts the newest map that it receives (see [`super::heartbeat::MembershipMap`]).
 //!
 //! Invariants:
 //!
-//! - A server never accepts new connections in a bucket that another live server might still
+//! - A server never accepts new connections in a hash bucket that another live server might still
 //!   accept. The old owner releases the bucket before the new owner takes it.
 //! - A server that has just started accepts nothing until it is in a map.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
@@ -94,7 +95,8 @@ pub struct Membership {
     /// The time at which `map` was adopted.
     adopted_at: Duration,
     past_distributions: Vec<PastDistribution>,
-    /// The epoch in which each current run joined the farm: the earliest that any map has reported.
+    /// For each server and its current run ID, the epoch in which that run joined the farm: the
+    /// earliest that any membership map has reported.
     joined: BTreeMap<(Member, u64), u64>,
     drains: BTreeMap<Member, DrainCommand>,
     up: bool,
@@ -109,7 +111,7 @@ pub struct Membership {
     presumed: BTreeMap<Member, PresumedMember>,
     /// The time since which newer maps have omitted this server.
     omitted_since: Option<Duration>,
-    /// The plan that was last reported as loaded.
+    /// The plan whose packet filter rules were last reported as loaded.
     loaded: Option<Plan>,
     /// The last plan and its inputs. It is cached because computing a plan visits every bucket.
     cached_plan: Option<(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)>,
@@ -399,8 +401,9 @@ impl Membership {
             .peers
             .get(&member)
             .filter(|_| self.is_reachable(member, now));
-        // A heartbeat from a different run overrides the presumption only if it arrived later. An
-        // earlier one may come from a previous run.
+        // A heartbeat with a different run ID overrides the presumption that the server is alive
+        // only if it arrived after the presumption was made. An earlier one may predate a restart
+        // of the server.
         let later = |peer: &Peer, presumed: &PresumedMember| {
             peer.last_seen
                 .is_some_and(|last_seen| last_seen + self.settings.lost_after > presumed.until)
@@ -550,8 +553,8 @@ impl Membership {
         up && !self.is_drained(member) && self.settings.can_serve(member)
     }
 
-    /// Merges the past traffic distributions and join epochs in `map`, and adopts the map if it is
-    /// newer than the current one.
+    /// Merges what `map` records about past traffic distributions and about the epoch in which each
+    /// server joined. Adopts the map if it is newer than the current one.
     fn adopt_membership_map(&mut self, map: MembershipMap, now: Duration) {
         record_distributions(
             &mut self.past_distributions,
@@ -565,7 +568,8 @@ impl Membership {
                 .or_insert(entry.joined);
             *known = entry.joined.min(*known);
         }
-        // Runs from which no heartbeat has arrived yet are known only from the map.
+        // Forget the join epochs of obsolete runs (a server begins a new run at each restart). Keep
+        // the runs that the map lists, because no heartbeat may have arrived from them yet.
         let (peers, run) = (&self.peers, self.run);
         let current =
             |member: Member, run_id: u64| run_id == peers.get(&member).map_or(run, |peer| peer.run);
@@ -586,9 +590,10 @@ impl Membership {
         }
     }
 
-    /// Returns true if adopting `map` should be deferred. A map from the other half of a partition
-    /// omits this server and assigns its connections to others. The coordinator can now reach this
-    /// server, so it gets `lost_after` to create a corrected map.
+    /// Returns true if adopting `map` should be deferred. After a partition heals, a map from the
+    /// other half omits this server and assigns its connections to others. The server that creates
+    /// the maps can now reach this one, so it is given the `lost_after` timeout to create a
+    /// corrected map.
     fn should_defer_map(&mut self, map: &MembershipMap, now: Duration) -> bool {
         if self.is_in_map(map)
             || !self.map.as_ref().is_some_and(|map| self.is_in_map(map))
@@ -628,8 +633,8 @@ impl Membership {
             macs: BTreeMap::new(),
             released: Members::NONE,
         };
-        // A server that is unreachable from here is reachable from the coordinator, and has had
-        // time to load the map.
+        // A server in the map may be unreachable from here, but it is reachable from the
+        // coordinator that created the map. After `lost_after`, assume that it has loaded the map.
         let overdue = now.saturating_sub(self.adopted_at) >= self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let peer = self

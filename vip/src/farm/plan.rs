@@ -1,9 +1,10 @@
 //! Computes the filter plan of one server from the membership map. This module performs no I/O.
 //!
-//! A bucket has an owner, which receives new connections, and possibly *previous* owners: live
-//! servers that owned it under an earlier distribution and may still have connections in it. Only
-//! in a bucket without previous owners is a packet of an unknown connection certain to belong to no
-//! other server, so that the owner's kernel may reply with RST.
+//! Clients are hashed into buckets. A bucket has an owner, which receives new connections, and
+//! possibly *previous* owners: live servers that owned it under an earlier distribution and may
+//! still have connections in it. The owner's kernel may reply with RST to a packet of an unknown
+//! connection only if the bucket has no previous owners, because only then can no other server have
+//! that connection.
 
 use super::heartbeat::{Mac, MapVersion, MembershipMap, PastDistribution};
 use super::limits::BUCKETS;
@@ -48,8 +49,9 @@ pub struct Plan {
 /// The local view of the farm's servers at the time a plan is computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerKnowledge {
-    /// True if this incarnation of the server is in the map. Otherwise it accepts no connections
-    /// and does not respond to ARP, whatever the map assigns to its number.
+    /// True if the membership map lists this server as it has been running since its last restart.
+    /// Otherwise it accepts no connections and does not respond to ARP, whatever the map assigns to
+    /// its number.
     pub is_in_map: bool,
     /// The MAC addresses of the live servers.
     pub macs: BTreeMap<Member, Vec<Mac>>,
@@ -72,8 +74,8 @@ impl Plan {
         let mut others = peers.macs;
         others.remove(&local_member);
         let ranges = compute_bucket_ranges(shares, map, previous);
-        // Wait even for servers that are unreachable from here, because other servers may send
-        // frames to them.
+        // Wait until every previous owner has released the range, even one that is unreachable from
+        // here, because other servers may send frames to it.
         let awaits_release = |range: &BucketRange| {
             range
                 .previous

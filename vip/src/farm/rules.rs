@@ -56,8 +56,8 @@ const FAMILIES: [&str; 3] = ["netdev", "arp", "ip6"];
 /// The common prefix of all table names.
 pub const TABLE_PREFIX: &str = "understudy_farm_";
 
-/// The name of the set that holds the ARP lease: the protocols (ARP, IPv6) whose address resolution
-/// requests may be answered.
+/// The name of the set that holds the ARP lease, an expiring permission to answer address
+/// resolution requests. Its elements are the protocols (ARP, IPv6) for which they may be answered.
 const ARP_LEASE_SET: &str = "alive";
 
 /// Returns the table name for `module`. Letters and digits are unchanged; other bytes become `_`
@@ -99,8 +99,8 @@ pub fn build_arp_lease_script(settings: &Settings) -> String {
     )
 }
 
-/// Returns a script that fails if the rules have been removed. It changes nothing on a server that
-/// does not respond to ARP.
+/// Returns a script that fails if the rules have been removed. It empties the ARP lease set, which
+/// changes nothing on a server that does not respond to ARP.
 pub fn build_rules_check_script(settings: &Settings) -> String {
     format!(
         "flush set netdev {} {ARP_LEASE_SET}\n",

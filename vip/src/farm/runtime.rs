@@ -43,7 +43,7 @@ pub struct Farm {
     stopped: bool,
 }
 
-/// The server that handles a client under one rule.
+/// The server that handles a client under one load-balancing rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ClientAssignment {
     pub rule: String,
@@ -505,8 +505,8 @@ fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> 
         })
 }
 
-/// Returns a random ID that distinguishes this incarnation from earlier ones. The standard
-/// library's hash keys are random for each process.
+/// Returns a random ID that distinguishes this run of the farm from earlier ones. The randomness
+/// comes from the standard library's hash keys, which differ for each process.
 fn generate_incarnation_id() -> u64 {
     let mut hasher = std::hash::RandomState::new().build_hasher();
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);

@@ -349,8 +349,8 @@ impl Settings {
     }
 }
 
-/// Reduces `bytes` to one native-endian word. `jhash` reads words in native byte order, and the
-/// seed must be equal on all architectures.
+/// Reduces `bytes` to one word in native byte order. `jhash` reads words in that order, so the hash
+/// seed computed from this word is equal on all architectures, as it must be.
 fn make_endian_neutral_key(bytes: &[u8]) -> Vec<u8> {
     let sum = bytes
         .iter()

@@ -331,7 +331,8 @@ async fn remove_stale_addresses(
         }
     }
     if let Err(err) = desired::write_address_record(path, retained) {
-        // Stale entries are harmless: the next cleanup does not find them on any interface.
+        // Outdated entries in the record file are harmless: the next cleanup does not find those
+        // addresses on any interface.
         tracing::warn!("{err}");
     }
     failure.map_or(Ok(removed), Err)

@@ -281,7 +281,7 @@ impl Servers {
         });
     }
 
-    /// Returns true if the server already accepts its full share.
+    /// Returns true if the server already accepts its full share of the farm's clients.
     fn accepts_full_share(&self, number: usize) -> bool {
         self.with_farm(number, |farm, _| farm.accepts_full_share())
     }

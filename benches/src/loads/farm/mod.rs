@@ -152,7 +152,8 @@ impl Load for FarmLoad {
     fn run_workload(&mut self, rig: &mut Rig, column: BenchConfig) -> Result<Readings> {
         let servers = self.servers.as_mut().context("prepare was not called")?;
         let to = match column {
-            // The baseline uses the own address of a server that is not the farm's ARP responder.
+            // The baseline bypasses the virtual address and connects directly to a server other
+            // than the one that answers ARP requests for the farm.
             BenchConfig::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
             _ => virtual_socket_address()?,
         };

@@ -469,8 +469,8 @@ mod tests {
         );
     }
 
-    /// Regression test: on a new server that lacked the directory, `start` reported success and the
-    /// cause of the failure was never shown.
+    /// Regression test: on a new server that lacked the replicated directory, `start` reported
+    /// success and the cause of the failure was never shown.
     #[test]
     fn start_is_incomplete_until_secondary_replicates() {
         let before = build_module_status(&[

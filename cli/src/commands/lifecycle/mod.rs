@@ -175,7 +175,8 @@ impl<'a> Invocation<'a> {
                 let status = self
                     .wait_for_completion(&goal, log_follower, started, global)
                     .inspect_err(|failure| {
-                        // The promotion continues after a timeout.
+                        // A timeout only ends the wait. The daemon continues the promotion, so the
+                        // data may still be lost.
                         if failure.kind == FailureKind::TimedOut {
                             self.print_data_loss(loss, LOSS_PENDING, global);
                         }
@@ -543,7 +544,8 @@ fn describe_data_loss(
             .collect::<Vec<_>>()
             .join(", "),
     };
-    // The time of the last state change would understate the age: a restart resets it.
+    // Show the time of the last sync. The time of the last state change would make the data look
+    // newer than it is, because a restart resets it.
     let since = last_sync
         .map(|time| format!(" (at {time} or later)"))
         .unwrap_or_default();

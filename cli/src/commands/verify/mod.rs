@@ -89,7 +89,7 @@ pub fn run_full_resync(
         }
         let (cause, hint) = (
             "the timeout expired",
-            "it continues; see `understudy status`",
+            "the resync continues in the background; see `understudy status`",
         );
         Err(Failure::new(FailureKind::TimedOut, &operation, cause, hint))
     })?;
@@ -144,7 +144,11 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
         Ok(Side::Primary)
     } else if source != secondary {
         let hint = format!("use `--source {primary}` or `--source {secondary}`");
-        fail(FailureKind::Usage, "that is not one of its nodes", &hint)
+        fail(
+            FailureKind::Usage,
+            "the source is not one of its nodes",
+            &hint,
+        )
     } else if !subject.is_module {
         let cause = "the source must be the primary, and there is no cluster to swap the roles";
         fail(
@@ -160,8 +164,8 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
     }
 }
 
-/// Fills in the node of each conflict copy. `ran_on` is the role that the node which ran the verify
-/// had when `subject` was looked up.
+/// Sets the name of the node that stores each conflict copy. Roles may have been swapped since
+/// `subject` was looked up, so `ran_on` gives the role that the verifying node had at that time.
 fn fill_conflict_copy_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
     for copy in &mut status.conflict_copies {
         let side = if copy.side == ran_on {
@@ -325,8 +329,9 @@ impl Verification<'_> {
         } else if args.preserve {
             Preserve::Both
         } else if self.source == Side::Secondary {
-            // The resync after the swap overwrites the regions that the application writes to on
-            // the new primary, before the repair has had a chance to preserve them.
+            // Preserve the current primary's version now. After the swap, the application writes on
+            // the other node, and the resync overwrites those regions here before the repair could
+            // preserve them.
             Preserve::Primary
         } else {
             Preserve::Overwritten
@@ -358,7 +363,7 @@ impl Verification<'_> {
             return Err(Failure::new(
                 FailureKind::TimedOut,
                 format!("{} is not verified", self.subject.name),
-                format!("it did not complete within {timeout}"),
+                format!("the verification did not complete within {timeout}"),
                 "use a longer --timeout",
             ));
         }
@@ -452,7 +457,7 @@ impl Verification<'_> {
 }
 
 /// Combines the comparison before a swap with the repair after it. The resync in between may have
-/// repaired some of the differences already, so the first list is the complete one.
+/// repaired some of the differences already, so only `before` has the complete list of differences.
 fn merge_statuses(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
     before.conflict_copies.extend(after.conflict_copies);
     let is_done = after.phase == VerifyPhase::Done;

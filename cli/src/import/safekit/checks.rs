@@ -36,8 +36,8 @@ fn read_failure_policy(
     }
 }
 
-/// Returns true if the check ran where the application runs, or before its start. Otherwise adds a
-/// note.
+/// Returns true if SafeKit ran the check on the node that runs the application, or before the
+/// application's start, according to its `when` attribute. Otherwise adds an import note.
 fn applies_to_serving_node(
     reader: &mut Reader<'_>,
     when: Option<String>,
@@ -48,8 +48,8 @@ fn applies_to_serving_node(
         None | Some("prim" | "both" | "pre") => true,
         Some(other) => {
             let text = format!(
-                "it belonged to `{other}` and was not imported, because checks run only on the \
-                 serving node"
+                "this check had when=\"{other}\" and was not imported, because checks run only \
+                 on the serving node"
             );
             reader.notes.add_action_required(line, element, text);
             false

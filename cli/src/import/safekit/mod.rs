@@ -183,7 +183,8 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
     }
 }
 
-/// Reads `<heart>` or `<farm>`. The cluster's networks replace both.
+/// Reads `<heart>` or `<farm>`, which list SafeKit's heartbeat networks. They yield only import
+/// notes, because understudy uses the networks in cluster.toml.
 fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
     let mut attrs = reader.read_attributes(node);
     let timing_note =
@@ -501,9 +502,9 @@ fn literal_regex_to_pattern(expression: &str) -> Option<String> {
     (!text.is_empty()).then(|| escape_pattern(&text))
 }
 
-// The module's scripts are copied unchanged into `bin/`. The generated `start` and `stop` call
-// those that started and stopped the application, with `safekit.sh` standing in for SafeKit. Lines
-// that need more of SafeKit than that are reported.
+// The SafeKit module's scripts are copied unchanged into `bin/`. The generated `start` and `stop`
+// call those that started and stopped the application, with `safekit.sh` emulating the `safekit`
+// command. Script lines that need SafeKit features beyond that emulation get an import note.
 
 /// Variables that SafeKit set and whose paths do not exist after the migration.
 const PATH_VARIABLES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SAFEBIN"];
@@ -666,7 +667,8 @@ fn suggest_replacement(word: &str) -> (bool, &'static str) {
         "printi" | "printw" | "printe" => (false, "its messages still go to the module's log"),
         "stop" | "stopstart" => (
             false,
-            "in a start script, this fails the start, which is handled like any other failure",
+            "in a start script, this command makes the start fail, which is handled like any \
+             other failure",
         ),
         "set" => (
             true,
@@ -707,8 +709,8 @@ fn suggest_replacement(word: &str) -> (bool, &'static str) {
 mod tests {
     use super::regex_to_pattern;
 
-    /// A file that is excluded by mistake is lost with its node, so an expression that might match
-    /// more is not converted.
+    /// An excluded file is not replicated and is lost if its node fails, so a regular expression is
+    /// not converted if the resulting pattern might exclude more files.
     #[test]
     fn only_equivalent_expressions_are_converted() {
         let of = |expression| regex_to_pattern(expression);

@@ -191,7 +191,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Consumes those of `names` that are set, and adds a note about their replacement.
+    /// Consumes the attributes in `names` that are set, and adds a note that lists them with
+    /// `replacement`, a description of what to use instead.
     pub(super) fn note_replaced_attributes(
         &mut self,
         attrs: &mut Attributes,

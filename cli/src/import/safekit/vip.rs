@@ -53,7 +53,7 @@ fn read_interface<'a>(
     }
     let mut attrs = reader.read_attributes(node);
     let (name, checked) = (attrs.take("name"), !attrs.take_equals("check", "off"));
-    // Addresses are always announced repeatedly.
+    // These ARP settings are not needed, because understudy always announces an address repeatedly.
     attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
     reader.note_unused_attributes(attrs);
     for child in child_elements(node) {
@@ -217,7 +217,8 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
         );
     }
     reader.note_unused_attributes(attrs);
-    // One server automatically replies to ARP for the whole farm.
+    // An ARP rule needs no conversion, because one server automatically replies to ARP for the
+    // whole farm.
     if protocol == "arp" {
         return;
     }

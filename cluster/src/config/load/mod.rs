@@ -131,8 +131,8 @@ pub fn load_cluster_and_modules(
 /// Validates a module that is stored elsewhere as if it were added to `dir`.
 ///
 /// # Errors
-/// Returns its own errors, its conflicts with other modules, and their errors. No module is added
-/// while another is invalid.
+/// Returns the new module's errors, its conflicts with the existing modules, and the errors of
+/// those modules. No module is added while another is invalid.
 pub fn load_additional_module(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
     let (cluster, mut modules) = load_cluster_and_modules(dir)?;
     let new = load_module_file(file, &cluster)?;

@@ -356,8 +356,8 @@ fn build_module_problem(
     )
 }
 
-/// Returns the number of the first line that contains the first quoted string in `found`, or 0 if
-/// there is none.
+/// Takes the first quoted string in `found` and returns the number of the first line of `text` that
+/// contains it, or 0 if there is none.
 fn find_line_of_value(text: &str, found: &str) -> usize {
     let needle = found.split('"').nth(1).unwrap_or_default();
     let is_match = |line: &str| {

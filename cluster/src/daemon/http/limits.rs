@@ -7,7 +7,7 @@ pub const PUBLIC_CONNECTIONS: usize = 512;
 /// The maximum number of connections per client to the public port, so that a client that never
 /// completes its requests leaves slots for others.
 pub const PUBLIC_PER_CLIENT: usize = 128;
-/// The maximum number of connections to the protected port.
+/// The maximum number of connections to the protected port, which requires TLS and a token.
 pub const PROTECTED_CONNECTIONS: usize = 64;
 /// The maximum number of connections per client to the protected (TLS) port.
 pub const PROTECTED_PER_CLIENT: usize = 16;
@@ -44,7 +44,7 @@ pub const CONSOLE_CONNECTIONS: usize = 128;
 pub const CONSOLE_PER_CLIENT: usize = 32;
 /// The maximum number of concurrent console requests that query other components.
 pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;
-/// The timeout of a page's long poll. It is shorter than the lifetime of a connection.
+/// The timeout of a long poll by a console page. It is shorter than the lifetime of a connection.
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum size of a request body in bytes.
 pub const MAX_BODY_BYTES: usize = 64 << 10;

@@ -654,7 +654,7 @@ pub struct ModuleMetrics {
     pub restarts: u64,
     /// The module's virtual addresses. Empty if they could not be queried.
     pub addresses: Vec<AddressMetrics>,
-    /// True for a mirror, which has an engine while it is running.
+    /// True if the module is of kind `mirror`, and so has an engine while it is running.
     pub replicates: bool,
     /// The engine's status, or `None` if it did not respond in time.
     pub engine: Option<Status>,
@@ -677,7 +677,7 @@ pub struct PeerMetrics {
     pub name: String,
     /// The node's reachability.
     pub presence: Presence,
-    /// The number, state and silence of each network to the node.
+    /// For each network to the node: its number, its state, and the time without a heartbeat.
     pub networks: Vec<(u8, LinkState, Duration)>,
 }
 

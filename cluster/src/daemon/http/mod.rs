@@ -296,8 +296,9 @@ async fn reload_tls_files(mut protected: TlsEndpoint) {
 #[derive(Clone)]
 struct LimitingAcceptor {
     pub slots: Arc<PortSlots>,
-    /// Whether a client becomes trusted by receiving a response. Over TLS every client gets a
-    /// response, so it must authenticate instead.
+    /// Whether the connection limiter trusts a client, and so protects its connections from
+    /// eviction, once it has been sent a response. Over TLS every client gets a response, so it
+    /// must authenticate instead.
     pub trust_on_response: bool,
 }
 
@@ -345,7 +346,8 @@ impl DeadlineStream {
         }
     }
 
-    /// Marks the client as trusted after the first successful write.
+    /// After the first successful write, marks the client as trusted, so that the connection
+    /// limiter protects its connections from eviction.
     fn trust_client_after_write(
         &mut self,
         written: Poll<io::Result<usize>>,

@@ -130,8 +130,9 @@ impl LocalReplica {
     /// Returns true if the directory at `index` is not a copy of this module's data and may be
     /// replaced with the peer's.
     ///
-    /// If other directories are replicas, this one was added later. It must then be empty, unless
-    /// the operator confirms.
+    /// A directory without a replica identity qualifies only if none of the module's directories is
+    /// a replica. Otherwise it was added to the module later, and must be empty unless the operator
+    /// confirms.
     pub fn may_discard(&self, index: usize) -> bool {
         match self
             .directories
@@ -173,8 +174,8 @@ impl LocalReplica {
         changed
     }
 
-    /// Returns the combined session of all directories, or `None` unless every directory has an
-    /// identity.
+    /// Returns the current generation and one session number that combines those of all
+    /// directories, or `None` unless every directory has a replica identity.
     pub fn combined_session(&self) -> Option<Session> {
         let all: Option<Vec<&Identity>> = self
             .directories
@@ -327,7 +328,8 @@ impl LocalReplica {
         })
     }
 
-    /// Durably records a change, through the engines if they are running and directly otherwise.
+    /// Durably records a change to the replica's identity, through the engines if they are running
+    /// and directly on disk otherwise.
     ///
     /// It is never recorded directly while the application is running. That would remove the mount
     /// left by a dead engine, and the application would continue on the backing directory.
@@ -344,7 +346,7 @@ impl LocalReplica {
         })
     }
 
-    /// Records a change in every directory, even if some fail. Returns the first failure.
+    /// Records an identity change in every directory, even if some fail. Returns the first failure.
     fn record_in_each_directory(
         &mut self,
         engine_running: bool,

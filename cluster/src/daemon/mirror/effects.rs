@@ -278,7 +278,8 @@ impl Mirror {
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
             return self.release_directories(engine);
         }
-        // The directory is writable between the exit of this engine and the primary's mount.
+        // Kill any application instance on this secondary, because the directory is writable
+        // between this engine's exit and the mount by the engine that starts as primary.
         if self.disk.is_replica() {
             self.stale.evict_on_secondary();
         }
@@ -366,7 +367,8 @@ impl Mirror {
                 let _ = mailbox.send(ModuleMessage::PromotionDecided(id, decision));
             });
         if let Err(cause) = spawned {
-            // This is not a refusal, so report a timeout, after which the request is repeated.
+            // The promotion was not refused, so report a timeout to the controller, which then
+            // repeats the request.
             tracing::error!(
                 module = self.module.name,
                 %cause,
@@ -463,8 +465,9 @@ impl Mirror {
         self.node.outboxes.send(self.peer, message);
     }
 
-    /// Feeds the cached quorum response to the controller. A recent response is sufficient while
-    /// the failover lease is armed.
+    /// Feeds the cached quorum response to the controller, but only while the failover lease is
+    /// armed (held by the quorum, so that either node may fail). A recent response is sufficient
+    /// then.
     pub(super) fn poll_quorum(&mut self) {
         let armed = self.controller.lease().is_armed() == Some(true);
         let Some(set) = self.disk.replica_set_id().filter(|_| armed) else {

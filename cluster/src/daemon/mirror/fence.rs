@@ -47,8 +47,9 @@ impl Mirror {
             .is_some_and(|view| view.suspension.is_some());
         let is_waiting = is_suspended || self.pending_promotion.is_some();
         let now = self.node.now();
-        // Entering degraded mode counts as a contact with the peer, so the time of the last contact
-        // before the wait for fencing must be remembered.
+        // Remember the time of the last contact with the peer before the wait for fencing began.
+        // The controller's value cannot be used later, because entering degraded mode counts as a
+        // contact.
         let latest = now.saturating_sub(self.controller.time_since_peer_contact(now));
         let contact = self.fence_contact.unwrap_or(latest);
         let awaited = std::mem::replace(&mut self.fence_contact, is_waiting.then_some(contact));

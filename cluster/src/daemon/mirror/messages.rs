@@ -150,8 +150,8 @@ impl Mirror {
         Ok(())
     }
 
-    /// Updates the missing dependency. Only changes produce an event, because other checks may also
-    /// require waiting.
+    /// Records which dependency is not serving, if any. The controller gets an event only on a
+    /// change, because a repeated `ChecksPassed` could end a wait that another check requires.
     fn set_missing_dependency(&mut self, missing: Option<String>) {
         if self.missing_dependency == missing {
             return;

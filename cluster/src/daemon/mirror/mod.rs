@@ -87,8 +87,8 @@ pub struct Mirror {
     pending_promotion: Option<PendingPromotion>,
     /// `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
-    /// The time of the last contact with the peer. Set while an arbitration request may depend on
-    /// fencing.
+    /// The time of the last contact with the peer. Set while a promotion, or a primary with
+    /// suspended I/O, may be waiting for the peer to be fenced.
     fence_contact: Option<crate::Moment>,
     /// The channel for the response to the peer's consent request.
     consent_reply: Option<Sender<Option<ConsentResponse>>>,
@@ -261,7 +261,8 @@ impl Mirror {
         self.update_unit_guard();
     }
 
-    /// Keeps the application's services from starting unless this node is the primary.
+    /// Updates the systemd drop-ins that keep the application's services from starting unless this
+    /// node is the primary.
     fn update_unit_guard(&mut self) {
         if !self.guarded && self.controller.machine().phase() == Phase::Stopped {
             self.stale.set_unit_guard(false);

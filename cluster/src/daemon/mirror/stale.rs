@@ -1,7 +1,8 @@
-//! Keeps instances of the application that predate the mount from serving (ADR 65).
+//! Prevents stale application instances, which were started before the replica was mounted, from
+//! serving clients (ADR 65).
 //!
-//! Inspections block the module's thread for at most the bounds in `module::limits`. They run only
-//! when the role changes, while this node serves no clients.
+//! Searches for such instances block the module's thread for at most the bounds in
+//! `module::limits`. They run only when the role changes, while this node serves no clients.
 
 use super::super::node::Node;
 use super::super::parts;
@@ -79,8 +80,8 @@ impl StaleGuard {
         }
         match self.evict_stale_instances() {
             Ok(()) => Ok(()),
-            // The inspection is repeated before the application starts, and a failure then fails
-            // the start.
+            // A failed search for stale instances does not cancel the promotion: it is repeated
+            // before the application starts, and a failure at that point fails the start.
             Err(err @ StaleError::Inspection(_)) => {
                 self.log_failure(&err);
                 Ok(())

@@ -22,7 +22,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The timeout for a module's thread, which may be closing a session when the command arrives.
+/// How long to wait for a module's thread to respond to a command. The thread may be closing a
+/// replication session when the command arrives.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The time allowed at shutdown for releasing the directories and notifying the other nodes, after
@@ -287,7 +288,8 @@ pub fn run_local_command(
                 .is_some_and(|snapshot| snapshot.reason.is_none());
             let accept_hint = |accept: Accept| {
                 if accept == Accept::Inconsistent && has_snapshot {
-                    // Promoting the inconsistent copy would discard the only usable state.
+                    // Suggest restoring the pre-resync snapshot first. Promoting the inconsistent
+                    // copy would discard that snapshot, which is the only usable state.
                     return format!(
                         "run `understudy kept {module} restore`, then `understudy promote \
                          {module} --accept outdated`"

@@ -114,7 +114,7 @@ fn find_source_problem(target: &DataSummary, other: &DataSummary) -> Option<Sour
             .is_some_and(|(source, theirs)| source + MIN_AGE_DIFFERENCE < theirs);
     match (less, more) {
         (true, false) => Some(SourceProblem::Smaller),
-        // A node with clearly more data has been in use, regardless of when.
+        // A source with clearly more data is plausible, even if its files are older.
         (false, true) => None,
         _ => older.then_some(SourceProblem::Older),
     }

@@ -1,8 +1,10 @@
 //! Coordinates a repair across the directories of a module.
 //!
-//! The repair of one directory restarts the sessions of all of them. That would interrupt the other
-//! comparisons, and the resyncs could overwrite recently written regions that have not been
-//! preserved yet. Each engine therefore waits after preserving until all of them are ready.
+//! Each engine compares its directory with the peer's, preserves the differing data as a conflict
+//! copy, and then repairs it with a resync. The repair of one directory restarts the replication
+//! sessions of all of them. That would interrupt the other comparisons, and the resyncs could
+//! overwrite recently written regions that have not been preserved yet. Each engine therefore waits
+//! after making its conflict copy until all of them are ready.
 
 use fsrepl::node::api::{Confirmed, Request, VerifyPhase, VerifyStatus};
 use fsrepl::node::control;
@@ -13,7 +15,8 @@ use std::time::Duration;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The engines that take part in a repair. Dropping it stops those that have not been released.
+/// The engines that take part in a repair. Dropping it cancels the repair in those that have not
+/// yet been allowed to proceed.
 pub struct Repair {
     run: PathBuf,
     engines: Vec<String>,
@@ -54,7 +57,8 @@ impl Repair {
         self.engines.push(engine.to_owned());
     }
 
-    /// Starts the thread that releases the engines once all of them are ready.
+    /// Starts the thread that lets the engines proceed with the repair once all of them have made
+    /// their conflict copies.
     pub fn spawn_coordinator(self) -> Result<(), Failure> {
         std::thread::Builder::new()
             .name("repair".into())
@@ -88,7 +92,8 @@ impl Repair {
             .map_or(VerifyPhase::Failed, |status: VerifyStatus| status.phase)
     }
 
-    /// Sends `request` to every engine, unless a final request has been sent already.
+    /// Sends `request`, which continues or cancels the repair, to every engine. Only the first call
+    /// has an effect.
     fn send_final_request(&mut self, request: &Request) {
         for engine in std::mem::take(&mut self.engines) {
             let response: Result<Confirmed, _> =

@@ -239,7 +239,8 @@ impl Standalone {
     }
 
     fn execute_step(&mut self, step: &ServiceStep) {
-        // Redirect clients before anything is stopped.
+        // Make the health endpoint fail before anything is stopped, so that clients are sent
+        // elsewhere.
         if !self.machine.is_serving() {
             self.status_store.mark_not_serving(&self.module.name);
         }

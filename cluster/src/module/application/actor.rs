@@ -153,8 +153,8 @@ impl Actor {
                 let found = self.discover_running_application();
                 let exists = !matches!(found, Discovered::Nothing);
                 if exists {
-                    // `is_running` must be true as soon as the caller gets the reply. The actual
-                    // stage is set next.
+                    // Enter a provisional stage, because `is_running` must be true as soon as the
+                    // caller gets the reply. The actual stage is set after the reply.
                     self.enter_stage(ApplicationStage::Starting);
                 }
                 // The caller may have stopped waiting.

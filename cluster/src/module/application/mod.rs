@@ -49,8 +49,8 @@ pub struct ApplicationSpec {
     pub run: PathBuf,
     /// The systemd interface, if systemd is running.
     pub systemd: Option<Systemd>,
-    /// Returns the PIDs that may legitimately hold the directories, above all the module's engine.
-    /// It is called before each round of killing.
+    /// Returns the PIDs of the processes that may use the replicated directories without being
+    /// killed, above all the module's engine. It is called before each round of killing.
     pub spared: Arc<dyn Fn() -> Vec<u32> + Send + Sync>,
     /// The module's log.
     pub log: OutputSink,

@@ -264,7 +264,8 @@ fn program_that_exits_immediately_fails() {
     let fixture = Fixture::with_command("exit 4");
     let running = fixture.create_runner();
     running.app.start(CallContext::default());
-    // On a busy machine, even this process may outlive the settle time.
+    // On a busy machine, even this process may run long enough to be reported as started before it
+    // fails.
     let outcome = Some(running.next_event())
         .filter(|event| *event != AppEvent::Started)
         .unwrap_or_else(|| running.next_event());

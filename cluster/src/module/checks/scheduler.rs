@@ -20,7 +20,7 @@ struct ScheduledCheck {
     due: Option<Moment>,
     /// The ID of the probe whose result is awaited.
     pending_probe: Option<u64>,
-    /// The time at which that probe counts as hung.
+    /// The time at which `pending_probe` counts as hung.
     hung_at: Moment,
 }
 

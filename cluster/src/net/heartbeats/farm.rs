@@ -1,7 +1,8 @@
 //! Farm datagrams and the tracking of replaced servers.
 //!
-//! Farm datagrams are numbered, so that copies sent over several networks and replays are accepted
-//! only once. A replaced server is informed through heartbeats, and its own heartbeats are ignored.
+//! Farm datagrams are numbered, so that each is accepted only once, even if it arrives over several
+//! networks or is replayed. A replaced server learns of its replacement through heartbeats, and its
+//! own heartbeats are ignored.
 
 use super::HeartbeatEvent;
 use crate::NodeId;
@@ -102,8 +103,8 @@ pub struct SerialTracker {
     local_serial: u32,
     /// The last serial number received from each node.
     last_seen: BTreeMap<NodeId, u32>,
-    /// The serial number for which a node's stale server was reported, so that it is reported only
-    /// once.
+    /// For each node, the serial number that was current when its replaced server was reported as
+    /// having reappeared. This prevents repeated reports.
     stale: BTreeMap<NodeId, u32>,
     replaced: u32,
 }

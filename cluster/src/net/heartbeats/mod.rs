@@ -59,7 +59,7 @@ pub enum HeartbeatEvent {
     Replaced {
         /// The node that reported the replacement.
         by: NodeId,
-        /// The serial number of the current server.
+        /// The serial number of the server that replaced this one.
         serial: u32,
     },
     /// A replaced server has reappeared under its node name. Its heartbeats are ignored.
@@ -379,8 +379,9 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
     };
     let next = clock.max(last.saturating_add(1));
     match durable::replace_using_spare(&path, format!("{next}\n").as_bytes()) {
-        // No space was reserved for the file. The clock still gives the next run a higher epoch
-        // unless it steps back, and that risk is smaller than a daemon that cannot start.
+        // The disk is full, so the epoch cannot be recorded. The clock still gives the next run a
+        // higher epoch unless it steps back, and that risk is smaller than a daemon that cannot
+        // start.
         Err(error)
             if matches!(
                 error.kind(),

@@ -107,7 +107,8 @@ fn fully_dirty_log_tracks_single_regions_after_resync() {
     log.set_disk(Box::new(recorder.clone()));
     *activity_log.log.lock() = log;
     mark_attrs_and_finish(&activity_log, ObjectId::FIRST.0, 1);
-    // The ID high-water mark is 0, so every object is implicitly dirty until it is raised.
+    // Objects above the ID high-water mark are implicitly dirty. The mark is still 0, so marking an
+    // object needs no write to the log.
     assert_eq!(recorder.write_count(), 0);
     activity_log.set_in_sync(1);
     activity_log.end_epoch(ObjectId(1000));

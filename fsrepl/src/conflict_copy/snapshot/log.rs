@@ -39,8 +39,8 @@ const MAX_FLUSH_MARKER_LEN: usize = 64;
 pub enum Stage {
     /// The tree equals the snapshot, because the resync has not started or a rollback has been
     /// flushed. Any records in the log are obsolete.
-    // Earlier versions wrote "Prepared" and could then modify the tree without updating it. Such a
-    // header must fail to decode.
+    // Stored under a new name, because earlier versions wrote "Prepared" and could then modify the
+    // tree without updating the header. Such a header must fail to decode.
     #[serde(rename = "Unchanged")]
     Prepared,
     /// The log covers every change since the snapshot was taken.
@@ -248,8 +248,9 @@ impl UndoLog {
         log.end = log.recover(&mut visit)?;
         // Discard a torn tail.
         log.file.set_len(log.end)?;
-        // The caller relies on the header and the records, which a killed engine may have left in
-        // the page cache only. The header is rewritten because a failed flush marks its page clean.
+        // The caller needs the header and the records on disk, but a killed engine may have left
+        // them in the page cache only. The header is rewritten, not just flushed, because an
+        // earlier failed flush would have marked its page clean.
         log.write_header()?;
         Ok(Some(log))
     }

@@ -99,8 +99,8 @@ struct Inner {
     last_removed_number: u64,
     /// Whether the file system supports reflinks. `None` until the first attempt.
     supports_reflink: Option<bool>,
-    /// The reason for abandoning the snapshot, set while it is incomplete but the log on disk does
-    /// not record that yet. No change may be made until it does.
+    /// The reason for abandoning the snapshot. It is set while the snapshot is incomplete but its
+    /// undo log does not record that yet. The tree must not be changed until the log does.
     abandoning: Option<String>,
 }
 

@@ -99,10 +99,11 @@ impl SavedState {
         }
     }
 
-    /// Keeps only the first saved entry of each directory, which is its original location.
+    /// Keeps only the first saved entry that names each directory, because that is the directory's
+    /// original location.
     ///
-    /// A later session may have saved another entry for it, in a parent that was created after the
-    /// snapshot without that session knowing.
+    /// A later resync session may have saved a second entry for the same directory, under a parent
+    /// that the session did not know was created after the snapshot.
     fn deduplicate_directories(&mut self) {
         let mut placed = FxHashSet::default();
         self.names.retain(|entry| match &entry.was {
@@ -115,8 +116,8 @@ impl SavedState {
 /// Restores the tree at `root` to the pre-resync snapshot. The caller must prevent concurrent
 /// changes.
 ///
-/// The log remains until [`super::discard`], so that the caller can first record the new data
-/// state.
+/// The undo log remains until [`super::discard_snapshot`], so that the caller can first record the
+/// new data state.
 pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<RollbackReport> {
     credentials::switch_to_root();
     let missing = || io::Error::new(io::ErrorKind::NotFound, "no pre-resync snapshot exists");
@@ -243,7 +244,8 @@ impl Rollback<'_> {
                 missing.push((entry, was, *directory));
             }
         }
-        // Detach directories first, because one may be nested inside another's target.
+        // First move all misplaced directories out of the tree, because one may have to be restored
+        // into a directory that is currently its own descendant.
         for (_, was, _) in missing.iter().filter(|(_, _, directory)| *directory) {
             let object_fd = self.open_required_object(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
             let temp_name = temporary_name(was);

@@ -1,5 +1,5 @@
 //! Admits a primary: checks its greeting, records the session durably before accepting it, and
-//! preserves the local data that its data will replace.
+//! preserves the local data that the primary's data will replace.
 
 use super::super::admission::{Admission, Local, Preserve, Sender, decide_admission, has_data};
 use super::{AdmittedPrimary, Secondary};
@@ -233,8 +233,8 @@ impl Secondary {
                 .as_ref()
                 .map_or(Uuid::nil(), |local_identity| local_identity.current);
             let reason = "this data existed before the first copy from the other node";
-            // Record this before the identity, because afterwards the local files count as a copy
-            // of the peer's data.
+            // Record the intent to move the local files into a conflict copy before writing the
+            // identity, because afterwards they count as a copy of the peer's data.
             conflict_copy::record_move_intent(&self.meta_dir, generation, reason)
                 .map_err(|err| record_failed(err.to_string()))?;
         }
@@ -349,7 +349,8 @@ fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
     }
 }
 
-// Data that the primary's data will replace is preserved before any operation is applied.
+// Local data that the resync will overwrite is saved as a conflict copy before any operation from
+// the primary is applied.
 
 impl Secondary {
     /// Moves or copies the data that the resync would overwrite into a conflict copy.

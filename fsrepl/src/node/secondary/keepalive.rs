@@ -62,7 +62,8 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
         else {
             continue;
         };
-        // If small packets are not arriving either, the primary ends the session.
+        // Report an MTU black hole only if the bulk connection has stalled while the session's
+        // small packets still arrive. If those are lost too, the primary ends the session.
         if bulk_stall
             .tick(
                 now,

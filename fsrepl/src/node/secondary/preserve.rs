@@ -63,9 +63,10 @@ impl Secondary {
         }
     }
 
-    /// Delays the resync until modified files have been preserved. If the scan has found nothing
-    /// and the resync would not revert a modification, the delay is at most [`OUT_OF_BAND_GRACE`],
-    /// so that it does not grow with the tree.
+    /// Delays the resync until the startup scan has preserved the files that were modified out of
+    /// band. If the scan has found nothing so far and the resync would not revert such a
+    /// modification, the delay is at most [`OUT_OF_BAND_GRACE`], so that it does not grow with the
+    /// size of the tree.
     ///
     /// # Errors
     /// The session ended first.
@@ -108,8 +109,8 @@ impl Secondary {
     /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
     ///
     /// # Errors
-    /// Returns a message for the operator. The data is unchanged, the obligation remains on disk,
-    /// and nothing of the session may be applied.
+    /// Returns a message for the operator. The data is unchanged, the need for a conflict copy
+    /// stays recorded on disk, and no operation of the session may be applied.
     pub(super) fn preserve_conflicts(
         &self,
         objects: &Objects,
@@ -126,7 +127,8 @@ impl Secondary {
                     session: Some(session),
                     reason: "this node had data that the primary lacks",
                 };
-                // Without common change tracking, the activity logs do not name the differences.
+                // If the resync cannot rely on the activity logs to find the differences, neither
+                // can the conflict copy, so it must cover everything.
                 let scope = match compare {
                     Compare::Changed => scope,
                     Compare::Attributes | Compare::Content => ConflictScope::Everything,
@@ -247,8 +249,9 @@ impl Secondary {
         if !conflict_copy::has_dirty_objects(objects, &dirty) {
             return Ok(());
         }
-        // If this replica has diverged, a complete tree is more useful than single files, because
-        // an application can start on it. Unflushed writes do not justify that cost at every crash.
+        // If this replica has diverged, copy the complete tree if it fits, because an application
+        // can start on that but not on single files. That is too costly after an ordinary crash,
+        // where only unflushed writes differ.
         let budget = Budget::from_free_space(&self.root)?;
         if scope == ConflictScope::Changes
             && conflict_copy::can_copy_everything(objects, &self.meta_dir, &budget)?
@@ -277,7 +280,8 @@ impl Secondary {
     /// fails, the resync is blocked until a copy succeeds or is waived.
     ///
     /// # Errors
-    /// Neither the copy nor the obligation could be written. The objects must not be reverted.
+    /// The copy failed, and the need for it could not be recorded on disk either. The objects must
+    /// not be reverted.
     pub(super) fn preserve_out_of_band_changes(&self, keys: &[RegionKey]) -> Result<(), String> {
         let copy = || {
             let objects = self.get_or_open_objects()?;
@@ -285,7 +289,8 @@ impl Secondary {
             let provenance = Provenance {
                 generation: Uuid::nil(),
                 session: None,
-                reason: "it was modified while no engine was running, and the resync reverted it",
+                reason: "these files were modified while no engine was running, and the resync \
+                     reverted them",
             };
             let budget = Budget::from_free_space(&self.root)?;
             let selection = (&dirty, &Exclude::default());

@@ -13,8 +13,9 @@ use std::io;
 use std::path::Path;
 
 impl Secondary {
-    /// Preserves every object that is not in `unmodified`, a sorted list of inclusive ID ranges,
-    /// because the primary's tree was modified out of band.
+    /// Saves a conflict copy before the resync replicates out-of-band modifications of the
+    /// primary's tree. It covers every object that is not in `unmodified`, a sorted list of
+    /// inclusive ID ranges.
     ///
     /// A long copy can outlast its session. The primary then repeats `request`, and the repetition
     /// waits for the first copy instead of making a second one.
@@ -63,8 +64,9 @@ impl Secondary {
         Exclude::new(&removed).map_err(io::Error::other)
     }
 
-    /// Preserves the local files that only `removed` excluded, then records the current patterns.
-    /// Must be called before anything is applied.
+    /// Saves a conflict copy of the local files that were excluded only by the `removed` patterns,
+    /// then records the current patterns. Must be called before any operation from the primary is
+    /// applied.
     pub(super) fn preserve_newly_included(
         &self,
         removed: &Exclude,

@@ -34,8 +34,9 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// Requests permission from the arbiter to continue degraded. Returns the generation to join,
-    /// if another engine of the module has started it, and the superseded generations.
+    /// Requests permission from the arbiter to continue degraded. Returns the new generation if
+    /// another engine of the module has already started one, which this engine must adopt, and the
+    /// generations that it supersedes.
     ///
     /// The intent to start a generation is durable before the request is sent, so a retry after a
     /// crash requests the same generation.

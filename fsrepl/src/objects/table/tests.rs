@@ -378,7 +378,8 @@ fn eviction_bounds_memory_and_preserves_entries() {
         let id = table.find_by_inode(inode).unwrap();
         assert_eq!(id.0, first.0 + inode - 1);
         let epoch = table.with_entry(id, |entry| entry.content_epoch).unwrap();
-        // The epochs of earlier sessions need not be preserved.
+        // Eviction must preserve `content_epoch` only for the current resync session (4), not for
+        // earlier ones.
         assert!(
             if odd(inode) { epoch != 4 } else { epoch == 4 },
             "{inode}: {epoch}"

@@ -103,8 +103,9 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Restores the flags that were cleared for a live operation. The primary did not send the
-    /// attributes of these objects, so the original flags were correct.
+    /// Restores the immutable and append-only flags that were cleared to apply an application's
+    /// operation. The primary did not send the attributes of these objects, so the original flags
+    /// were correct.
     pub(super) fn restore_locking_flags(&self, objects: &Objects) -> Result<(), ApplyError> {
         for (id, current) in std::mem::take(&mut *self.cleared_flags.lock()) {
             let id = ObjectId(id);
@@ -112,7 +113,8 @@ impl ResyncTarget {
             let Ok(object) = objects.get_or_open(id) else {
                 continue;
             };
-            // Write the pending time first, because these flags prevent setting it.
+            // Write the pending modification time first, because the immutable and append-only
+            // flags prevent setting it.
             with_context("resync", objects.write_mtime_locked(id))?;
             if flags::set_flags(&object, current) {
                 objects.close(id);

@@ -2,9 +2,9 @@
 //!
 //! The files that fill the disk may have been deleted on the primary, in a directory whose entries
 //! have not arrived yet. A session that closed at the first `ENOSPC` would never get that far. The
-//! error is therefore deferred until the names phase is complete. Until then, the secondary applies
-//! nothing and only parks surplus entries. The primary keeps its dirty regions, as after any
-//! interrupted resync.
+//! error is therefore deferred until all directory listings have arrived. Until then, the secondary
+//! applies nothing and only sets aside (parks) the entries that the primary does not have. The
+//! primary keeps its dirty regions, as after any interrupted resync.
 
 use super::{ResyncTarget, decode_body, is_tree_mismatch};
 use crate::apply::remote::{ApplyError, Incoming, with_context};
@@ -76,9 +76,10 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Frees space by purging the parked objects early and abandoning the pre-resync snapshot.
+    /// Frees space by abandoning the pre-resync snapshot and by deleting the objects that the
+    /// resync has set aside (parked) earlier than usual.
     ///
-    /// A purged object that turns out to be needed is recreated and sent like any other missing
+    /// A deleted object that turns out to be needed is recreated and sent like any other missing
     /// object.
     pub fn reclaim_space(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         with_context(

@@ -147,7 +147,8 @@ impl ResyncTarget {
         }
     }
 
-    /// Applies UNLINK. A directory that still has surplus entries is parked instead.
+    /// Applies UNLINK. A directory that still has entries on this node only is moved to the parking
+    /// directory instead.
     ///
     /// The entry may be immutable on this node because its attributes have not been sent yet. It
     /// must be removed anyway: otherwise it would block whatever the application creates there
@@ -187,8 +188,9 @@ impl ResyncTarget {
             .iter()
             .any(|dir| self.pending.lock().is_suspect(*dir));
         if is_suspect {
-            // The name may refer to a different object on this node. After the rename, that object
-            // would be mistaken for the one that the primary moved.
+            // The entries of a suspect directory may differ from the primary's, so the name may
+            // refer to a different object on this node. After the rename, that object would be
+            // mistaken for the one that the primary moved.
             return Err(ApplyError::System {
                 operation: "rename",
                 err: Errno::STALE,

@@ -59,7 +59,8 @@ pub struct ResyncTarget {
     /// The number of operations that did not match the local state.
     pub mismatches: u64,
     purger: Purger,
-    /// True once SYNC_PURGE has arrived. No more surplus entries can be found after that.
+    /// True once SYNC_PURGE has arrived, which follows the directory listings. No more entries that
+    /// the primary lacks can be found after that.
     names_complete: bool,
     /// The operation that ran out of space before SYNC_PURGE. The session will fail, and until then
     /// it only sets aside entries that the primary does not have.
@@ -69,8 +70,8 @@ pub struct ResyncTarget {
     cleared_flags: Mutex<FxHashMap<u64, u32>>,
 }
 
-/// Removes surplus objects in the background, so that the application's operations do not wait for
-/// it.
+/// Removes the objects that the primary does not have, in the background, so that the application's
+/// operations do not wait for the removal.
 #[derive(Default)]
 pub struct Purger {
     stop: Arc<AtomicBool>,
@@ -266,7 +267,8 @@ impl ResyncTarget {
         self.restore_locking_flags(objects)?;
         let still_pending = self.pending.lock().pending_ids();
         if !still_pending.is_empty() {
-            // A pending object may itself be surplus, so wait until the purge has removed it.
+            // A pending object may itself be one that the primary no longer has, so wait until the
+            // background removal has deleted it.
             self.purger.thread.take().map_or(Ok(()), |thread| {
                 with_context("purge", thread.join().unwrap_or(Err(Errno::IO)))
             })?;

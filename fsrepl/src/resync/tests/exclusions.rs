@@ -39,7 +39,8 @@ fn assert_equal_after_resync(pair: &mut Pair, context: &str) {
     pair.assert_equal(context);
 }
 
-/// Regression test: this failed with `EXDEV`, which no program expects within one directory.
+/// Regression test: a rename from an excluded name to a replicated one failed with `EXDEV`, which
+/// no program expects within one directory.
 #[test]
 fn rename_from_excluded_name_replicates_the_file() {
     let pair =

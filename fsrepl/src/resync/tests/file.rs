@@ -267,7 +267,7 @@ impl Model {
                 last = part.is_last;
                 let late = self.rng.next_below(5) as usize;
                 self.deliver_queued_ops(late);
-                // The engine sometimes skips the query.
+                // Sometimes skip the digest query to the secondary, as the real engine does.
                 if !self.rng.one_in(8) {
                     let ranges = part.ranges.iter().filter(|(from, to)| to > from);
                     ranges.for_each(|(from, to)| {

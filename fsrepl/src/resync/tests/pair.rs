@@ -209,7 +209,8 @@ impl BulkChannel for TestBulkChannel<'_> {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
         self.query_count.set(self.query_count.get() + 1);
         let mut state = self.pipe.state.lock();
-        // The secondary only counts operations that it applied in this session.
+        // A query can wait only for an operation of this session, because the real secondary counts
+        // no others.
         assert!(
             after == 0 || after > state.session_start,
             "operation {after} does not belong to this session, so the secondary would wait \
@@ -528,7 +529,7 @@ impl Pair {
         Ok(stats)
     }
 
-    /// Runs `query` with a bulk connection to the secondary of a mirror.
+    /// Runs `query` with a bulk connection to the secondary of a pair that is in sync.
     pub fn with_bulk_channel<T>(
         &self,
         query: impl FnOnce(&Arc<Pipe>, &mut dyn BulkChannel) -> T,

@@ -27,7 +27,8 @@ struct Scenario {
     live_ops: bool,
     secondary_changes: bool,
     interruptions: bool,
-    /// Exclusion patterns, chosen so that renames frequently cross the boundary.
+    /// Exclusion patterns, chosen so that renames frequently move objects between excluded and
+    /// replicated paths.
     exclude: &'static [&'static str],
 }
 
@@ -83,8 +84,8 @@ fn run_history(seed: u64, scenario: Scenario) {
             drop(volume);
             match outcome {
                 Ok(stats) => {
-                    // Mismatches are expected only after an interrupted session or a change on the
-                    // secondary.
+                    // Operations that do not match the secondary's tree are tolerated only with
+                    // interrupted sessions, changes on the secondary, or exclusion patterns.
                     let expect_no_mismatch = !scenario.interruptions
                         && !secondary_changed
                         && scenario.exclude.is_empty();
@@ -214,8 +215,9 @@ fn renames_across_exclusion_boundary() {
     );
 }
 
-/// Regression test: a file that left an excluded name was forgotten if the session broke before it
-/// arrived. The secondary kept the old content and was reported as in sync.
+/// Regression test: a file that was renamed from an excluded to a replicated name was never sent
+/// again if the session broke before its content arrived. The secondary kept the old content and
+/// was reported as in sync.
 #[test]
 fn renames_across_exclusion_boundary_during_resync() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];

@@ -59,7 +59,8 @@ fn rename_resends_no_content_or_entries() {
     assert!(stats.content == 0 && stats.sent < 4096, "{stats:?}");
 }
 
-/// Nothing is sent before the first query, so it must not wait for any operation.
+/// Without dirty directories, no operation is sent before the first query, so that query must not
+/// wait for one.
 #[test]
 fn session_without_dirty_directories_queries_immediately() {
     let mut pair = create_disconnected_pair(|pair| {
@@ -168,8 +169,8 @@ fn inverted_directory_nesting_is_resynced() {
 
 #[test]
 fn live_move_into_stale_descendant_succeeds() {
-    // Y is in sync, and so is the root that X leaves. On the secondary, however, Y is still inside
-    // X.
+    // During the resync, `x` is moved from the root into `y`. Both the root and `y` are in sync,
+    // but on the secondary `y` is still inside `x`.
     let mut pair = create_disconnected_pair(|pair| {
         ["first", "x", "x/y", "z"]
             .iter()
@@ -498,11 +499,12 @@ fn objects_created_under_stale_default_acl_are_resynced() {
     pair.assert_equal("after the session");
 }
 
-/// Regression test from the power-cut tests, where this caused a full comparison.
+/// Regression test for a case that caused a full comparison in the power-cut tests.
 ///
 /// A resync cleared the previous primary's dirty regions, and the new primary lost power before its
-/// first checkpoint raised the ID high-water mark. Files above the mark can be matched only by
-/// name, but their directory is not dirty and the secondary lacks their IDs.
+/// first checkpoint raised the ID high-water mark. The secondary lacks the IDs above that mark, so
+/// such files can be matched only by name. Their directory must therefore be listed although it is
+/// not dirty.
 #[test]
 fn clean_parent_of_file_above_high_water_is_listed() {
     let mut pair = create_disconnected_pair(|pair| {

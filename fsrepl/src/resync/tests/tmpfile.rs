@@ -21,7 +21,8 @@ fn create_in_sync_pair() -> Pair {
     pair
 }
 
-/// Asserts that the trees are equal without a further resync and that nothing is left staged.
+/// Asserts that the trees are equal without a further resync, and that the secondary's staging
+/// directory for incoming `O_TMPFILE` files is empty.
 fn assert_replicated(pair: &Pair) {
     assert!(!pair.take_disconnected(), "the secondary was disconnected");
     pair.disconnect_replicas();
@@ -66,7 +67,8 @@ fn a_failed_link_discards_the_staged_copy_and_can_be_repeated() {
     assert_replicated(&pair);
 }
 
-/// The writeback of a mapping is not serialised with `linkat` by the kernel.
+/// Writes can arrive during `linkat`, because the kernel does not serialise it with the writeback
+/// of a memory mapping.
 #[test]
 fn writes_during_the_link_are_replicated() {
     let pair = create_in_sync_pair();
@@ -100,8 +102,8 @@ fn the_secondary_flushes_only_a_file_that_was_flushed_before_the_link() {
     }
 }
 
-/// Regression test: setting the size of a staged file after its extended attributes removed its
-/// capabilities.
+/// Regression test: the secondary set the size of a received `O_TMPFILE` file after its extended
+/// attributes, which removed the file's capabilities.
 #[test]
 fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
     let pair = create_in_sync_pair();
@@ -121,8 +123,8 @@ fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
     assert_replicated(&pair);
 }
 
-/// Regression test: the staging directory passed on the default ACL that it had inherited from the
-/// root.
+/// Regression test: the secondary receives `O_TMPFILE` files in a staging directory, which passed
+/// on to them the default ACL that it had inherited from the root.
 #[test]
 fn a_staged_file_inherits_nothing_on_the_secondary() {
     let mut pair = Pair::new(1024);

@@ -114,8 +114,9 @@ impl History {
                         self.nodes.iter_mut().for_each(Node::kill);
                         return false;
                     }
-                    // A refusal is valid only if this node has lost power, even right after a
-                    // flush, and its peer has all data. The peer then becomes primary.
+                    // Otherwise a refusal is valid only if this node has lost power (a power cut
+                    // right after a flush counts too) and its peer has all data. The peer then
+                    // becomes primary.
                     assert!(
                         self.nodes[primary].lost_power && before == Guarantee::All,
                         "the primary is refused: {message}"
@@ -158,8 +159,8 @@ impl History {
                 last_reported_state(&self.nodes[n])
                     .is_some_and(|(state, data)| state == expected && data == "uptodate")
             };
-            // Check the secondary first. The primary's state may predate the secondary's start, but
-            // not the reverse.
+            // Check the secondary first. The primary's last reported state may predate the
+            // secondary's start, whereas the secondary's cannot predate the primary's start.
             (is_in_state(secondary, "SECOND") && is_in_state(primary, "PRIM")).then_some(true)
         });
         let outcome = outcome.unwrap_or_else(|| {

@@ -22,7 +22,7 @@ pub(in crate::sim) enum Mode {
     Mirror,
     /// The secondary is lost. Replies are suspended while arbitration runs.
     Suspended,
-    /// Another history has won.
+    /// Arbitration has refused this node, because the peer's generation continues.
     Refused,
 }
 
@@ -39,8 +39,8 @@ pub(in crate::sim) struct Pending {
 pub(in crate::sim) struct Primary {
     pub mode: Mode,
     pub pending: Vec<Pending>,
-    /// Operations that were acknowledged early. They become guaranteed with the next acknowledged
-    /// flush or a clean shutdown.
+    /// Operations that were acknowledged early (write-behind). They may be lost until the next
+    /// acknowledged flush or a clean shutdown.
     unflushed: Vec<u32>,
     pub quiescing: bool,
     leaving: bool,
@@ -142,8 +142,8 @@ impl World {
         }
     }
 
-    /// Guarantees the early-acknowledged operations before `before`, which must from now on be in
-    /// the surviving history.
+    /// Treats the early-acknowledged (write-behind) operations numbered below `before` as fully
+    /// acknowledged, so that losing them from now on counts as data loss.
     pub(super) fn guarantee_early_acks(&mut self, node: usize, before: u32) {
         let Some(primary) = self.primary(node) else {
             return;

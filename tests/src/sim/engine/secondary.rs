@@ -116,7 +116,8 @@ impl World {
                 .get_or_insert_with(|| Identity::join(sender, "simulated", &boot))
                 .begin_receiving(boot);
         };
-        // The deliberate defect still creates the replica, or no first copy would ever finish.
+        // The deliberate defect `inconsistency_unrecorded` skips the update only for an existing
+        // replica. A new one must still be created, or no initial sync would ever finish.
         let is_skipped =
             self.defects.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
         if !is_skipped && !self.update_or_create_identity(node, follow) {
@@ -165,8 +166,8 @@ impl World {
             return;
         }
         self.hosts[node].rolled_back = false;
-        // A late frame belongs to a generation that the primary has already left, so skip the
-        // check.
+        // If this frame arrived late, it belongs to a generation that the primary has already left.
+        // Check that the nodes are in sync only if the generation is still current.
         if self.hosts[1 - node].disk.replica.current == Some(sender.current) {
             let data = self.data_of_both_nodes();
             let broken = self.ledger.record_in_sync(node, data);

@@ -275,8 +275,8 @@ impl DatabaseCluster<'_> {
         self.site.nodes[primary].run_cli(["verify", MODULE]);
         self.site.nodes[0].run_cli(["stop", MODULE]);
         self.site.stop_everywhere();
-        // The kernel reports an allocated but unwritten range as a hole until it is read, and a
-        // server reads its log when it starts.
+        // Ignore differences in holes. The kernel reports an allocated but unwritten range as a
+        // hole until it is read, and a database server reads its log when it starts.
         self.site.assert_trees_equal_except(
             self.product.excluded,
             &Ignore {
@@ -297,7 +297,8 @@ fn run_failover_test(name: &'static str, product: Product) {
         let mut primary = 0;
         if let Some(benchmark) = product.benchmark {
             (benchmark.prepare)(&cluster.site.hub, cluster.address);
-            // The host loss then hits a node that became primary by a switchover.
+            // Switch over first, so that the host that is killed below became primary by a
+            // switchover.
             cluster.swap_under_load(primary, &mut rng);
             primary = 1;
         }

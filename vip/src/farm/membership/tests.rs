@@ -384,7 +384,7 @@ fn partitioned_farm_serves_both_sides_and_merges() {
     farm.run_for(SETTLE_TIME);
     farm.assert_converged(&[0, 1, 2, 3, 4]);
     assert_eq!(farm.arp_responders().len(), 1);
-    // Connections that either half assigned to a server can still be routed to it.
+    // Connections that a server accepted in either half of the partition can still be routed to it.
     let plan = farm.nodes[0].as_ref().unwrap().loaded_plan().unwrap();
     let all: Members = plan
         .ranges

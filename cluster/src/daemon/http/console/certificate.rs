@@ -31,9 +31,10 @@ pub struct Certificate {
     /// The authority's certificate in PEM format, for import into browsers.
     pub authority: String,
     certificate: CertificateDer<'static>,
-    /// A separate certificate, presented only to clients that request the node's name. If an
-    /// imported authority predates that name, a client rejects every certificate that contains it,
-    /// even when connecting by address.
+    /// The node's host name and a separate certificate for it, presented only to clients that
+    /// request that name. A client that imported the certificate authority before the name was
+    /// added to its constraints rejects every certificate that contains the name, even when
+    /// connecting by address.
     named: Option<(String, CertificateDer<'static>)>,
     key: Vec<u8>,
 }
@@ -72,7 +73,7 @@ fn to_ymd(time: SystemTime) -> CertResult<(i32, u8, u8)> {
 }
 
 /// Returns `name` in lower case if it is a valid host name. Not every node name is, and a client
-/// rejects the whole authority if it cannot parse one constraint.
+/// rejects the whole certificate authority if it cannot parse one of its name constraints.
 fn to_valid_host_name(name: &str) -> Option<String> {
     (!name.contains('_') && !name.ends_with('.') && DnsName::try_from(name).is_ok())
         .then(|| name.to_ascii_lowercase())

@@ -87,8 +87,8 @@ pub struct Console {
     request_permits: Arc<Semaphore>,
     /// Serialises password checks, so that guessing cannot starve authenticated users.
     login_permits: Arc<Semaphore>,
-    /// Serialises lag queries. Pages send them automatically and an engine may hang, so they must
-    /// not delay commands.
+    /// Serialises queries for the replication lag. Browser pages send them automatically and an
+    /// engine may hang, so they must not delay commands.
     lag_permits: Arc<Semaphore>,
 }
 
@@ -281,8 +281,8 @@ impl Console {
         let mut issued_for = None;
         loop {
             let mut new = select_console_virtual_addresses(&self.node);
-            // Do not regenerate the certificate on every reload, because that breaks pages whose
-            // certificate was accepted manually.
+            // Do not regenerate the certificate on every configuration reload, because that
+            // disconnects open pages in browsers where the user accepted it manually.
             let wanted = Some((
                 reachable_names(&self.node),
                 self.certificate.read().fingerprint(),
@@ -323,8 +323,8 @@ impl Console {
     }
 
     /// Renews the certificate when it is due or the cluster key changes. A new module address does
-    /// not trigger a renewal, because a browser that accepted the certificate manually would lose
-    /// its page.
+    /// not trigger a renewal, because that would disconnect open pages in browsers where the user
+    /// accepted the certificate manually.
     pub async fn renew_certificate(self: Arc<Console>) {
         let key = || self.node.keys.ring().first().id;
         let (mut issued_at, mut key_id) = (SystemTime::now(), key());
@@ -792,8 +792,8 @@ async fn get_current_user(
     })
 }
 
-/// Returns the status as soon as its number differs from `after`, or no status when the poll times
-/// out.
+/// Long poll: returns the cluster status as soon as its version number differs from `after`, or no
+/// status when the poll times out.
 async fn poll_status(
     Call { console, input, .. }: Call<NoParams, StatusPoll>,
 ) -> Result<StatusUpdate, HttpFailure> {
@@ -1260,8 +1260,9 @@ struct StatusFeed {
 
 impl Default for StatusFeed {
     fn default() -> StatusFeed {
-        // Start from the current time, so that the number exceeds those of the previous daemon and
-        // differs from those of another node at a virtual address.
+        // Start the status version number at the current time, so that it exceeds the numbers of
+        // the previous daemon and differs from those of another node that a browser may reach at
+        // the same virtual address.
         let began = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
@@ -1277,7 +1278,8 @@ impl Default for StatusFeed {
 }
 
 impl StatusFeed {
-    /// Returns a status whose number differs from `number`, or an empty update after `timeout`.
+    /// Waits for a status whose version number differs from `number`. Returns an empty update after
+    /// `timeout`.
     pub async fn wait_for_update(&self, number: u64, timeout: Duration) -> StatusUpdate {
         let mut seen = self.newest.subscribe();
         self.wanted.notify_one();
@@ -1294,16 +1296,16 @@ impl StatusFeed {
 
     /// Runs forever, polling the status while any page is waiting.
     pub async fn run(&self, node: &Arc<Node>) {
-        // Keep these across the gap between two polls of a page, which would otherwise receive the
-        // full status again.
+        // Keep the last status and its fingerprint between two polls of a browser page, which would
+        // otherwise receive the full status again.
         let (mut sources, mut last) = (None, self.newest.borrow().clone());
         loop {
             self.wanted.notified().await;
             while self.newest.receiver_count() > 0 {
                 let (node, before) = (node.clone(), sources.take());
                 let check = move || {
-                    // Read these before the status, so that a concurrent change is found by the
-                    // next check.
+                    // Compute the fingerprint before reading the status, so that a concurrent
+                    // change is found by the next check.
                     let now = Some(operator::status::compute_status_fingerprint(&node));
                     (
                         (now != before)

@@ -98,7 +98,8 @@ impl<S: SessionAuth> Default for ApiRouter<S> {
 }
 
 impl<S: SessionAuth> ApiRouter<S> {
-    /// Continues the same description with an empty router, for routes that another server handles.
+    /// Returns a router that has no routes but keeps the OpenAPI description built so far, so that
+    /// one document can also cover the routes of another server.
     pub fn for_other_server<O: SessionAuth>(self) -> ApiRouter<O> {
         ApiRouter {
             routes: Router::new(),

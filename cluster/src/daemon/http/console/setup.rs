@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, oneshot};
 
-/// The interval at which the invitation is polled.
+/// The interval at which a pending invitation is checked for a joining machine and for expiry.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const FAILED_OPERATION: &str = "cannot set up this server";
 
@@ -89,8 +89,9 @@ pub fn detect_setup_step(config: &Path) -> Option<Step> {
     })
 }
 
-/// Serves the setup from `step` until the browser has received the result of `start`. All ports are
-/// free when `start` is called.
+/// Serves the setup console from `step` until the browser has received the result of `start`, the
+/// callback that starts the daemon or the witness. The setup has released all its ports when
+/// `start` is called.
 ///
 /// # Errors
 /// Fails if the port cannot be bound, if the setup times out, or if `start` fails.
@@ -193,8 +194,8 @@ pub fn serve_setup_console(
         }
         console.state.lock().poll_invitation();
     };
-    // Existing connections stay open, so the browser learns the next certificate's fingerprint over
-    // a connection that it trusts.
+    // Stop listening to free the port. Existing connections stay open, so the browser learns the
+    // fingerprint of the daemon's certificate over a connection that it already trusts.
     listening.abort();
     let _ = runtime.block_on(listening);
     let started = start(console.state.lock().joined.take());
@@ -354,7 +355,7 @@ async fn run_setup_command<T: Send + 'static>(
             return Err(Failure::new(
                 FailureKind::Refused,
                 format!("cannot {verb}"),
-                "the setup is at a different step",
+                "this action is not available at the current step of the setup",
                 "reload the page",
             ));
         }
@@ -460,7 +461,7 @@ async fn handle_start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFa
         Failure::new(
             FailureKind::Refused,
             "cannot start",
-            "the start has already been requested",
+            "the start of the daemon or witness has already been requested",
             "see the output of `understudy console`",
         )
     };
