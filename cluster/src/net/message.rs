@@ -373,7 +373,7 @@ mod tests {
         assert!(error_text(b"GET / HTTP/1.1").contains("unknown protocol"));
         assert!(error_text(b"USTY\x09\x01\0\0").contains("version 9"));
         assert!(error_text(b"USTY\x01\x07\0\0").contains("unknown kind"));
-        assert!(error_text(b"USTY\x01\x01\x01\0x").contains("control connection with"));
+        assert!(error_text(b"USTY\x01\x01\x01\0x").contains("must not specify a module"));
         assert!(error_text(b"USTY\x01\x02\0\0").contains("length"));
         assert!(error_text(b"USTY\x01\x02\xff\xff").contains("length"));
         for name in ["..", "a/b", "a\0b", "a\nb"] {
