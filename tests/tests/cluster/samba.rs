@@ -224,6 +224,12 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
             "`stop` left Samba processes running"
         );
         site.stop_everywhere();
-        site.assert_trees_equal_except(&["private/msg.sock"], &Ignore::default());
+        // Samba preallocates its TDB files. The kernel reports an allocated but unwritten range as
+        // a hole only while it is not cached, so the holes of equal files can appear to differ.
+        let ignore = Ignore {
+            holes: true,
+            ..Ignore::default()
+        };
+        site.assert_trees_equal_except(&["private/msg.sock"], &ignore);
     });
 }
