@@ -52,8 +52,7 @@ pub enum Request {
     },
     /// Forwards a request to an engine. Returns [`EngineResponse`].
     Engine(EngineRequest),
-    /// Restores the pre-resync snapshot after an unfinished resync. Returns
-    /// [`engine::RestoreSnapshot`].
+    /// Restores the pre-resync snapshot after an unfinished resync.
     #[serde(rename = "put-back")]
     RestoreSnapshot {
         module: String,
