@@ -47,7 +47,7 @@ pub enum Admission {
         reason: String,
         /// The stable reason code.
         reason_code: &'static str,
-        /// What the resync must compare.
+        /// The extent of the comparison.
         compare: Compare,
         /// The data to save as a conflict copy first.
         preserve: Preserve,

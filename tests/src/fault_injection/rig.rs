@@ -72,7 +72,7 @@ impl std::fmt::Display for Status {
     }
 }
 
-/// What is paused on a node. Only one pause per node is allowed at a time, because ending a pause
+/// The target of a pause. Only one pause per node is allowed at a time, because ending a pause
 /// resumes every process of the host.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Paused {
