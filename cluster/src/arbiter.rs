@@ -416,7 +416,11 @@ impl<'a> Round<'a> {
         };
         if let Err(error) = std::thread::Builder::new().name("ask".into()).spawn(run) {
             flag.store(false, Ordering::SeqCst);
-            tracing::warn!(%error, "failed to start a thread for an arbitration request");
+            tracing::warn!(
+                %error,
+                "failed to start the thread that asks the peer or the quorum for permission to be \
+                 primary"
+            );
         }
     }
 }

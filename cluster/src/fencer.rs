@@ -198,7 +198,11 @@ impl Fencer {
 
     fn store_record(&self, record: Record) {
         if let Err(err) = record.write(&state_file_path(&self.run, self.peer, AGENT)) {
-            tracing::warn!(%err, "failed to share the fencing state; the agent may run again");
+            tracing::warn!(
+                %err,
+                "failed to record the fencing result for other processes; the fence agent may be \
+                 run again"
+            );
         }
         *self.latest.lock() = Some(record);
     }

@@ -287,7 +287,8 @@ impl NotifyWorker {
                 log_message(
                     &self.log,
                     format!(
-                        "{dropped} notifications were dropped: {} is too slow or is failing",
+                        "notifications were dropped ({dropped} in total) because {} is too slow \
+                         or is failing",
                         self.channel.name()
                     ),
                 );
@@ -557,7 +558,7 @@ mod tests {
             lines
                 .lock()
                 .iter()
-                .any(|line| line.starts_with("3 notifications were dropped"))
+                .any(|line| line.starts_with("notifications were dropped (3 in total)"))
         );
     }
 
@@ -619,6 +620,6 @@ mod tests {
             .configure_channels(&config::Notify::default())
             .unwrap();
         assert!(!notifier.is_configured());
-        notifier.queue_notification(&sample_notification("nobody hears it"));
+        notifier.queue_notification(&sample_notification("no channel is configured"));
     }
 }

@@ -161,7 +161,8 @@ fn check_keys_and_credentials(cluster: &Cluster, findings: &mut ConfigFindings<'
         } else if KeyRing::load(key_file).ok() == KeyRing::load(&cluster.key_file).ok() {
             findings.add_error(
                 "the witness key is the same as the cluster key",
-                "create a separate key for the witness, which must only be able to vote",
+                "create a separate key for the witness, because the cluster key grants root \
+                 access to every node",
             );
         }
     }
@@ -320,7 +321,7 @@ fn check_program(command: &[String], setting: &str, findings: &mut ConfigFinding
     };
     if let Some(reason) = system::find_executable_problem(Path::new(program)) {
         findings.add_error(
-            format!("the program of {setting}, {program}, {reason}"),
+            format!("the program {program} in {setting} {reason}"),
             "install it, or correct the path",
         );
     }

@@ -109,7 +109,7 @@ pub fn compare_node_facts(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
         findings.add(
             Severity::Warning,
             format!(
-                "version {} on {}, {} on {}",
+                "understudy has version {} on {}, but {} on {}",
                 a.version, a.node, b.version, b.node
             ),
             "finish the upgrade so that all nodes run the same version",

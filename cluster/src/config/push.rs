@@ -201,7 +201,10 @@ pub fn install_config_with_keys(
         .and_then(|()| {
             let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
             exchanged.map_err(|error| {
-                io_error("exchange (not possible for a mount point)", &dir)(error.into())
+                io_error(
+                    "atomically replace the directory (it must not be a mount point)",
+                    &dir,
+                )(error.into())
             })
         });
     if let Err(error) = result {
@@ -438,7 +441,7 @@ fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result
         if let Some(above) = to.parent() {
             create_dirs(above)?;
         }
-        return fs::hard_link(from, to).map_err(io_error("carry over", from));
+        return fs::hard_link(from, to).map_err(io_error("preserve the existing file", from));
     }
     if !only_secrets {
         DirBuilder::new()
@@ -477,9 +480,8 @@ fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
-            "the pushed configuration is incomplete; it has no [quorum], but this node has one: \
-             push from the node that has it, or set `kind = \"none\"` there to run without a \
-             quorum",
+            "the pushed configuration has no [quorum], but this node has one: push from the node \
+             that has it, or set `kind = \"none\"` there to run without a quorum",
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(

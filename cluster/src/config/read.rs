@@ -79,7 +79,8 @@ impl<'t> Document<'t> {
                 .message()
                 .split_once(", expected ")
                 .unwrap_or((error.message(), "valid TOML"));
-            document.record_problem(line, String::new(), found.into(), expected.into());
+            let found = format!("a syntax error ({found})");
+            document.record_problem(line, String::new(), found, expected.into());
         }
         if document.problems.borrow().is_empty() {
             Ok(document)
@@ -181,7 +182,7 @@ impl<'d> Section<'d> {
     pub(super) fn reject_keys(&self, keys: &[&'static str], expected: &str) {
         for key in keys {
             if let Some(value) = self.get(key) {
-                value.report_error("this key", expected);
+                value.report_error("a value", expected);
             }
         }
     }

@@ -128,7 +128,7 @@ impl Controller {
         self.machine.restore_after_daemon_restart(
             phase,
             in_sync,
-            "found running after a daemon restart",
+            "the module was already running when the daemon restarted",
             "found",
         );
         (self.engine_running, self.report) = (true, report.clone());

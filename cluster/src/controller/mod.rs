@@ -448,9 +448,9 @@ impl Controller {
             }
             Action::CloseSession if self.engine_running => Effect::RequestEngineExit,
             Action::CloseSession => {
-                return self
-                    .queue
-                    .push_back(Event::EngineDied("the engine is not running".into()));
+                return self.queue.push_back(Event::EngineDied(
+                    "the replication engine is not running".into(),
+                ));
             }
             Action::StopEngine => {
                 self.clear_engine_state();
@@ -525,9 +525,9 @@ impl Controller {
     fn promote_engine(&mut self) {
         let fence_peer_first = std::mem::take(&mut self.fence_peer_first);
         let Some((generation, superseded)) = self.granted.take() else {
-            return self
-                .queue
-                .push_back(Event::EngineDied("no promotion was granted".into()));
+            return self.queue.push_back(Event::EngineDied(
+                "neither the peer nor the quorum has permitted the promotion".into(),
+            ));
         };
         let accepted = std::mem::take(&mut self.accepted);
         let view = self.machine.view();

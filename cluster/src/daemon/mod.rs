@@ -322,7 +322,12 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
     let replication = Arc::new(move |module: &str, stream| {
         // Dropping the stream refuses the connection, and the primary retries.
         if let Err(cause) = fsrepl::node::handoff::send_connection(&run_dir, module, &stream) {
-            tracing::debug!(module, %cause, "no engine accepted the replication connection");
+            tracing::debug!(
+                module,
+                %cause,
+                "closed a replication connection from the peer: no replication engine on this \
+                 node accepted it"
+            );
         }
     });
     let handler = Arc::new(move |caller: &_, bytes: Vec<u8>| {

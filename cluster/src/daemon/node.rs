@@ -415,7 +415,7 @@ fn read_free_space(dir: &Path) -> Option<(u64, u64)> {
 fn build_low_space_warning(dir: &Path, bytes: u64, files: u64) -> Option<Warning> {
     let remaining = match (bytes < MIN_FREE_BYTES, files < MIN_FREE_INODES) {
         (true, _) => format!("{} KiB free", bytes / 1024),
-        (false, true) => format!("space for {files} files"),
+        (false, true) => format!("free inodes: {files}"),
         (false, false) => return None,
     };
     let path = Some(dir.to_owned());
@@ -480,7 +480,7 @@ mod tests {
         assert!(text_for(0, u64::MAX).is_some_and(|text| {
             text.contains("/run/x is nearly full (0 KiB free)") && text.contains("du -xh /run/x")
         }));
-        assert!(text_for(u64::MAX, 3).is_some_and(|text| text.contains("3 files")));
+        assert!(text_for(u64::MAX, 3).is_some_and(|text| text.contains("free inodes: 3")));
         assert!(read_free_space(Path::new("/proc/self")).is_some());
     }
 }

@@ -90,8 +90,11 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         systemd: Systemd::detect(),
         module_status: Arc::new(move |other| match others.local_snapshot(other) {
             Some(shown) if shown.serves => Ok(()),
-            Some(shown) => Err(format!("{other} is {}: {}", shown.state, shown.reason)),
-            None => Err(format!("{other} does not run on this node")),
+            Some(shown) => Err(format!(
+                "module {other} is in state {}: {}",
+                shown.state, shown.reason
+            )),
+            None => Err(format!("module {other} does not run on this node")),
         }),
     }
 }
@@ -150,7 +153,7 @@ impl CheckEvent {
         };
         match on_failure {
             config::FailurePolicy::Restart => {
-                Some(Event::AppFailed(format!("check {name}: {reason}")))
+                Some(Event::AppFailed(format!("check {name} failed: {reason}")))
             }
             config::FailurePolicy::Failover => Some(Event::CheckFailed(name, OnFailure::Failover)),
             config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
@@ -176,7 +179,7 @@ mod tests {
         };
         assert_eq!(
             failed(config::FailurePolicy::Restart),
-            Some(Event::AppFailed("check sql: no answer".into()))
+            Some(Event::AppFailed("check sql failed: no answer".into()))
         );
         assert_eq!(
             failed(config::FailurePolicy::Wait),

@@ -88,9 +88,15 @@ pub fn start_all_modules(node: &Arc<Node>) {
 fn remove_stale_farm_rules() {
     match vip::farm::filter::remove_stale_tables("nft", &[]) {
         Ok(removed) if removed.is_empty() => {}
-        Ok(removed) => tracing::warn!(?removed, "removed farm rules left by a previous daemon"),
+        Ok(removed) => tracing::warn!(
+            ?removed,
+            "removed load-balancing rules left by a previous daemon"
+        ),
         Err(err) => {
-            tracing::warn!(%err, "failed to check for farm rules left by a previous daemon")
+            tracing::warn!(
+                %err,
+                "failed to check for load-balancing rules left by a previous daemon"
+            )
         }
     }
 }
@@ -216,7 +222,9 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
             .inputs
             .send(ModuleMessage::ConfigFilesChanged(module));
         return vec![
-            "files changed, but no settings; scripts are read the next time they run".into(),
+            "files have changed but settings have not; changed scripts take effect the next time \
+             they run"
+                .into(),
         ];
     }
     // A stopped module can safely restart its thread with the new configuration.
@@ -251,7 +259,9 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         .local_snapshot(name)
         .is_none_or(|shown| shown.state == "STOP");
     if !stopped {
-        return "removed, but still running on this node; stop it, then reload again".into();
+        return "removed from the configuration, but still running on this node; stop it, then \
+             reload again"
+            .into();
     }
     if let Some(handle) = node.modules.write().remove(name) {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
@@ -291,7 +301,10 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
         } => {
             node.status_store.log_notice(
                 module,
-                &format!("{ip} is also claimed by {mac} on {interface}"),
+                &format!(
+                    "address conflict: virtual address {ip} is also used by the host with \
+                     MAC address {mac} on {interface}"
+                ),
                 "address_rival",
             );
         }
@@ -301,7 +314,10 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
                 .map_or_else(String::new, |reason| reason.to_string());
             node.status_store.log_notice(
                 &held.module,
-                &format!("{} on {} was lost: {cause}", held.ip, held.interface),
+                &format!(
+                    "virtual address {} on {} was lost: {cause}",
+                    held.ip, held.interface
+                ),
                 "address_lost",
             );
             let Some(handle) = node.module(&held.module) else {
@@ -319,7 +335,10 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
         AddressEvent::Restored(held) => {
             node.status_store.log_notice(
                 &held.module,
-                &format!("{} on {} was restored", held.ip, held.interface),
+                &format!(
+                    "virtual address {} on {} was restored",
+                    held.ip, held.interface
+                ),
                 "address_restored",
             );
         }
@@ -330,7 +349,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
             node.status_store.log_notice(
                 &held.module,
                 &format!(
-                    "failed to restore {} on {}: {cause}",
+                    "failed to restore virtual address {} on {}: {cause}",
                     held.ip, held.interface
                 ),
                 "address_lost",

@@ -59,8 +59,11 @@ impl ReplacedNotice {
     pub fn record(&self, serial: u32, message: &str) {
         if let Err(err) = durable::replace_using_spare(&self.file, format!("{serial}\n").as_bytes())
         {
-            tracing::error!(%err, "failed to record that this server was replaced; after a \
-                 restart, another node must report it again");
+            tracing::error!(
+                %err,
+                "failed to record that this server was replaced; if the daemon restarts, it will \
+                 not know this until it reaches another node"
+            );
         }
         *self.message.lock() = Some(message.to_owned());
     }
@@ -90,8 +93,8 @@ mod tests {
         let load = |cluster: &Cluster| ReplacedNotice::load(state.path(), cluster, me).unwrap();
         let replaced = load(&cluster);
         assert_eq!(replaced.message(), None);
-        replaced.record(1_764_261_836, "words");
-        assert_eq!(replaced.message().as_deref(), Some("words"));
+        replaced.record(1_764_261_836, "replaced");
+        assert_eq!(replaced.message().as_deref(), Some("replaced"));
         let again = load(&cluster).message().unwrap();
         assert!(
             again.contains("replaced as node node2 on 2025-11-27T16:43:56Z"),
@@ -99,7 +102,7 @@ mod tests {
         );
         std::fs::write(state.path().join(FILE), "rubbish").unwrap();
         assert!(load(&cluster).message().is_some());
-        replaced.record(1_764_261_836, "words");
+        replaced.record(1_764_261_836, "replaced");
         cluster.nodes[1].serial = 1_764_261_836;
         assert_eq!(load(&cluster).message(), None);
         cluster.nodes[1].serial = 0;

@@ -57,7 +57,8 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
                 },
                 _ => Message::error(
                     "not_now",
-                    "the peer cannot handle the request for a new generation now",
+                    "the peer cannot decide at the moment whether this node may continue as \
+                     primary",
                 ),
             }
         }
@@ -213,7 +214,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
         HeartbeatEvent::Stall(stall) => {
             tracing::warn!(
                 late_ms = stall.late.as_millis() as u64,
-                "this process was paused; its view of the other nodes is stale"
+                "the daemon did not run for a while (overloaded or paused machine); its \
+                 information about the other nodes may be out of date"
             );
         }
         HeartbeatEvent::Replaced { by, serial } => handle_local_replacement(node, by, serial),

@@ -38,7 +38,9 @@ const MAX_LOG_SIZE: u64 = 1 << 20;
 /// Describes the exit of an engine that did not record a reason.
 fn describe_exit(status: ExitStatus) -> String {
     if status.signal() == Some(libc::SIGSYS) {
-        return "a seccomp filter killed the engine; if it forbids io_uring, set transport = \"plain\"".into();
+        return "a seccomp filter killed the replication engine; if it forbids io_uring, set \
+             transport = \"plain\""
+            .into();
     }
     status.to_string()
 }
@@ -136,7 +138,7 @@ fn query_status(paths: &EnginePaths, module: &str) -> Option<EngineView> {
 pub(super) fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
-        format!("failed to start the engine of {module}"),
+        format!("failed to start the replication engine of {module}"),
         err.to_string(),
         "see the engine's log and `understudy log`",
     )
@@ -370,7 +372,8 @@ fn write_spec(file: &Path, text: &[u8]) -> io::Result<(PathBuf, Stdio)> {
     tracing::warn!(
         %err,
         file = %file.display(),
-        "failed to write the engine's specification; passing it through memory instead"
+        "failed to write the replication engine's settings file; passing the settings through \
+         memory instead"
     );
     let mut memory = File::from(rustix::fs::memfd_create(
         "engine",
@@ -393,7 +396,7 @@ fn open_log(path: &Path) -> io::Result<File> {
         tracing::warn!(
             %err,
             file = %path.display(),
-            "failed to open the log; the engine will run without one"
+            "failed to open the log file of the replication engine; it will run without one"
         );
         File::options().write(true).open("/dev/null")
     })
@@ -457,7 +460,8 @@ pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
     if let Err(err) = written {
         tracing::warn!(
             %err,
-            "failed to record the reason for the engine's exit; it appears only in this log"
+            "failed to record the reason for the replication engine's exit; it appears only in \
+             this log"
         );
         let _ = fs::remove_file(temp_path);
     }

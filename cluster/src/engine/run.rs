@@ -66,9 +66,12 @@ fn attach_write_order_memory(spec: &EngineSpec) -> io::Result<WriteOrder> {
 fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Usage,
-        format!("cannot use the specification {}", path.display()),
+        format!(
+            "cannot use the replication engine's settings file {}",
+            path.display()
+        ),
         err.to_string(),
-        "engines of a cluster are started by `understudy daemon`",
+        "in a cluster, replication engines are started by `understudy daemon`",
     )
 }
 
@@ -79,7 +82,7 @@ fn read_spec(path: &Path) -> Result<EngineSpec, Failure> {
     if spec.schema != SCHEMA {
         return Err(build_spec_error(
             path,
-            format!("its schema is {}, expected {SCHEMA}", spec.schema),
+            format!("its format version is {}, expected {SCHEMA}", spec.schema),
         ));
     }
     Ok(spec)

@@ -10,6 +10,7 @@ use super::view;
 use super::view::{FailedComponent, LastFailure, View};
 use super::{Phase, State};
 use crate::heartbeat::Presence;
+use crate::quorum::QuorumKind;
 use crate::replica::DataState;
 use crate::{Moment, NodeId};
 use std::sync::Arc;
@@ -297,7 +298,7 @@ impl Machine {
                 *last_failure = trouble(FailedComponent::Application, reason)
             }
             Event::CheckFailed(name, _) => {
-                *last_failure = trouble(FailedComponent::Check, &format!("check {name} fails"))
+                *last_failure = trouble(FailedComponent::Check, &format!("check {name} is failing"))
             }
             Event::EngineDied(reason) | Event::SessionRefused(reason) => {
                 *last_failure = trouble(FailedComponent::Copy, reason)
@@ -462,8 +463,19 @@ impl Machine {
             .as_secs_f64()
             .ceil();
         let check = view.blocking_check.as_deref().unwrap_or(&view.last_reason);
+        let arbitrating = match view.policy.kind {
+            QuorumKind::None => "preparing to",
+            QuorumKind::Witness => "asking the witness for permission to",
+            QuorumKind::Tiebreaker => "pinging the tiebreaker address before deciding to",
+        };
+        let arbiters = match view.policy.kind {
+            QuorumKind::None => self.peer_name.clone(),
+            kind => format!("{} or {}", self.peer_name, kind.description()),
+        };
         template
             .replace("{peer}", &self.peer_name)
+            .replace("{arbitrating}", arbitrating)
+            .replace("{arbiters}", &arbiters)
             .replace(
                 "{quorum}",
                 view.quorum_name().replace("node", &self.peer_name).as_str(),
@@ -472,11 +484,12 @@ impl Machine {
                 "{trouble}",
                 view.last_failure
                     .as_ref()
-                    .map_or("failed too often", |trouble| &trouble.reason),
+                    .map_or("the application failed too often", |trouble| {
+                        &trouble.reason
+                    }),
             )
             .replace("{why}", &view.last_reason)
             .replace("{accepted}", accept_name(view.accept))
-            .replace("{required}", accept_name(view.required_accept_override()))
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())

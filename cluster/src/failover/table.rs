@@ -70,7 +70,7 @@ const REPLACED_ROWS: &[Row] = rows_of![
     &[Joining, Second], Evaluate, REPLACED => Some(Waiting), [StopEngine, RecordOutdated], "{replaced}", "replaced";
     &[Asking], Evaluate, REPLACED => Some(Waiting), [CancelPromotionRequest, RecordOutdated], "{replaced}", "replaced";
     &[Waiting], Evaluate, REPLACED => None, [], "{replaced}", "replaced";
-    &[Stopped, Waiting, Asking], Promote, REPLACED => None, [Refuse], "promotion refused: {replaced}", "replaced";
+    &[Stopped, Waiting, Asking], Promote, REPLACED => None, [Refuse], "{replaced}", "replaced";
 ];
 
 /// Rows for operator commands.
@@ -99,13 +99,13 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[HandStop, HandSeal, HandOffer, Fencing], StopAll, ALWAYS => None, [ThenStop], "stopped by the operator", "stopping";
 
     &[Prim, Pausing], Swap, PEER_CONFIG_DIFFERS => None, [Refuse],
-        "switchover refused: {peer} would run the module with another configuration; apply the \
-         new one there first: stop the module there, run `understudy reload`, and start it",
+        "{peer} would run the module with a different configuration; on {peer}, stop the module, \
+         run `understudy reload`, and start the module again",
         "other_configuration";
     &[Prim, Pausing], Swap, PEER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)], "switchover: stopping the application", "swap";
     &[Stopped, Waiting, Asking, Promoting, Starting, Alone, Prim, Restarting, Pausing, Joining, Second, HandStop, HandSeal, HandOffer, Returning, Fencing,
         StopApp, StopSeal, Leaving],
-        Swap, ALWAYS => None, [Refuse], "switchover refused: this node is not a primary with a ready secondary", "swap_not_ready";
+        Swap, ALWAYS => None, [Refuse], "a switchover needs a running primary and a secondary that is in sync and ready to take over", "swap_not_ready";
 
     &[Returning, Pausing], Restart, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restart requested by the operator", "restart";
     &[Alone, Prim], Restart, ALWAYS => Some(Restarting), [StopApplication, StartTimer(Timer::Stop)], "restart requested by the operator", "restart";
@@ -113,19 +113,18 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Stopped, Waiting], Promote, ACCEPT_FIRST => Some(Promoting), [CreateSet, FencePeer, PromoteEngine],
         "first start: the operator chose this node's data", "first_start";
     &[Alone, Prim], Promote, ACCEPT_SPLIT_SERVING => None, [OverrideQuorum], "split brain: the operator chose this node's data", "split_accepted";
-    &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "promotion refused: {peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
-    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is the secondary of {peer}; use `understudy swap`, or stop \
-         the module there first", "follows";
-    &[Returning], Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary; restart the application here, or wait \
-         for {peer}", "serves";
-    SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "promotion refused: this node is already primary", "serves";
-    &[Stopped], Promote, ALWAYS => None, [Refuse], "promotion refused: the module is stopped; start it first", "stopped";
+    &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "{peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
+    &[Joining, Second], Promote, ALWAYS => None, [Refuse], "this node is the secondary of {peer}; use `understudy swap`, or stop the module \
+         there first", "follows";
+    &[Returning], Promote, ALWAYS => None, [Refuse], "this node is already primary; restart the application here, or wait for {peer}", "serves";
+    SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "this node is already primary", "serves";
+    &[Stopped], Promote, ALWAYS => None, [Refuse], "the module is stopped; start it first", "stopped";
     &[Waiting, Asking], Promote, ACCEPT_MATCHES => Some(Promoting), [CancelPromotionRequest, OverrideQuorum, FencePeer, PromoteEngine],
         "promoted by the operator with --accept {accepted}", "accepted";
     &[Waiting], Promote, NO_ACCEPT_NEEDED => Some(Asking), [Quiesce, crate::failover::Action::RequestPromotion],
-        "promotion requested by the operator; waiting for a grant from {quorum}", "promoting";
-    &[Asking], Promote, NO_ACCEPT_NEEDED => None, [Refuse], "a promotion is already waiting for consent, for the quorum or for fencing", "already_asking";
-    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promotion refused: data may be lost; confirm with `--accept {required}`", "word_needed";
+        "promotion requested by the operator; {arbitrating} take over", "promoting";
+    &[Asking], Promote, NO_ACCEPT_NEEDED => None, [Refuse], "a promotion is already in progress and is waiting for the other node, the quorum or fencing", "already_asking";
+    &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promoting this node may lose data", "word_needed";
 ];
 
 /// Rows for a primary, from the grant until it stops serving.
@@ -133,9 +132,10 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     // Self-fencing follows a fixed order: stop acknowledging, remove the addresses, fail pending
     // I/O, stop the application.
     PRIMARY_PHASES, Refused, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
-        "this node may no longer be primary: {why}", "fenced";
+        "giving up the primary role: {why}", "fenced";
     PRIMARY_PHASES, SuspendTimeout, ALWAYS => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
-        "{peer} and {quorum} are both unreachable, so writes cannot be acknowledged", "held_too_long";
+        "giving up the primary role: writes were suspended for too long without a response from \
+         {arbiters}", "held_too_long";
     PRIMARY_PHASES, Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
         "{peer} has continued with newer data", "superseded";
     &[Promoting], Evaluate, SUPERSEDED => Some(Fencing), [StopAcknowledging, RecordOutdated, StopApplication, StartTimer(Timer::Stop)],
@@ -146,7 +146,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote one with --accept split", "split_serving";
     SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
         "check {check} is failing; the service is suspended", "check_waits";
-    &[Fencing], AppStopped, EXHAUSTED_HERE => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
+    &[Fencing], AppStopped, EXHAUSTED_HERE => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", "gave_up";
     &[Fencing], AppStopped, STOP_DUE => Some(Stopped), [StopEngine], "stopped: {why}", "stopped";
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", "fenced";
     // A process that waits for a suspended FUSE request cannot be killed, so fail those requests
@@ -155,24 +155,24 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 
     &[Promoting], EngineUp, ALWAYS => Some(Starting), [AddAddresses, StartApplication, StartTimer(Timer::Start)], "starting the application", "starting_application";
     &[Promoting], EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
-        "the engine failed to start: {why}", "engine_failed";
+        "the replication engine failed to start: {why}", "engine_failed";
 
     // Without an engine nothing can write, so the peer may take over immediately.
     SERVING_PHASES, EngineDied, FAILOVER_READY => Some(HandOffer), [RecordFailure, RemoveAddresses, KillApplication, Offer, StartTimer(Timer::Offer)],
-        "the engine died ({why}); {peer} is taking over", "engine_died";
+        "the replication engine died ({why}); {peer} is taking over", "engine_died";
     PRIMARY_PHASES, EngineDied, ALWAYS => Some(Fencing), [RecordFailure, Backoff, StopAcknowledging, RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
-        "the engine died: {why}", "engine_died";
+        "the replication engine died: {why}", "engine_died";
 
     // The engine was asked to exit by a previous instance of the daemon.
-    &[Starting, Alone, Prim, Restarting, Pausing, Returning], Quiesced, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, StartTimer(Timer::Stop)], "the engine has exited", "engine_ended";
+    &[Starting, Alone, Prim, Restarting, Pausing, Returning], Quiesced, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, StartTimer(Timer::Stop)], "the replication engine has exited", "engine_ended";
 
     &[Starting], AppStarted, IN_SYNC => Some(Prim), [StartTimer(Timer::Settle)], "the application is running, in sync with {peer}", "in_sync";
     &[Starting], AppStarted, ALWAYS => Some(Alone), [], "the application is running without a secondary", "alone";
     &[Starting], Timeout, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application did not start in time; restarting it", "restart";
     &[Starting], Timeout, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application repeatedly did not start in time; returning it to {peer} once that node \
-         is in sync", "start_failed";
+        "the application repeatedly did not start in time; moving it back to {peer} once that \
+         node is in sync", "start_failed";
     &[Starting], Timeout, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application repeatedly did not start in time; stopping", "exhausted";
     &[Starting, Alone, Prim], AppFailed, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
@@ -180,7 +180,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Starting, Prim], AppFailed, FAILOVER_READY => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); {peer} is taking over", "application_failed";
     &[Starting, Alone], AppFailed, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "the application failed too often ({why}); returning it to {peer} once that node is in \
+        "the application failed too often ({why}); moving it back to {peer} once that node is in \
          sync", "start_failed";
     &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); stopping", "exhausted";
@@ -201,7 +201,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Restarting], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
 
     &[Alone], InSync, ALWAYS => Some(Prim), [StartTimer(Timer::Settle)], "in sync with {peer}", "in_sync";
-    &[Prim], Suspended, ALWAYS => None, [], "{peer} is lost ({why}); writes are suspended until a grant from {quorum}", "holding";
+    &[Prim], Suspended, ALWAYS => None, [], "{peer} is lost ({why}); writes are suspended while {arbitrating} continue alone", "holding";
     &[Prim], FenceFailed, ALWAYS => None, [], "writes are suspended because fencing {peer} failed: {why}", "fence_failed";
     &[Prim], InSync, ALWAYS => None, [], "in sync with {peer}", "in_sync";
     &[Prim], Degraded, ALWAYS => Some(Alone), [], "continuing degraded without {peer}: {why}", "degraded";
@@ -223,35 +223,35 @@ const HANDOVER_ROWS: &[Row] = rows_of![
     &[HandStop], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
     &[HandSeal], Quiesced, ALWAYS => Some(HandOffer), [Offer, StartTimer(Timer::Offer)], "primary role offered to {peer}", "offered";
     &[HandSeal], Timeout, ALWAYS => Some(Fencing), [RemoveAddresses, KillApplication, StartTimer(Timer::Stop)],
-        "switchover aborted: the engine did not stop in time", "handover_given_up";
+        "switchover aborted: the replication engine did not stop in time", "handover_given_up";
     &[HandOffer], Consented, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped; {peer} is taking over", "stopped";
     &[HandOffer], Consented, ALWAYS => Some(Waiting), [StopEngine, Backoff], "handed over to {peer}", "handed_over";
     &[HandOffer], Evaluate, SUPERSEDED => Some(Waiting), [StopEngine], "handed over to {peer}", "handed_over";
     &[HandOffer], Timeout, STOP_REQUESTED => Some(Stopped), [StopEngine], "stopped; {peer} did not take over", "stopped";
-    &[HandOffer], Timeout, STOP_DUE => Some(Stopped), [StopEngine], "gave up: {trouble}, and {peer} did not take over", "gave_up";
+    &[HandOffer], Timeout, STOP_DUE => Some(Stopped), [StopEngine], "stopped after a failure ({trouble}), and {peer} did not take over", "gave_up";
     &[HandOffer], Timeout, ALWAYS => Some(Waiting), [StopEngine], "{peer} did not take over", "handover_given_up";
 
     &[StopApp], AppStopped, ALWAYS => Some(StopSeal), [RemoveAddresses, Quiesce, StartTimer(Timer::Quiesce)], "flushing the last writes to disk", "sealing";
     &[StopApp], Timeout, ALWAYS => None, [KillApplication, StartTimer(Timer::Stop)], "the application did not stop in time; killing it", "killing";
-    &[StopSeal], Quiesced, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
-    &[StopSeal], EngineDied, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
-    &[StopSeal], Timeout, GAVE_UP => Some(Stopped), [StopEngine], "gave up: {trouble}", "gave_up";
+    &[StopSeal], Quiesced, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", "gave_up";
+    &[StopSeal], EngineDied, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", "gave_up";
+    &[StopSeal], Timeout, GAVE_UP => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", "gave_up";
     &[StopSeal], Quiesced, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
     &[StopSeal], Refused, ALWAYS => Some(Stopped), [RecordOutdated, StopEngine], "stopped: {why}", "stopped";
     &[StopSeal], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
-    &[StopSeal], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; the engine did not exit in time", "stopped";
+    &[StopSeal], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; the replication engine did not exit in time", "stopped";
 ];
 
 const SECONDARY_ROWS: &[Row] = rows_of![
     &[Joining], InSync, ALWAYS => Some(Second), [], "in sync with {peer}", "in_sync";
-    &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the replication session with {peer} has ended", "replication_lost";
+    &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the replication connection to {peer} has closed", "replication_lost";
     // After consenting, the secondary's engine has closed its replication session permanently. A
     // new engine is needed to replicate again.
     SECONDARY_PHASES, Consented, ALWAYS => Some(Waiting), [StopEngine], "yielded to {peer}, which continues as primary", "gave_way";
-    SECONDARY_PHASES, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Backoff], "the engine died: {why}", "engine_died";
-    SECONDARY_PHASES, Quiesced, ALWAYS => Some(Waiting), [StopEngine], "the engine has exited", "engine_ended";
-    &[Joining], SessionRefused, ALWAYS => Some(Waiting), [StopEngine, Backoff], "not accepted as secondary: {why}", "follow_refused";
-    SECONDARY_PHASES, Evaluate, ALL_LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; requesting promotion from {quorum}", "asking";
+    SECONDARY_PHASES, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Backoff], "the replication engine died: {why}", "engine_died";
+    SECONDARY_PHASES, Quiesced, ALWAYS => Some(Waiting), [StopEngine], "the replication engine has exited", "engine_ended";
+    &[Joining], SessionRefused, ALWAYS => Some(Waiting), [StopEngine, Backoff], "cannot replicate from {peer}: {why}", "follow_refused";
+    SECONDARY_PHASES, Evaluate, ALL_LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; {arbitrating} take over", "asking";
     SECONDARY_PHASES, Evaluate, ALL_LOST => Some(Waiting), [StopEngine], "{peer} is lost", "peer_lost";
     &[Joining], Evaluate, IDLE_LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "taking over from {peer}", "taking_over";
     // There is no primary to replicate from. A waiting node reports the reason and can be promoted.
@@ -267,20 +267,20 @@ const SECONDARY_ROWS: &[Row] = rows_of![
 
 /// Rows for a node that is determining its role or requesting promotion.
 const WAIT_ROWS: &[Row] = rows_of![
-    &[Waiting], Evaluate, BACKING_OFF => None, [], "retrying shortly", "resting";
+    &[Waiting], Evaluate, BACKING_OFF => None, [], "pausing briefly before trying to become primary or secondary", "resting";
     &[Waiting], CheckWait, ALWAYS => None, [], "check {check} is failing; the service is suspended", "check_waits";
     &[Waiting], Evaluate, PEER_SERVES => Some(Joining), [StartSecondary], "replicating from {peer}", "joining";
     &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
         "split brain: {peer} is primary; local changes are preserved as a conflict copy", "split_lost";
-    &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and on {peer} is unrelated", "unrelated";
+    &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and the data on {peer} have no common history", "unrelated";
     &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose one", "split";
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "check {check} is failing; the service is suspended", "check_waits";
-    &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no data yet: promote the node that has the correct data with --accept first", "first_start";
+    &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no initial data has been chosen yet: promote the node that has the correct data with `--accept first`", "first_start";
     &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote one node with --accept split", "split";
     &[Waiting], Evaluate, EXHAUSTED => None, [], "the application failed too often on this node", "exhausted";
-    &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; requesting consent from {peer}", "asking";
+    &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", "asking";
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", "peer_leads";
-    &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "the node with the most complete data is stopped or has given up", "peer_unwilling";
+    &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "the node with the most complete data was stopped by the operator or after a failure", "peer_unwilling";
     &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "the newest data is incomplete: promote with --accept to use the available data", "unusable";
     &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", "looking";
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", "inconsistent";
@@ -290,9 +290,9 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
     &[Waiting], Evaluate, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may be missing on this node; an operator must decide", "may_lag";
     &[Waiting], Evaluate, LOST_FAILOVER_OFF => None, [], "{peer} is lost, and automatic failover is off", "failover_off";
-    &[Waiting], Evaluate, LOST_SECONDARY => None, [], "this node was last secondary and {peer} may have continued without it; waiting for that \
-         node", "secondary_waits";
-    &[Waiting], Evaluate, LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; requesting promotion from {quorum}", "asking";
+    &[Waiting], Evaluate, LOST_SECONDARY => None, [], "this node was the secondary when it last ran, and {peer} may have continued \
+         without it; waiting for that node", "secondary_waits";
+    &[Waiting], Evaluate, LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; {arbitrating} take over", "asking";
 
     &[Asking], Granted, ALWAYS => Some(Promoting), [FencePeer, PromoteEngine], "promotion granted; becoming primary", "promoting";
     &[Asking], Refused, ALWAYS => Some(Waiting), [CancelPromotionRequest, RecordOutdated, Backoff], "promotion refused: {why}", "refused";
@@ -302,7 +302,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     // Recording the promotion intent rereads the replica's identity file. That can reveal that the
     // page cache was lost, and with it any acknowledged writes that were not flushed.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
-    &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data is stopped or has given up", "peer_unwilling";
+    &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data was stopped by the operator or after a failure", "peer_unwilling";
     &[Asking], Evaluate, LOST_CONSENT_NEEDED => Some(Waiting), [CancelPromotionRequest], "{peer} is lost", "peer_lost";
     // Back off after yielding, because the peer is about to become primary and must not see a
     // competing request.
@@ -373,7 +373,8 @@ pub fn render_document(rows: &[Row]) -> String {
         };
         let to = row.to.map_or("–".to_owned(), |phase| format!("{phase:?}"));
         let actions = join_with_commas(row.actions.iter().map(|action| action.label().to_owned()));
-        let (on, when, because, code) = (row.on.label(), row.when.words, row.because, row.code);
+        let (on, when, because, code) =
+            (row.on.label(), row.when.description, row.because, row.code);
         let _ = writeln!(
             text,
             "| {from} | {on} | {when} | {to} | {actions} | {because} | `{code}` |"

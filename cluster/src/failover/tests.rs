@@ -115,10 +115,10 @@ fn rows_are_unique_and_every_phase_is_entered_and_left() {
         assert!(!row.because.is_empty() && !row.code.is_empty());
         for from in row.from {
             assert!(
-                seen.insert((*from, row.on.label(), row.when.words)),
+                seen.insert((*from, row.on.label(), row.when.description)),
                 "duplicate row: {from:?} {:?} {:?}",
                 row.on,
-                row.when.words
+                row.when.description
             );
         }
     }
@@ -141,7 +141,7 @@ fn unconditional_rows_shadow_no_later_rows() {
     for (at, row) in rows
         .iter()
         .enumerate()
-        .filter(|(_, row)| row.when.words.is_empty())
+        .filter(|(_, row)| row.when.description.is_empty())
     {
         for later in &rows[at + 1..] {
             let shadowed: Vec<_> = row
@@ -731,7 +731,9 @@ fn promotion_requires_the_matching_accept_value() {
         assert!(steps[0].is_refusal(), "{wrong:?}");
         let reason = &steps[0].reason;
         assert!(
-            wrong == Some(Accept::First) || reason.contains("`--accept outdated`"),
+            wrong == Some(Accept::First)
+                || (reason == "promoting this node may lose data"
+                    && machine.view().required_accept_override() == Some(Accept::Outdated)),
             "{reason}"
         );
     }

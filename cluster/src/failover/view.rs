@@ -335,14 +335,17 @@ pub enum PromotionBlocker {
 #[derive(Clone, Copy, Debug)]
 pub struct Guard {
     /// The description of the condition in the generated documentation of the failover table.
-    pub words: &'static str,
+    pub description: &'static str,
     /// Returns true if the condition holds.
     pub test: fn(&View) -> bool,
 }
 
 macro_rules! guards {
-    ($($name:ident $words:literal $test:expr;)*) => {
-        $(#[doc = concat!("Condition: ", $words)] pub const $name: Guard = Guard { words: $words, test: $test };)*
+    ($($name:ident $text:literal $test:expr;)*) => {
+        $(
+            #[doc = concat!("Condition: ", $text)]
+            pub const $name: Guard = Guard { description: $text, test: $test };
+        )*
     };
 }
 

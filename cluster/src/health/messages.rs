@@ -127,7 +127,8 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         Case::PeerGaveUp => (
             Warning,
             "peer_gave_up",
-            "{module} is running on {node}{since}{before}. {peer} gave up: {why}.",
+            "{module} is running on {node}{since}{before}. It was stopped on {peer} after a \
+             failure: {why}.",
             "{lost}",
             "There is no second copy. Fix the cause on {peer}, then run `understudy reset \
              {module}` and `understudy start {module} --node {peer}`.",
@@ -308,7 +309,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         Case::GaveUp => (
             Critical,
             "gave_up",
-            "{module} is down: {down}. {node} gave up: {why}.",
+            "{module} is down: {down}. It was stopped on {node} after a failure: {why}.",
             "{complete}",
             "Fix the cause, then run `understudy reset {module}` and `understudy start {module} \
              --node {node}`.",
@@ -339,7 +340,7 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
         Case::FirstStart => (
             Critical,
             "first_start",
-            "{module} cannot start, because no reachable node has a replica of it.",
+            "{module} cannot start, because no reachable node has an initialised copy of its data.",
             "",
             "If {module} has run before, bring back the node that has its data. If it is new, \
              run `understudy promote {module} --accept first` on the node that has the correct \
@@ -371,8 +372,9 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
              not complete.",
             "Nothing is lost, provided that {peer} comes back.",
             "Bring {peer} back, and {module} starts automatically. If that node is permanently \
-             lost, restore the pre-resync snapshot with `understudy kept {module} restore --node \
-             {node}`, then run `understudy promote {module} --node {node} --accept outdated`.",
+             lost, restore the snapshot taken before the resync with `understudy kept {module} \
+             restore --node {node}`, then run `understudy promote {module} --node {node} \
+             --accept outdated`.",
         ),
         Case::Split => (
             Critical,

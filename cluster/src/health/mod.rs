@@ -644,8 +644,9 @@ fn add_module_findings(module: &ModuleStatus, found: &mut Findings) {
         found.add_warning(
             "state_given_up",
             format!(
-                "the secondary of {name} has no pre-resync snapshot: {reason}. Until the resync \
-                 completes, the primary holds the only usable copy"
+                "the secondary of {name} has no pre-resync snapshot (a copy of its data from \
+                 before the resync): {reason}. Until the resync completes, the primary holds the \
+                 only usable copy"
             ),
         );
     }
@@ -684,8 +685,8 @@ fn check_drift(module: &ModuleStatus, found: &mut Findings) {
             String::new()
         };
         let text = format!(
-            "outside the replicated data of {}, {} and {} differ in {}{more}: make them \
-             identical, or clients will be affected after a failover",
+            "{} depends on items that are not replicated and that differ between {} and {}: \
+             {}{more}. Make them identical, or clients will be affected after a failover",
             module.name,
             one.node,
             other.node,
@@ -722,8 +723,8 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
     if !outdated.is_empty() {
         let (name, nodes) = (&module.name, outdated.join(" and "));
         let text = format!(
-            "the engine of {name} is still running the version from before the upgrade {nodes}: \
-             run `understudy swap {name}` to complete the upgrade"
+            "the replication engine of {name} is still running the version from before the \
+             upgrade {nodes}: run `understudy swap {name}` to complete the upgrade"
         );
         found.add_warning("engine_outdated", text);
     }
@@ -778,7 +779,9 @@ fn add_node_findings(status: &ClusterStatus, found: &mut Findings) {
         }
         for network in node.networks.iter().filter(|network| network.state != "up") {
             let situation = match network.state.as_str() {
-                "deaf" => "works only towards this node".to_owned(),
+                "deaf" => "works in one direction only: heartbeats arrive here, but this node's \
+                     heartbeats do not reach the other node"
+                    .to_owned(),
                 "new" => "has not delivered any heartbeat yet".to_owned(),
                 _ => format!(
                     "is down (no heartbeat for {:.0} s)",
@@ -798,7 +801,7 @@ fn add_node_findings(status: &ClusterStatus, found: &mut Findings) {
             found.add_warning(
                 "version",
                 format!(
-                    "{name} runs version {}, {} runs {}",
+                    "{name} runs understudy version {}, but {} runs {}",
                     node.version.as_deref().unwrap_or("?"),
                     status.node,
                     status.version

@@ -22,7 +22,7 @@ pub fn build_promotion_warning(module: &str, kept: &ConflictCopies) -> Option<St
         "consistent"
     };
     Some(format!(
-        "the pre-resync snapshot is {consistency}, and a promotion discards it unless it is \
-         restored first with `understudy kept {module} restore`"
+        "the snapshot taken before the resync is {consistency}, and a promotion discards it \
+         unless it is restored first with `understudy kept {module} restore`"
     ))
 }

@@ -295,8 +295,8 @@ fn outdated_engines_are_reported() {
     let found = super::collect_findings(&serde_json::from_value(status).unwrap());
     assert_eq!(
         found[0].text,
-        "the engine of pg is still running the version from before the upgrade on node2 (engine: \
-         0.1.0, daemon: 0.2.0): run `understudy swap pg` to complete the upgrade"
+        "the replication engine of pg is still running the version from before the upgrade on \
+         node2 (engine: 0.1.0, daemon: 0.2.0): run `understudy swap pg` to complete the upgrade"
     );
 }
 
@@ -323,7 +323,7 @@ fn drift_and_unreachable_service_are_reported() {
     assert!(
         found[0]
             .text
-            .contains("node1 and node2 differ in pg_hba.conf: make them identical"),
+            .contains("differ between node1 and node2: pg_hba.conf. Make them identical"),
         "{}",
         found[0].text
     );

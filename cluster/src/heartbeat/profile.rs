@@ -123,16 +123,19 @@ impl Profile {
     /// if they are invalid.
     pub fn validation_error(&self) -> Option<&'static str> {
         if self.heartbeat_interval.is_zero() {
-            Some("pulse must be greater than 0")
+            Some("`pulse` must be greater than 0")
         } else if self.degrade < self.heartbeat_interval * 4 {
-            Some("degrade must be at least four times pulse: one lost heartbeat is not a failure")
+            Some(
+                "`degrade` must be at least four times `pulse`, so that one lost heartbeat does \
+                 not count as a failure",
+            )
         } else if self.promote < self.degrade + self.peer_timeout.max(self.heartbeat_interval * 2) {
             Some(
-                "promote must exceed degrade by at least patience and by at least twice pulse: a \
-                 link failure must not move the application",
+                "`promote` must exceed `degrade` by at least `patience` and by at least twice \
+                 `pulse`, so that a link failure does not move the application",
             )
         } else if self.suspend_timeout < self.promote {
-            Some("hold must not be shorter than promote")
+            Some("`hold` must not be shorter than `promote`")
         } else {
             None
         }

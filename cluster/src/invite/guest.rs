@@ -65,7 +65,7 @@ fn join_error(
     reason: impl std::fmt::Display,
     hint: impl Into<String>,
 ) -> Failure {
-    Failure::new(kind, "cannot join", reason.to_string(), hint)
+    Failure::new(kind, "cannot join the cluster", reason.to_string(), hint)
 }
 
 /// Joins a cluster. Nothing is written until everything has been received and validated.

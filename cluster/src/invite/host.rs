@@ -60,13 +60,14 @@ impl InvitationEvent {
                 "wrong_code",
                 *from,
                 format!(
-                    "wrong code from {from}; the invitation closes after {remaining} more attempts"
+                    "wrong code from {from}; attempts left before the invitation closes: \
+                     {remaining}"
                 ),
             )),
             InvitationEvent::Refused { from, reason } => Some((
                 "refused",
                 *from,
-                format!("{from} proved the code but could not join: {reason}"),
+                format!("{from} sent the correct code but could not join: {reason}"),
             )),
             InvitationEvent::Joined(_) | InvitationEvent::Lost(_) => None,
         }
@@ -141,7 +142,7 @@ pub struct Host {
 fn invite_error(reason: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
-        "cannot invite",
+        "cannot invite a machine",
         reason.to_string(),
         hint,
     )
@@ -187,7 +188,7 @@ impl Host {
             let hint = "create a cluster with `understudy init`, or correct its file";
             Failure::new(
                 FailureKind::Usage,
-                "cannot invite",
+                "cannot invite a machine",
                 Problem::summarize(&problems),
                 hint,
             )
@@ -433,7 +434,7 @@ impl JoinHandler {
                     attempts.guests += 1;
                 }
                 if let Err(err) = self.serve_guest(secure, from) {
-                    tracing::debug!(%from, %err, "a guest disconnected");
+                    tracing::debug!(%from, %err, "a joining machine disconnected");
                 }
                 self.attempts.lock().guests -= 1;
             }
@@ -555,7 +556,7 @@ fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
     config::load_cluster(dir).map_err(|problems| {
         join_refusal(
             Problem::summarize(&problems),
-            "correct it on the inviting node",
+            "correct the configuration on the inviting node",
         )
     })
 }
@@ -603,7 +604,8 @@ pub(super) fn admit_node(
         None => {
             if request.addresses.len() != host.networks.len() {
                 let cause = format!(
-                    "the joining machine specified {} addresses, but {} has {}",
+                    "the number of addresses differs: the joining machine specified {}, but {} \
+                     has {}",
                     request.addresses.len(),
                     host.name,
                     host.networks.len()
@@ -629,12 +631,14 @@ pub(super) fn admit_node(
             }
             let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
-            config::edit::add_node(dir, &name, &request.addresses, like)
-                .map_err(|cause| join_refusal(cause, "correct it on the inviting node"))?;
+            config::edit::add_node(dir, &name, &request.addresses, like).map_err(|cause| {
+                join_refusal(cause, "correct the configuration on the inviting node")
+            })?;
             name
         }
     };
-    let invite_error = |cause: PushError| join_refusal(cause, "correct it on the inviting node");
+    let invite_error =
+        |cause: PushError| join_refusal(cause, "correct the configuration on the inviting node");
     let cluster = load_cluster_or_refuse(dir)?;
     Ok(Welcome {
         name,
@@ -728,13 +732,14 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
                 })?;
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
-            config::edit::add_witness(dir, listens, WITNESS_KEY)
-                .map_err(|err| join_refusal(err, "correct it on the inviting node"))?;
+            config::edit::add_witness(dir, listens, WITNESS_KEY).map_err(|err| {
+                join_refusal(err, "correct the configuration on the inviting node")
+            })?;
             file
         }
     };
     let key = push::read_key_image(dir, &file)
-        .map_err(|err| join_refusal(err, "correct it on the inviting node"))?;
+        .map_err(|err| join_refusal(err, "correct the configuration on the inviting node"))?;
     let path = format!("{}.key", cluster.name);
     Ok(Welcome {
         name: format!("the witness at {address}"),

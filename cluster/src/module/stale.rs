@@ -278,7 +278,9 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
             Some(("running", text)) => {
                 instances.push(summarize_output(text, limits::OUTPUT_SUMMARY_BYTES))
             }
-            None if line == "running" => instances.push("reported by the probe".to_owned()),
+            None if line == "running" => {
+                instances.push("reported by the module's probe script".to_owned())
+            }
             _ => {}
         }
     }
@@ -360,7 +362,10 @@ mod tests {
         let (units, instances) =
             parse_probe_output("unit a.service\nnoise here\nrunning 12 13\nrunning");
         assert_eq!(units, ["a.service"]);
-        assert_eq!(instances, ["12 13", "reported by the probe"]);
+        assert_eq!(
+            instances,
+            ["12 13", "reported by the module's probe script"]
+        );
     }
 
     #[test]

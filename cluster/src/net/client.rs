@@ -388,8 +388,8 @@ fn open_connection(
                 &me.encode(),
                 deadline,
             )?;
-            let other =
-                NodeIdentity::decode(&hello).ok_or(HandshakeError::Malformed("invalid hello"))?;
+            let other = NodeIdentity::decode(&hello)
+                .ok_or(HandshakeError::Malformed("invalid handshake message"))?;
             if let Some(reason) = me.find_refusal_reason(&other, serials) {
                 return Err(HandshakeError::Refusing(reason));
             }

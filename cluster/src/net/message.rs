@@ -186,16 +186,16 @@ pub enum PrefaceError {
     #[error("unknown protocol")]
     UnknownProtocol,
     /// The preface has a different version.
-    #[error("unsupported preface version {0}; upgrade the older node")]
+    #[error("unsupported connection header version {0}; upgrade the older node")]
     Version(u8),
     /// The fields are inconsistent, or the module name is invalid.
-    #[error("malformed preface: {0}")]
+    #[error("malformed connection header: {0}")]
     Malformed(&'static str),
     /// The client sent no data.
     #[error("the client closed the connection without sending data")]
     Empty,
     /// The preface timed out or the connection failed.
-    #[error("failed to read the preface: {0}")]
+    #[error("failed to read the connection header: {0}")]
     Io(#[from] io::Error),
 }
 

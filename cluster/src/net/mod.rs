@@ -241,7 +241,7 @@ pub fn bind_udp(address: SocketAddr) -> io::Result<UdpSocket> {
 
 fn warn_address_not_configured(address: SocketAddr) {
     tracing::warn!(
-        "{} is not configured on this host; it will be used as soon as it is",
+        "address {} is not configured on this host; it will be used as soon as it appears",
         address.ip()
     );
 }

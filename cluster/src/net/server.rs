@@ -155,7 +155,9 @@ impl Dispatcher {
             deadline,
             |hello| {
                 let Some(other) = NodeIdentity::decode(hello) else {
-                    return Err("invalid hello; the versions may differ".into());
+                    return Err(
+                        "invalid handshake message; the nodes may run different versions".into(),
+                    );
                 };
                 if let Some(reason) = self.me.find_refusal_reason(&other, &self.serials) {
                     return Err(reason);
@@ -168,7 +170,9 @@ impl Dispatcher {
                 Ok(self.me.encode())
             },
         )?;
-        let caller = caller.ok_or(HandshakeError::Malformed("no hello"))?;
+        let caller = caller.ok_or(HandshakeError::Malformed(
+            "the other node did not identify itself",
+        ))?;
         Ok((secure, caller))
     }
 

@@ -361,7 +361,7 @@ impl LeadRequest {
                 if now.saturating_sub(at) >= self.profile.peer_timeout =>
             {
                 Some(LeadDecision::Refused {
-                    reason: "the quorum has granted another generation",
+                    reason: "the quorum has already allowed the other node to continue",
                 })
             }
             (QuorumKind::Tiebreaker, _) if peer_timed_out && self.is_granted_by_tiebreaker(now) => {

@@ -277,8 +277,9 @@ impl EtcdStore {
                         && found.is_some()
                     {
                         tracing::warn!(
-                            "etcd was restored to an older state: its records are no longer \
-                             valid, and in-sync pairs will register again"
+                            "etcd was restored to an older state: its records of which node may \
+                             be primary are no longer valid; they are recreated for each module \
+                             whose nodes are in sync"
                         );
                     }
                 }

@@ -59,8 +59,8 @@ impl WitnessServer {
         let mut store = ClusterStore::open(keys, state).map_err(|err| match err {
             RecordError::Newer(_) => startup_failure(
                 FailureKind::Refused,
-                format!("{}: a record is unusable: {err}", state.display()),
-                "run the newer version of understudy that wrote this record",
+                format!("cannot use the state file {}: {err}", state.display()),
+                "run the newer version of understudy that wrote this file",
             ),
             err => startup_failure(
                 FailureKind::Failed,
@@ -222,10 +222,10 @@ impl VoteHandler {
             };
         let key = secure.key_id();
         let Some(cluster) = self.store.read().find_cluster_by_key(&key) else {
-            return reject(&"its key was removed");
+            return reject(&"the client's key was removed from the key directory");
         };
         let Some(_connection_slot) = cluster.try_acquire_slot() else {
-            return reject(&"its cluster has too many connections");
+            return reject(&"the client's cluster has too many connections");
         };
         if !slot.mark_authenticated(secure.stream()) {
             return reject(&"too many concurrent connections");
@@ -252,7 +252,9 @@ impl VoteHandler {
             .find_cluster_by_key(key)
             .is_some_and(|current| Arc::ptr_eq(&current, cluster));
         if !key_is_valid {
-            return Err(SecureError::Malformed("its key was removed"));
+            return Err(SecureError::Malformed(
+                "the client's key was removed from the key directory",
+            ));
         }
         let (kind, response) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
@@ -421,8 +423,9 @@ impl ClusterStore {
             .clusters
             .iter()
             .filter(|cluster| cluster.has_any_key(&ring));
-        let transient_error =
-            |err: io::Error| KeyFileError::Transient(format!("failed to write its record: {err}"));
+        let transient_error = |err: io::Error| {
+            KeyFileError::Transient(format!("failed to write the cluster's state file: {err}"))
+        };
         match (matching.next(), matching.next()) {
             (Some(cluster), None) => {
                 cluster.update_keys(&ring).map_err(transient_error)?;
@@ -455,7 +458,8 @@ fn quarantine_record(path: &Path, reason: &str) -> io::Result<()> {
     let mut new_path = path.as_os_str().to_owned();
     new_path.push(".damaged");
     tracing::error!(
-        "{}: {reason}; the record was renamed to *.damaged, and its cluster must register again",
+        "{}: {reason}; the state file was renamed to *.damaged, and the nodes of its cluster must \
+         register with the witness again",
         path.display()
     );
     std::fs::rename(path, new_path)

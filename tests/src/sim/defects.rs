@@ -45,7 +45,7 @@ impl Defects {
 pub fn promotes_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
     let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
     for row in rows.iter_mut().filter(|row| {
-        row.code == "asking" && row.when.words == "peer lost, this node may be promoted"
+        row.code == "asking" && row.when.description == "peer lost, this node may be promoted"
     }) {
         row.when = Guard {
             words: "peer lost",

@@ -264,7 +264,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
             event["reason_code"] == "ordered"
                 && event["reason"]
                     .as_str()
-                    .is_some_and(|reason| reason.starts_with("otto requested swap"))
+                    .is_some_and(|reason| reason.starts_with("console user otto requested swap"))
         };
         assert!(
             response["events"]

@@ -236,7 +236,8 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
         let (code, output) = site.nodes[1].try_run_cli(["swap", MODULE]);
         eprintln!("$ understudy swap {MODULE}\n{output}");
         assert!(
-            code == Some(3) && output.contains("another configuration"),
+            code == Some(3)
+                && output.contains("would run the module with a different configuration"),
             "{code:?} {output}"
         );
         apply_config(0);
@@ -261,7 +262,7 @@ fn reload_picks_up_changed_script() {
                 "#!/bin/sh\n",
             )
             .expect("write a script");
-            assert!(node.run_cli(["reload"]).contains("files changed"));
+            assert!(node.run_cli(["reload"]).contains("files have changed"));
         }
         site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();

@@ -160,7 +160,8 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             )
             .expect_err("replaced");
         assert!(
-            reason.contains("promotion refused: this server was replaced"),
+            reason.contains(&format!("cannot promote {MODULE}"))
+                && reason.contains("this server was replaced"),
             "{reason}"
         );
         // The old server remembers that it was replaced, even if it restarts and can reach no other

@@ -52,7 +52,9 @@ fn read_virtual_ip(
     });
     let script = section.get("script").map(|value| {
         if context.kind != ModuleKind::Mirror {
-            value.report_expected("no script: only a mirror's address can be managed by a script");
+            value.report_expected(
+                "this key to be omitted: only a mirror's address can be managed by a script",
+            );
         }
         read_script_path(&value, context.module_dir)
     });
@@ -61,14 +63,16 @@ fn read_virtual_ip(
             .get("script_timeout")
             .map_or(Some(limits::ADDRESS_SCRIPT_TIMEOUT), |value| {
                 if script.is_none() {
-                    value.report_expected("no script_timeout without a script");
+                    value.report_expected(
+                        "this key to be omitted: it is valid only together with `script`",
+                    );
                 }
                 value.parse_duration(false)
             });
     let reject_with_script = |value: &Value<'_>| {
         if script.is_some() {
             value.report_expected(
-                "no such key together with `script`: the script manages the address",
+                "this key to be omitted when `script` is set: the script manages the address",
             );
         }
     };
@@ -85,7 +89,7 @@ fn read_virtual_ip(
         |value| {
             let on_loss = value.parse_keyword(&choices);
             if on_loss == Some(AddressLossPolicy::Failover) && context.kind != ModuleKind::Mirror {
-                value.report_expected("restore: only a mirror can fail over");
+                value.report_expected("\"restore\", because only a mirror can fail over");
             }
             on_loss
         },

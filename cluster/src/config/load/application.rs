@@ -126,7 +126,7 @@ pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<P
         ),
         Ok(_) => return Some(path),
         Err(error) => value.report_error(
-            format!("no {} ({error})", path.display()),
+            format!("no usable file {} ({error})", path.display()),
             "an executable file in the module's directory",
         ),
     }
@@ -262,7 +262,7 @@ fn read_check(
             for (key, _) in KIND_KEYS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
                 section.reject_keys(
                     &[key],
-                    &format!("no such key in a check of kind {kind_name}"),
+                    &format!("this key to be omitted in a check of kind {kind_name}"),
                 );
             }
             read_check_kind(section, context, module, kind)
@@ -298,8 +298,8 @@ fn read_check_kind(
             if let Some(port) = section.get("port") {
                 section.reject_keys(
                     &["address"],
-                    "no such key together with `port`, which selects the module's virtual \
-                     addresses",
+                    "this key to be omitted when `port` is set, because `port` selects the \
+                     module's virtual addresses",
                 );
                 if ips.is_empty() {
                     port.report_expected("an `address` instead: the module has no [[virtual_ip]]");

@@ -189,8 +189,8 @@ fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Netwo
     }
     if !(1..=limits::MAX_NETWORKS).contains(&list.len()) {
         value.report_error(
-            format!("{} addresses", list.len()),
-            format!("1 to {}", limits::MAX_NETWORKS),
+            format!("a list of length {}", list.len()),
+            format!("1 to {} addresses", limits::MAX_NETWORKS),
         );
         return None;
     }
@@ -251,11 +251,11 @@ fn check_networks_match(
     let Some(first) = first else { return true };
     if first.networks.len() != networks.len() {
         let expected = format!(
-            "{}, like node {}: one for each network, in the same order",
+            "length {}, as on node {}: one address for each network, in the same order",
             first.networks.len(),
             first.name
         );
-        value.report_error(format!("{} addresses", networks.len()), expected);
+        value.report_error(format!("a list of length {}", networks.len()), expected);
         return false;
     }
     for (index, (ours, theirs)) in networks.iter().zip(&first.networks).enumerate() {
@@ -317,22 +317,31 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
             None
         }
         Some(QuorumKindName::Etcd) => {
-            section.reject_keys(&["address"], "endpoints: the addresses of all members");
+            section.reject_keys(
+                &["address"],
+                "`endpoints` instead, with the addresses of all etcd members",
+            );
             section.reject_keys(
                 &["key_file"],
-                "ca, certificate and key, or user and password_file",
+                "etcd credentials instead: ca, certificate and key, or user and password_file",
             );
             read_etcd(section, dir).map(Quorum::Etcd)
         }
         Some(QuorumKindName::NoQuorum) => {
-            section.reject_keys(&["address", "key_file"], "no such key with kind none");
+            section.reject_keys(
+                &["address", "key_file"],
+                "this key to be omitted with kind = \"none\"",
+            );
             Some(Quorum::Disabled)
         }
         Some(QuorumKindName::Tiebreaker) => {
             let address = section
                 .require("address", "the address to ping, usually the router's")
                 .and_then(|value| read_host_address(&value));
-            section.reject_keys(&["key_file"], "no such key: a tiebreaker is only pinged");
+            section.reject_keys(
+                &["key_file"],
+                "this key to be omitted: a tiebreaker is only pinged",
+            );
             address.map(|address| Quorum::Tiebreaker { address })
         }
         Some(QuorumKindName::Witness) => {
@@ -344,7 +353,7 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
                 .and_then(|value| read_server_address(&value, WITNESS_PORT));
             let key_file = section.require(
                 "key_file",
-                "a separate key file, which authorises only voting",
+                "the witness's key file, which must differ from the cluster key",
             );
             let key_file = key_file.and_then(|value| read_path(&value, dir));
             address

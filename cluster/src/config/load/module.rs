@@ -97,7 +97,7 @@ pub(super) fn read_module(
         _ => {
             root.reject_keys(
                 &FARM_KEYS,
-                "no such key: it is valid only for a module of kind farm",
+                "this key to be omitted: it is valid only for a module of kind farm",
             );
             None
         }
@@ -162,7 +162,7 @@ fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option
         }
     }
     if !bounds.contains(&list.len()) {
-        value.report_error(format!("{} nodes", list.len()), expected);
+        value.report_error(format!("a list of length {}", list.len()), expected);
     }
     (nodes.len() == list.len()).then_some(nodes)
 }
@@ -195,7 +195,7 @@ fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<M
     if context.kind != ModuleKind::Mirror {
         root.reject_keys(
             &MIRROR_KEYS,
-            "no such key: it is valid only for a module of kind mirror",
+            "this key to be omitted: it is valid only for a module of kind mirror",
         );
         return Some(MirrorKeys {
             preferred: None,
@@ -499,7 +499,7 @@ pub(super) fn read_replicated_dirs(
         section.report_error(
             format!("{} tables", sections.len()),
             format!(
-                "at most {} [[replicate]]: each directory needs its own engine",
+                "at most {} [[replicate]]: each directory needs its own replication process",
                 limits::MAX_DIRECTORIES
             ),
         );

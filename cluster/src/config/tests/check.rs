@@ -220,7 +220,7 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
         "warning: module db: the group of ",
         "no interface of this machine is in the network of the address 198.51.100.7/24",
         "no interface nowhere0 for the address 198.51.100.8",
-        "the program of [application] run, /nowhere/program, cannot be used",
+        "the program /nowhere/program in [application] run cannot be used",
     ] {
         assert!(findings.contains(part), "{part}: {findings}");
     }

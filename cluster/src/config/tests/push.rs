@@ -299,7 +299,8 @@ fn push_cannot_add_or_remove_quorum() {
         .unwrap_or_default()
     };
     assert!(
-        push_error(CLUSTER, &without_quorum).contains("it has no [quorum], but this node has one")
+        push_error(CLUSTER, &without_quorum)
+            .contains("the pushed configuration has no [quorum], but this node has one")
     );
     assert!(push_error(&without_quorum, CLUSTER).contains("a witness whose key this node lacks"));
     assert_eq!(

@@ -174,7 +174,7 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
     let refused = connections.iter().map(|at| (port(at.port), at.refused));
     out.write_counter(
         "http_connections_refused",
-        "Connections refused because no slot was free",
+        "Connections refused because the connection limit was reached",
         refused,
     )
 }
@@ -190,7 +190,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
     };
     out.write_gauge(
         "module_state",
-        "1 for the current state of the module on this node",
+        "State of the module on this node: 1 for the current state, 0 for the others",
         modules.iter().flat_map(state),
     )?;
     let info = |module: &ModuleMetrics| {
@@ -215,7 +215,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
     };
     out.write_gauge(
         "module_readiness",
-        "1 for the current readiness of the module on this node",
+        "Readiness of the module on this node: 1 for the current value, 0 for the others",
         modules.iter().flat_map(readiness),
     )?;
     let role = |module: &ModuleMetrics| {
@@ -228,7 +228,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
     };
     out.write_gauge(
         "module_role",
-        "1 for the current role of this node",
+        "Role of this node: 1 for the current role, 0 for the others",
         filter_mirror_modules(modules).flat_map(role),
     )?;
     let data = |module: &ModuleMetrics| {
@@ -241,7 +241,8 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
     };
     out.write_gauge(
         "module_data",
-        "1 for the current state of this node's data; all 0 if it has none yet",
+        "State of this node's data: 1 for the current state, 0 for the others; all 0 if it has no \
+         data yet",
         filter_mirror_modules(modules).flat_map(data),
     )?;
     let in_sync = filter_mirror_modules(modules).map(|module| {
@@ -348,7 +349,11 @@ fn write_service_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) 
             )
         })
     });
-    out.write_gauge("check_result", "1 for the last result of the check", checks)?;
+    out.write_gauge(
+        "check_result",
+        "1 for the label that matches the last result of the check, 0 for the others",
+        checks,
+    )?;
     let addresses = modules.iter().flat_map(|module| {
         let one = |address: &AddressMetrics| {
             (
@@ -360,7 +365,7 @@ fn write_service_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) 
     });
     out.write_gauge(
         "virtual_ip_held",
-        "1 while the address is on an interface of this node",
+        "1 while the virtual address is on an interface of this node",
         addresses,
     )
 }
@@ -427,24 +432,24 @@ fn write_engine_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -
     });
     out.write_gauge(
         "engine_up",
-        "1 while the module's engine on this node responds",
+        "1 while the module's replication engine on this node responds",
         up,
     )?;
     let counters = [
         (
             "engine_operations_sent",
             "operations_sent",
-            "Operations sent to the other node by this engine",
+            "Operations sent to the other node by this replication engine",
         ),
         (
             "engine_sent_bytes",
             "bytes_sent",
-            "Bytes sent to the other node by this engine",
+            "Bytes sent to the other node by this replication engine",
         ),
         (
             "engine_operations_applied",
             "applied",
-            "Operations from the other node applied by this engine",
+            "Operations from the other node applied by this replication engine",
         ),
         (
             "engine_dirty_log_flushes",
@@ -557,7 +562,7 @@ fn write_farm_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> 
         .map(|(module, farm)| (build_module_labels(module), bool_to_gauge(in_trouble(farm))));
     out.write_gauge(
         "farm_trouble",
-        "1 while a farm operation on this server has failed and is being retried",
+        "1 while an update of the load balancing on this server has failed and is being retried",
         trouble,
     )?;
     let shares = farms().flat_map(|(module, farm)| {
@@ -611,7 +616,7 @@ fn write_peer_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
     });
     out.write_gauge(
         "network_state",
-        "1 for the current state of a network to the other node",
+        "State of a network to the other node: 1 for the current state, 0 for the others",
         states,
     )?;
     let silence = networks().map(|(labels, _, silence)| (labels, silence.as_secs_f64()));

@@ -154,7 +154,7 @@ fn log_and_build_error_response(err: &str) -> Response {
     tracing::error!(err, "an HTTP request failed");
     build_text_response(
         StatusCode::INTERNAL_SERVER_ERROR,
-        "failed; see the daemon's log for the cause\n",
+        "the request failed; see the daemon's log for the cause\n",
     )
 }
 
@@ -175,7 +175,12 @@ async fn run_query<T: Send + 'static>(
         };
         tokio::task::spawn_blocking(job).await.ok()
     };
-    let refusal = || build_text_response(StatusCode::SERVICE_UNAVAILABLE, "busy; try again\n");
+    let refusal = || {
+        build_text_response(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the server is busy; try again\n",
+        )
+    };
     tokio::time::timeout(limits::RESPONSE_TIMEOUT, work)
         .await
         .ok()

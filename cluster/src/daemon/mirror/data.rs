@@ -208,7 +208,11 @@ impl LocalReplica {
             .as_ref()
             .filter(|_| self.read_error != read_error)
         {
-            tracing::warn!(module = self.module, reason, "failed to read the replica");
+            tracing::warn!(
+                module = self.module,
+                reason,
+                "failed to read the replication metadata"
+            );
         }
         self.read_error = read_error;
     }
@@ -219,7 +223,7 @@ impl LocalReplica {
             // One directory may have completed its resync and dropped its snapshot while another
             // has not.
             let (reason, hint) = (
-                "the module has several directories, for which no consistent snapshot is kept",
+                "such a snapshot is kept only for a module with a single replicated directory",
                 "let the resync complete",
             );
             return Err(Failure::new(
@@ -250,7 +254,8 @@ impl LocalReplica {
                 tracing::warn!(
                     module = self.module,
                     %failure,
-                    "failed to protect the directory; it can be modified without being replicated"
+                    "failed to make the replicated directory read-only; changes made to it now \
+                     would not be replicated"
                 );
             }
         }
@@ -264,7 +269,7 @@ impl LocalReplica {
                 tracing::warn!(
                     module = self.module,
                     %failure,
-                    "failed to remove the read-only guard"
+                    "failed to make the replicated directory writable again"
                 );
             }
         }
@@ -295,10 +300,11 @@ impl LocalReplica {
             );
         }
         if self.combined_session() != Some((generation, session)) {
-            let reason = "the change was intended for a different session or generation";
+            let reason = "the update is obsolete because the nodes have reconnected or changed \
+                 roles since it was requested";
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot record a change",
+                "cannot update the replication metadata",
                 reason,
                 "",
             ));
@@ -410,11 +416,11 @@ impl Directory {
             }
         }
         if app_running {
-            let reason =
-                "the application is still running on the directory of an engine that has exited";
+            let reason = "the application is still running on the directory of a replication \
+                 engine that has exited";
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot record a change",
+                "cannot update the replication metadata",
                 reason,
                 "wait until the application has been stopped",
             ));

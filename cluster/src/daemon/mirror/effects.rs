@@ -74,7 +74,7 @@ impl Mirror {
             Effect::KillEngine => {
                 tracing::error!(
                     module = self.module.name,
-                    "the engine has failed; killing it"
+                    "the replication engine has failed; killing it"
                 );
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
@@ -93,7 +93,7 @@ impl Mirror {
                         tracing::info!(
                             module = self.module.name,
                             %next,
-                            "consented to the peer continuing without this node"
+                            "allowed the peer to continue as primary without this node"
                         );
                         inputs.extend([
                             Input::Stored(self.disk.build_stored_state()),
@@ -104,7 +104,8 @@ impl Mirror {
                         tracing::warn!(
                             module = self.module.name,
                             %failure,
-                            "failed to record consent, so it is not given"
+                            "cannot allow the peer to continue without this node: failed to \
+                             record the decision on disk"
                         )
                     }
                 }
@@ -113,7 +114,7 @@ impl Mirror {
                 tracing::info!(
                     module = self.module.name,
                     ?response,
-                    "the peer requests consent to continue without this node"
+                    "responding to the peer's request to continue as primary without this node"
                 );
                 // The requester may have timed out.
                 if let Some(reply) = self.consent_reply.take() {
@@ -138,7 +139,8 @@ impl Mirror {
                         tracing::debug!(
                             module = self.module.name,
                             %failure,
-                            "failed to record the failover lease"
+                            "failed to record on disk which node may continue alone if the nodes \
+                             lose contact"
                         );
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
@@ -214,7 +216,7 @@ impl Mirror {
                 .iter()
                 .find(|path| !replicate.directory.join(path).exists())?;
             Some(format!(
-                "{} is missing in {}: is its disk mounted?",
+                "the required path {} is missing in {}: is its disk mounted?",
                 missing.display(),
                 replicate.directory.display()
             ))
@@ -261,7 +263,7 @@ impl Mirror {
             if !engine.wait_or_kill(timeout) {
                 tracing::warn!(
                     module = self.module.name,
-                    "the engine did not shut down in time and was killed"
+                    "the replication engine did not shut down in time and was killed"
                 );
             }
         }
@@ -287,7 +289,7 @@ impl Mirror {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
-                "the engine failed to close its session; killing it"
+                "the replication engine failed to close its connection to the peer; killing it"
             );
             engine.kill();
         }
@@ -303,7 +305,7 @@ impl Mirror {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
-                "the engine failed to stop acknowledging writes; killing it"
+                "the replication engine failed to stop acknowledging writes; killing it"
             );
             engine.kill();
         }
@@ -329,7 +331,7 @@ impl Mirror {
                 .disk
                 .read_error
                 .clone()
-                .unwrap_or_else(|| "there is no replica to promote".into());
+                .unwrap_or_else(|| "this node has no copy of the data".into());
             return inputs.push_back(Input::Event(Event::Refused(cause)));
         };
         self.last_id += 1;
@@ -389,7 +391,7 @@ impl Mirror {
             Err(cause) => {
                 return tracing::warn!(
                     %cause,
-                    "failed to send the operator's override to the witness"
+                    "failed to send the forced promotion (--accept) to the witness"
                 );
             }
         };
@@ -399,9 +401,15 @@ impl Mirror {
             next,
         };
         match witness.send_request(set, &force, WITNESS_OVERRIDE_TIMEOUT) {
-            Ok(reply) => tracing::info!(?reply, "sent the operator's override to the witness"),
+            Ok(reply) => tracing::info!(
+                ?reply,
+                "sent the forced promotion (--accept) to the witness"
+            ),
             Err(cause) => {
-                tracing::warn!(%cause, "failed to send the operator's override to the witness")
+                tracing::warn!(
+                    %cause,
+                    "failed to send the forced promotion (--accept) to the witness"
+                )
             }
         }
     }
@@ -421,7 +429,7 @@ impl Mirror {
                 module = self.module.name,
                 %failure,
                 ?change,
-                "failed to record a change of the replica"
+                "failed to update the replication metadata"
             );
         }
         self.guard_directories_if_idle();
@@ -437,7 +445,8 @@ impl Mirror {
         } else {
             tracing::error!(
                 module = self.module.name,
-                "the application has not exited; keeping the last known state of the replica"
+                "cannot reread the replication metadata because the application has not exited; \
+                 using the last known state"
             );
         }
     }

@@ -19,7 +19,10 @@ impl Mirror {
         role: impl Fn(&Mirror, usize) -> RoleSpec,
     ) -> Result<(), String> {
         if !self.ensure_application_stopped() {
-            return Err("the application that used its directory has not exited".into());
+            return Err(
+                "the previous instance of the application is still using the replicated directory"
+                    .into(),
+            );
         }
         let specs: Vec<EngineSpec> = (0..self.module.replicate.len())
             .map(|index| self.build_engine_spec(index, role(self, index)))
@@ -56,7 +59,8 @@ impl Mirror {
                     tracing::debug!(
                         module = name,
                         cause,
-                        "failed to move the engines out of the daemon's unit"
+                        "failed to move the replication engines out of the daemon's systemd unit \
+                         into their own scope"
                     )
                 })
         };
@@ -129,8 +133,12 @@ impl Mirror {
                 .update_quorum(&engine, &self.node.quorum(), fence)
             {
                 Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(engine, %cause, "failed to update the engine's quorum; if it is running, it uses the \
-                         previous one until the next switchover");
+                    tracing::warn!(
+                        engine,
+                        %cause,
+                        "failed to send the new quorum settings to the replication engine; if it \
+                         is running, it uses the previous settings until the next switchover"
+                    );
                 }
                 _ => {}
             }
@@ -254,10 +262,15 @@ impl Mirror {
         let (run, engines) = (self.node.paths.run.clone(), self.module.engine_names());
         self.node.outboxes.spawn_job(move || {
             for engine in engines {
-                if let Err(cause) = crate::engine::call_engine::<Confirmed>(&run, &engine, &Request::ConnectNow {})
+                if let Err(cause) =
+                    crate::engine::call_engine::<Confirmed>(&run, &engine, &Request::ConnectNow {})
                 {
-                    tracing::debug!(engine, %cause, "failed to request an immediate connection; the engine will retry by \
-                         itself");
+                    tracing::debug!(
+                        engine,
+                        %cause,
+                        "failed to make the replication engine connect to the peer immediately; \
+                         it will retry by itself"
+                    );
                 }
             }
         });

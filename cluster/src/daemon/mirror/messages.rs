@@ -186,7 +186,7 @@ impl Mirror {
         {
             let (cause, hint) = (
                 "the module is neither stopped nor waiting on this node",
-                "see `understudy status`",
+                "stop the module on this node first",
             );
             return Err(Failure::new(
                 FailureKind::Refused,
@@ -259,7 +259,8 @@ impl Mirror {
                 tracing::error!(
                     module = self.module.name,
                     processes,
-                    "processes remain after being killed; cutting them off from the directory"
+                    "some processes of the application could not be killed; revoking their access \
+                     to the replicated directory"
                 );
             }
             AppEvent::Stopped | AppEvent::Failed(_) => {}
@@ -277,7 +278,7 @@ impl Mirror {
             } => {
                 self.status_store.log_notice(
                     &self.module.name,
-                    &format!("check {name} fails: {cause}"),
+                    &format!("check {name} is failing: {cause}"),
                     "check_failed",
                 );
             }

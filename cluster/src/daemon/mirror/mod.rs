@@ -520,7 +520,7 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
             no("the secondary is not ready", "secondary_not_ready")
         }
         State::Prim if lease.is_armed() == Some(false) && lease.is_waiting_for_peer() => no(
-            "the nodes are still negotiating the failover lease",
+            "the nodes are still agreeing on which of them may continue if they lose contact",
             "agreeing",
         ),
         State::Prim if lease.is_armed() == Some(false) => no(

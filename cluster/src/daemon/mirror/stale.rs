@@ -224,8 +224,8 @@ fn install_drop_ins(
 
 fn log_drop_in_failure(status_store: &StatusStore, module: &str, err: &str) {
     let text = format!(
-        "failed to update the systemd drop-ins that refuse a start on the secondary: {err}; \
-         correct this and restart the daemon"
+        "failed to update the systemd drop-ins that prevent the service from starting on the \
+         secondary: {err}; correct this and restart the daemon"
     );
     status_store.log_notice(module, &text, "unit_guard_failed");
 }

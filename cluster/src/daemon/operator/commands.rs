@@ -235,7 +235,8 @@ pub fn run_local_command(
                 .local_snapshot(module)
                 .is_some_and(|snapshot_entry| snapshot_entry.state == "STOP");
             if !on && !stopped {
-                let operation = format!("cannot unguard the directories of {module}");
+                let operation =
+                    format!("cannot remove the write protection from the directories of {module}");
                 return Err(refusal_failure(
                     operation,
                     "the module is not stopped",
@@ -255,7 +256,7 @@ pub fn run_local_command(
         _ => {
             return Err(usage_failure(
                 "invalid request",
-                "it is not a module command",
+                "this command does not apply to a module",
                 "",
             ));
         }
@@ -292,7 +293,8 @@ pub fn run_local_command(
                     // copy would discard that snapshot, which is the only usable state.
                     return format!(
                         "run `understudy kept {module} restore`, then `understudy promote \
-                         {module} --accept outdated`"
+                         {module} --accept outdated`; to use the inconsistent data as it is, \
+                         promote with `--accept inconsistent`"
                     );
                 }
                 format!(
@@ -311,7 +313,7 @@ pub fn run_local_command(
             Err(refusal_failure(operation(), reason, &advice))
         }
         Err(_) => {
-            let cause = "the module's thread is busy";
+            let cause = "the daemon is busy with this module and did not respond in time";
             Err(Failure::new(
                 FailureKind::TimedOut,
                 operation(),
@@ -335,7 +337,7 @@ pub fn restore_snapshot(
     if handle.module.kind != ModuleKind::Mirror {
         return Err(refusal_failure(
             operation,
-            "it is not a mirror",
+            "it is not a module of kind mirror",
             "specify a mirror module",
         ));
     }
@@ -405,8 +407,8 @@ pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
     if fingerprint.is_empty() {
         let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
         return Err(refusal_failure(
-            "cannot open the console",
-            "it is not served on this node",
+            "cannot open the web console",
+            "it is disabled or failed to start on this node",
             advice,
         ));
     }
@@ -430,7 +432,7 @@ pub fn find_client_owners(
     module: &str,
     client: String,
 ) -> Result<ClientOwners, Failure> {
-    let operation = "cannot determine the client's server";
+    let operation = "cannot determine which farm server handles the client";
     let farm = node
         .farms
         .lock()

@@ -181,7 +181,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         let hint = "correct the configuration; nothing was changed";
         Failure::new(
             FailureKind::Usage,
-            "cannot reload",
+            "cannot reload the configuration",
             registry::join_problems(&problems),
             hint,
         )
@@ -275,7 +275,7 @@ pub fn replace_node(
     if target == node.local_id {
         return Err(refusal_failure(
             operation,
-            "it is this node",
+            "a node cannot replace itself",
             "run the command on another node of the cluster",
         ));
     }
@@ -423,9 +423,11 @@ pub fn record_node_replacement(
         let module = &handle.module.name;
         let (sender, receiver) = bounded(1);
         let _ = handle.inputs.send(ModuleMessage::PeerReplaced(sender));
-        let recorded = receiver
-            .recv_timeout(RECORD_TIMEOUT)
-            .map_err(|_| failed(format!("the thread of {module} is busy")))?;
+        let recorded = receiver.recv_timeout(RECORD_TIMEOUT).map_err(|_| {
+            failed(format!(
+                "the daemon is busy with module {module} and did not respond in time"
+            ))
+        })?;
         recorded.map_err(|failure| failed(format!("{module}: {failure}")))?;
         let message = format!(
             "{name} has been replaced: its previous server and that server's data are rejected \

@@ -131,7 +131,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         return Err(refusal_failure(
             FAILED_OPERATION,
             format!("{unit} is running on {node}"),
-            "repeat the check and confirm that it may be stopped; nothing was changed",
+            "check the module's settings again and confirm that the service may be stopped; \
+             nothing was changed",
         ));
     }
     write_module(&node.config.join(MODULES_DIR).join(&new.name), &files)?;
@@ -141,7 +142,8 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         config::reload_config(node).map(drop)
     };
     let advice = format!(
-        "nothing was stopped; the module was written on {}, so run `understudy config push` there",
+        "no service was stopped; the module's files were written on {}, so run `understudy config \
+         push` there",
         node.name()
     );
     applied.map_err(|failure| Failure {
@@ -164,9 +166,9 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
                 .map(drop)
         })
     });
-    let advice = "the module was created, and the application may be down: once its original \
-         service has stopped on every node, choose the node with the correct data on the \
-         module's page, which starts it";
+    let advice = "the module was created, but the application may be down. Stop its original \
+         service on every node, then choose the initial data on the module's page to start the \
+         module";
     stopped.map_err(|failure| Failure {
         hint: advice.into(),
         ..failure

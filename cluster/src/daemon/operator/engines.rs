@@ -62,8 +62,8 @@ pub fn call_engines(
         }
         // The remaining requests control the engine and are reserved for the daemon.
         _ => Err(usage_failure(
-            "cannot send this request to the engine",
-            "it is reserved for the daemon",
+            "cannot send this request to the replication engine",
+            "only the daemon may send it",
             "",
         )),
     }
@@ -106,7 +106,11 @@ fn select_engines<'a>(
                 "specify a mirror module".to_owned(),
             ),
         };
-        return Err(usage_failure("cannot query the engine", reason, &advice));
+        return Err(usage_failure(
+            "cannot query the replication engine",
+            reason,
+            &advice,
+        ));
     }
     Ok(all)
 }
@@ -132,7 +136,8 @@ impl Engines<'_> {
                         engine.name.split(':').next().unwrap_or_default()
                     );
                     Err(Failure {
-                        reason: "its engine is not running on that node".into(),
+                        reason: "the module's replication engine is not running on that node"
+                            .into(),
                         hint: advice,
                         ..failure
                     })
@@ -200,7 +205,11 @@ impl Engines<'_> {
             }
         }
         Err(last.unwrap_or_else(|| {
-            usage_failure("cannot handle the request", "there is no engine", "")
+            usage_failure(
+                "cannot find the conflict copy",
+                "the module has no replicated directories",
+                "",
+            )
         }))
     }
 }

@@ -187,7 +187,7 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
     if module.kind != ModuleKind::Mirror {
         return Err(refusal_failure(
             format!("cannot inspect the directories of {}", module.name),
-            "it is not a mirror",
+            "it is not a module of kind mirror",
             "specify a mirror module",
         ));
     }
@@ -317,7 +317,7 @@ fn check_replace_confirmation(
     }: &FirstStartReport,
     replace: Option<&str>,
 ) -> Result<(), Failure> {
-    let operation = format!("cannot use {target} as the source of {module}");
+    let operation = format!("cannot use {target} as the source of the initial data of {module}");
     match (doubt, replace) {
         (_, Some(named)) if named != other => {
             let reason = format!(

@@ -87,7 +87,7 @@ fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failu
     }
     let reason = format!("the daemon of {} is still starting", node.name());
     Err(refusal_failure(
-        format!("cannot {}", request.command_name()),
+        format!("cannot run the command `{}`", request.command_name()),
         reason,
         "try again in a few seconds",
     ))
@@ -139,7 +139,7 @@ pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure
             config_digest: node.digest.read().clone(),
         }),
         other => Err(usage_failure(
-            format!("cannot handle `{}`", other.command_name()),
+            format!("cannot run the command `{}`", other.command_name()),
             "it is accepted only from the local command line",
             "send it to the daemon of the local node",
         )),
@@ -276,7 +276,11 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     let name = node.cluster.node_name(to);
     let operation = format!("cannot query {name}");
     let Some(client) = node.clients.get(&to) else {
-        return Err(usage_failure(operation, "it is this node", ""));
+        return Err(usage_failure(
+            operation,
+            "it is the local node, not a remote one",
+            "",
+        ));
     };
     let encoded = json!(request);
     let message = Message::Operator {

@@ -99,7 +99,11 @@ impl Repair {
             let response: Result<Confirmed, _> =
                 control::call_engine(&self.run, &engine, request, REQUEST_TIMEOUT);
             if let Err(err) = response {
-                tracing::warn!(engine, %err, "failed to release or stop a repair");
+                tracing::warn!(
+                    engine,
+                    %err,
+                    "failed to tell the replication engine to continue or cancel the repair"
+                );
             }
         }
     }

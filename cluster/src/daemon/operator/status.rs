@@ -337,7 +337,7 @@ fn build_module_state_on_node(
     let mut last_reported = snapshot.map_or_else(
         || ModuleState {
             state: "STOP".into(),
-            reason: "no status has been received".into(),
+            reason: "no status has been received from this node".into(),
             reason_code: "unknown".into(),
             ..ModuleState::default()
         },
@@ -345,7 +345,10 @@ fn build_module_state_on_node(
     );
     if let (Some(snapshot), false) = (snapshot, reachable) {
         last_reported.readiness = Readiness::NotReady;
-        last_reported.reason = format!("unreachable; was {}: {}", snapshot.state, snapshot.reason);
+        last_reported.reason = format!(
+            "unreachable; last known state was {}: {}",
+            snapshot.state, snapshot.reason
+        );
         last_reported.reason_code = "unreachable".into();
     }
     // Prefer the digest of the running configuration, which may differ from the files.

@@ -120,7 +120,7 @@ impl Standalone {
             ModuleMessage::App(AppEvent::StillHeld(survivors)) => {
                 self.status_store.log_notice(
                     &self.module.name,
-                    &format!("cannot be killed: {survivors}"),
+                    &format!("these processes of the application could not be killed: {survivors}"),
                     "still_held",
                 );
                 self.handle_service_event(ServiceEvent::AppStopped);
@@ -151,7 +151,7 @@ impl Standalone {
                     .clone()
                     .map_or(ServiceEvent::WaitCleared, |name| {
                         ServiceEvent::Wait(format!(
-                            "depends on {name}, which is not serving on this node"
+                            "the module depends on {name}, which is not serving on this node"
                         ))
                     });
                 self.missing_dependency = missing_dependency;
@@ -194,7 +194,7 @@ impl Standalone {
                     // There is no node to fail over to. The other servers of a farm are serving
                     // anyway.
                     FailurePolicy::Restart | FailurePolicy::Failover => self.handle_service_event(
-                        ServiceEvent::AppFailed(format!("check {name}: {reason}")),
+                        ServiceEvent::AppFailed(format!("check {name} failed: {reason}")),
                     ),
                     FailurePolicy::Stop => self.handle_service_event(ServiceEvent::GiveUp(
                         format!("check {name} is failing: {reason}"),
@@ -319,7 +319,7 @@ fn command_to_event(command: Command) -> Result<ServiceEvent, Refusal> {
         Command::Reset => Ok(ServiceEvent::Reset),
         Command::Failover(_) => Ok(ServiceEvent::Tick),
         Command::Swap | Command::Promote(_) => {
-            Err("only a mirror has a primary and a secondary".into())
+            Err("only a module of kind mirror has a primary and a secondary".into())
         }
     }
 }
@@ -419,7 +419,7 @@ impl FarmMembership {
         if let Err(err) = farm.stop() {
             self.node.status_store.log_notice(
                 &self.module.name,
-                &format!("failed to remove the farm's rules: {err}"),
+                &format!("failed to remove the farm's load-balancing rules: {err}"),
                 "farm_failed",
             );
         }
@@ -470,7 +470,11 @@ impl FarmMembership {
         if let Some(farm) = self.farm.lock().as_mut()
             && let Err(err) = farm.set_server_drained(self.node.name(), drained, self.node.now())
         {
-            tracing::warn!(module = self.module.name, %err, "failed to change the drain state");
+            tracing::warn!(
+                module = self.module.name,
+                %err,
+                "failed to drain or undrain this farm server"
+            );
         }
     }
 

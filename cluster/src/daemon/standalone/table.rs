@@ -166,7 +166,7 @@ impl ServiceMachine {
             ServiceEvent::Adopted if self.phase == ServicePhase::Stopped => Some(self.transition(
                 ServicePhase::Up,
                 vec![],
-                "found running after a daemon restart",
+                "the module was already running when the daemon restarted",
                 "found",
             )),
             ServiceEvent::Stop => self.on_stop_command(),
@@ -236,7 +236,7 @@ impl ServiceMachine {
                 let until = self.restart_budget.next_start_at();
                 let pause = until.saturating_sub(self.now).as_secs_f64().ceil();
                 let reason = if pause > 0.0 {
-                    format!("{reason}; starting in {pause} s")
+                    format!("{reason}; starting the application in {pause} s")
                 } else {
                     reason
                 };
@@ -263,7 +263,7 @@ impl ServiceMachine {
 
     fn on_timeout(&mut self) -> Option<ServiceStep> {
         match self.phase {
-            ServicePhase::Starting => Some(self.on_failure("it did not start in time")),
+            ServicePhase::Starting => Some(self.on_failure("the start timed out")),
             ServicePhase::Stopping(then, attempts) => {
                 let action = if attempts == 0 {
                     ServiceAction::Force
@@ -370,7 +370,7 @@ mod tests {
                     || machine
                         .reason()
                         .0
-                        .ends_with(&format!("starting in {pause} s")),
+                        .ends_with(&format!("starting the application in {pause} s")),
                 "{:?}",
                 machine.reason()
             );

@@ -351,8 +351,8 @@ impl Actor {
         let path = self.spec.run_file_path("app.json");
         if let Err(error) = StartRecord::new(launch, self.leader, started).write(&path) {
             self.log(format!(
-                "failed to write the start record {} ({error}); a restarted daemon will not find \
-                 the application",
+                "failed to write {}, which records the application's processes ({error}); a \
+                 restarted daemon will not find the application",
                 path.display()
             ));
         }
@@ -464,7 +464,7 @@ impl Actor {
             self.log(format!(
                 "waiting for {} to exit",
                 if remaining.is_empty() {
-                    "its scripts".to_owned()
+                    "the application's scripts".to_owned()
                 } else {
                     remaining.join(", ")
                 }
@@ -543,7 +543,7 @@ impl Actor {
             Ok(_) => return Discovered::Nothing,
             Err(error) => {
                 return Discovered::Broken(format!(
-                    "cannot read the start record ({}): {error}",
+                    "cannot read {}, which records the application's processes: {error}",
                     path.display()
                 ));
             }

@@ -90,10 +90,10 @@ fn probe_process(name: &str, count: usize) -> ProbeResult {
         .filter(|stat| !stat.has_exited() && (stat.name == name || has_executable_name(stat.pid)))
         .count();
     match found {
-        _ if found >= count => Ok(format!("{found} {name}")),
+        _ if found >= count => Ok(format!("running processes named {name}: {found}")),
         0 => Err(format!("no process named {name} is running")),
         _ => Err(format!(
-            "{found} processes named {name} are running, expected {count}"
+            "too few processes named {name} are running: found {found}, expected {count}"
         )),
     }
 }

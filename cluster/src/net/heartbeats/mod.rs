@@ -541,7 +541,7 @@ impl HeartbeatThread {
                         if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
                             && let Some(suppressed) = self.invalid_log.try_log()
                         {
-                            tracing::warn!(%from, suppressed, "dropped a datagram: {err}");
+                            tracing::warn!(%from, suppressed, "dropped a heartbeat packet: {err}");
                         }
                     }
                     Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
@@ -670,7 +670,11 @@ impl HeartbeatThread {
             );
         }
         if let Some(stall) = stalled {
-            tracing::warn!(late = ?stall.late, suspect = stall.suspect, "this process was paused");
+            tracing::warn!(
+                late = ?stall.late,
+                suspect = stall.suspect,
+                "the daemon did not run for a while (overloaded or paused machine)"
+            );
             self.pending_events.push_back(HeartbeatEvent::Stall(stall));
         }
         if let Some(mut shared) = self.shared.views.try_lock() {

@@ -155,7 +155,7 @@ fn json_response(response: &impl Serialize) -> HttpResult {
     let text = serde_json::to_string(response).map_err(|err| {
         Failure::new(
             FailureKind::Failed,
-            "cannot handle the request",
+            "cannot encode the response",
             err.to_string(),
             "see `understudy status`",
         )
@@ -166,8 +166,8 @@ fn json_response(response: &impl Serialize) -> HttpResult {
 fn not_found_failure() -> HttpFailure {
     http_refusal(
         StatusCode::NOT_FOUND,
-        "cannot handle the request",
-        "the resource does not exist",
+        "cannot find the requested resource",
+        "the console has no such URL or object",
         "see docs/console.md",
     )
 }
@@ -436,7 +436,7 @@ async fn run_with_permit<T: Send + 'static>(
     let busy = || {
         http_refusal(
             StatusCode::SERVICE_UNAVAILABLE,
-            "cannot handle the request",
+            "the console is busy",
             "too many concurrent requests",
             "try again",
         )
@@ -707,7 +707,7 @@ fn start_session(
         http_refusal(
             StatusCode::UNAUTHORIZED,
             "cannot log in",
-            "invalid credentials",
+            "the name, password or login link is not valid",
             hint,
         )
     })?;
@@ -1030,7 +1030,7 @@ fn log_command(
     from: IpAddr,
 ) {
     let reason = format!(
-        "{} requested {command}, from {}",
+        "console user {} requested {command}, from {}",
         principal.name,
         from.to_canonical()
     );
@@ -1174,7 +1174,7 @@ async fn change_users(
             FailureKind::Usage,
             "cannot change the users",
             reason,
-            "correct the input",
+            "correct the values and try again",
         )
     })?;
     Ok(UsersChanged {

@@ -58,7 +58,7 @@ pub trait SessionAuth: Send + Sync + 'static {
         let principal = principal.ok_or_else(|| {
             http_refusal(
                 StatusCode::UNAUTHORIZED,
-                "cannot handle the request",
+                "access denied",
                 "authentication is required",
                 hint,
             )
@@ -306,8 +306,8 @@ fn to_openapi_parameters(schema: &schemars::Schema, location: &str) -> Vec<Value
 pub async fn reject_unknown_method() -> HttpFailure {
     http_refusal(
         StatusCode::METHOD_NOT_ALLOWED,
-        "cannot handle the request",
-        "the method is not allowed for this resource",
+        "invalid request",
+        "the HTTP method is not allowed for this URL",
         "see docs/console.md",
     )
 }

@@ -354,7 +354,7 @@ async fn run_setup_command<T: Send + 'static>(
         if !steps.contains(&state.progress_report.step) {
             return Err(Failure::new(
                 FailureKind::Refused,
-                format!("cannot {verb}"),
+                format!("cannot perform the setup action `{verb}`"),
                 "this action is not available at the current step of the setup",
                 "reload the page",
             ));
@@ -460,7 +460,7 @@ async fn handle_start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFa
     let already_started = || {
         Failure::new(
             FailureKind::Refused,
-            "cannot start",
+            "cannot complete the setup",
             "the start of the daemon or witness has already been requested",
             "see the output of `understudy console`",
         )

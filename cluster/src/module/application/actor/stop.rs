@@ -32,7 +32,7 @@ impl Actor {
             self.log(format!("{description}; killing the remaining processes"));
             return self.start_killing_remaining_processes(true);
         }
-        self.log(format!("{description}; calling it again with force"));
+        self.log(format!("{description}; retrying as a forced stop"));
         self.stop_with_force(&CallContext::new("", "", "stop"));
     }
 
