@@ -133,13 +133,13 @@ pub enum Command {
     Resync(ResyncArgs),
     /// Compare both copies while the application runs, or repair them
     Verify(VerifyArgs),
-    /// Manage conflict copies and the pre-resync snapshot
+    /// List, export or restore data that was saved before a resync
     Kept(KeptArgs),
     /// Turn this node's replicas into plain directories, permanently
     Release(ReleaseArgs),
     /// Run the cluster daemon on this node
     Daemon(DaemonArgs),
-    /// Run the engine of a module (started by the daemon)
+    /// Run a module's replication engine (started by the daemon)
     #[command(hide = true)]
     Engine(EngineArgs),
     /// Run a witness, which prevents split brain, on a third host

@@ -39,7 +39,7 @@ fn reword_for_daemon(failure: Failure, global: &Global) -> Failure {
         FailureKind::Unreachable => {
             let hint = format!(
                 "start it with `systemctl start understudy` or `understudy daemon`, or specify \
-                 its --run (currently {})",
+                 its run directory with --run (currently {})",
                 global.run.display()
             );
             Failure {
@@ -145,7 +145,7 @@ pub fn start_unit_or_child(
             FailureKind::Failed,
             format!("cannot start the {}", argv[0]),
             cause.to_string(),
-            "see its output",
+            "correct the error that it printed, then start it again",
         )
     })
 }

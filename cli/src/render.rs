@@ -12,10 +12,38 @@ use ::cluster::health::snapshot::CRASH_CONSISTENT;
 use fsrepl::conflict_copy::snapshot::SnapshotStatus;
 use fsrepl::node::estimate::Estimate;
 use fsrepl::verify::{Difference, DifferenceKind};
+use std::fmt::Display;
 use std::time::{Duration, SystemTime};
 
 /// The width of the label column.
 const LABEL_WIDTH: usize = 11;
+
+/// Formats a number with a regular noun in the matching form, such as "1 file" or "2 directories".
+pub fn format_count<N: Display + PartialEq + From<u8>>(count: N, noun: &str) -> String {
+    match noun.strip_suffix('y') {
+        _ if count == N::from(1) => format!("1 {noun}"),
+        Some(stem) => format!("{count} {stem}ies"),
+        None => format!("{count} {noun}s"),
+    }
+}
+
+/// Returns the label for a key of [`Status::counters`].
+fn counter_label(key: &str) -> String {
+    let label = match key {
+        "sequence" => "last operation issued",
+        "acknowledged" => "last operation acknowledged",
+        "applied" => "last operation applied",
+        "objects" => "files and directories",
+        "on_way_operations" => "unacknowledged operations",
+        "on_way_bytes" => "unacknowledged bytes",
+        "on_way_milliseconds" => "lag in milliseconds",
+        "dirty_log_flushes" => "activity log writes",
+        "dirty_log_hot_hits" => "activity log writes avoided",
+        "dirty_log_slots" => "activity log slots in use",
+        _ => key,
+    };
+    label.replace('_', " ")
+}
 
 /// Renders one replica, without the blank line that separates blocks.
 pub fn render_replica(status: &Status, now: SystemTime) -> String {
@@ -79,9 +107,9 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
         .ack
         .as_ref()
         .map(|ack| match ack.as_str() {
-            "fsync" => "acknowledged at fsync, ".to_owned(),
-            "async" => "acknowledged locally, before the secondary has it (async), ".to_owned(),
-            _ => format!("acknowledged in {ack}, "),
+            "fsync" => "writes wait for the secondary only at fsync, ".to_owned(),
+            "async" => "writes do not wait for the secondary (async), ".to_owned(),
+            _ => format!("writes wait for the secondary's {ack}, "),
         })
         .unwrap_or_default();
     let generation = status
@@ -89,12 +117,12 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
         .map_or_else(|| "?".to_owned(), |generation| generation.to_string());
     lines.push(format_row(
         "details",
-        &format!("{ack}generation {generation}"),
+        &format!("{ack}data generation {generation}"),
     ));
     let counters: Vec<String> = status
         .counters
         .iter()
-        .map(|(name, count)| format!("{} {count}", name.replace('_', " ")))
+        .map(|(name, count)| format!("{} {count}", counter_label(name)))
         .collect();
     lines.push(format_row("counters", &counters.join(", ")));
     join_lines(&lines)
@@ -117,7 +145,8 @@ pub fn format_state_and_data(status: &Status) -> String {
 /// Describes the estimated work of a resync in one line.
 pub fn format_resync_estimate(estimate: &Estimate) -> String {
     if estimate.everything {
-        return "everything: all names and content are compared, and the differences are sent"
+        return "full resync: all directories and file contents are compared, and the differences \
+             are sent"
             .into();
     }
     let Estimate {
@@ -126,11 +155,14 @@ pub fn format_resync_estimate(estimate: &Estimate) -> String {
         attributes,
         ..
     } = estimate;
+    let directories = format_count(*directories, "directory");
+    let files = format_count(*files, "file");
+    let attributes = format_count(*attributes, "other object");
     let more = if estimate.more { ", and more" } else { "" };
     let max_bytes = format_bytes(estimate.bytes_at_most);
     format!(
-        "names in {directories} directories, content of {files} files (at most {max_bytes} is \
-         compared, and the differences are sent), attributes of {attributes} other objects{more}"
+        "to compare: the entries of {directories}, the content of {files} (at most {max_bytes}) \
+         and the attributes of {attributes}{more}; only the differences are sent"
     )
 }
 
@@ -150,7 +182,10 @@ pub fn format_verify_progress(verify_status: &VerifyStatus) -> String {
     if let Some(eta) = verify_status.eta_seconds {
         line += &format!(", {} remaining", format_age(eta.max(0.0).ceil() as u64));
     }
-    line + &format!(", {} differences", verify_status.difference_count)
+    line + &format!(
+        ", {}",
+        format_count(verify_status.difference_count, "difference")
+    )
 }
 
 fn format_verify_phase(verify_status: &VerifyStatus) -> String {
@@ -166,9 +201,10 @@ fn format_verify_line(verify: &VerifyStatus) -> String {
             format_verify_progress(verify)
         ),
         false => format!(
-            "{}: {done} objects, {} differences",
+            "{}: {}, {}",
             format_verify_phase(verify),
-            verify.difference_count
+            format_count(done, "object"),
+            format_count(verify.difference_count, "difference")
         ),
     }
 }
@@ -190,7 +226,9 @@ pub fn render_verify_report(result: &VerifyStatus) -> String {
         result.seconds,
     );
     lines.push(format!(
-        "{objects} objects and {read} compared in {seconds:.1} s: {count} differences"
+        "{} and {read} compared in {seconds:.1} s: {}",
+        format_count(objects, "object"),
+        format_count(count, "difference")
     ));
     join_lines(&lines)
 }
@@ -207,7 +245,10 @@ fn describe_difference(found: &Difference) -> String {
                 .iter()
                 .map(|(from, length)| format!("{from}+{length}"))
                 .collect();
-            format!("differs in content at {}", ranges.join(", "))
+            format!(
+                "differs in content at {} (offset+length in bytes)",
+                ranges.join(", ")
+            )
         }
     };
     format!("{}: {description}", found.path)
@@ -234,9 +275,9 @@ pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
     let name = tree.module.as_deref().unwrap_or("?");
     let (id, files) = (&tree.id, tree.files);
     let (description, dirs_label) = match (tree.moving, tree.whole) {
-        (None, true) => ("the entire directory", "directories"),
-        (None, false) => ("only the changed files", "new directories"),
-        _ => ("the entire directory, still being counted", "directories"),
+        (None, true) => ("the entire directory", "directory"),
+        (None, false) => ("only the changed files", "new directory"),
+        _ => ("the entire directory, still being counted", "directory"),
     };
     let mut lines = vec![
         format!("{name}  {id}"),
@@ -246,8 +287,9 @@ pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
     lines.push(format_row(
         "contents",
         &format!(
-            "{description}: {files} files, {} {dirs_label}, {}",
-            tree.directories,
+            "{description}: {}, {}, {}",
+            format_count(files, "file"),
+            format_count(tree.directories, dirs_label),
             format_bytes(tree.bytes)
         ),
     ));
@@ -260,9 +302,9 @@ pub fn render_conflict_copy(tree: &ConflictCopyInfo) -> String {
             String::new()
         };
         lines.push(format_row(
-            "names",
+            "changes",
             &format!(
-                "were added, moved or removed in {}{more}",
+                "entries were added, moved or removed in {}{more}",
                 renamed[..renamed.len().min(3)].join(", ")
             ),
         ));
@@ -296,8 +338,8 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
         .unwrap_or("it is made before the next resync begins");
     let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
     join_lines(&[
-        format!("{name}  outstanding conflict copy"),
-        format_row("of", &format!("{}{node}", copy.path.display())),
+        format!("{name}  conflict copy not made yet"),
+        format_row("directory", &format!("{}{node}", copy.path.display())),
         format_row("state", state),
         format_row("inspect", &command),
     ])
@@ -309,7 +351,11 @@ pub fn render_data_at_risk(node: &str, data: &DataAtRisk) -> String {
         format!("{} on {node}", data.path.display()),
         format_row(
             "contents",
-            &format!("{} files, {}", data.files, format_bytes(data.bytes)),
+            &format!(
+                "{}, {}",
+                format_count(data.files, "file"),
+                format_bytes(data.bytes)
+            ),
         ),
         format_row(
             "discarded",
@@ -323,9 +369,12 @@ pub fn render_data_at_risk(node: &str, data: &DataAtRisk) -> String {
 /// Describes a pre-resync snapshot in one line.
 fn format_snapshot_summary(snapshot: &SnapshotStatus) -> String {
     match &snapshot.reason {
-        Some(reason) => format!("the secondary has no pre-resync snapshot: {reason}"),
+        Some(reason) => format!(
+            "the secondary has no snapshot to return to if the resync is interrupted: {reason}"
+        ),
         None => format!(
-            "the secondary's state before the resync of {} is preserved; it is {}",
+            "the secondary keeps a snapshot of its data from before the resync that began at {}; \
+             the snapshot is {}",
             snapshot.since,
             consistency_label(snapshot)
         ),
@@ -396,14 +445,15 @@ pub fn format_age(seconds: u64) -> String {
 /// Describes the progress of a resync in one line.
 pub fn format_resync_progress(resync: &Resync) -> String {
     let phase = if resync.phase == ResyncPhase::Names {
-        "names"
+        "comparing directories"
     } else {
-        "content"
+        "copying data"
     };
     let (done, total) = (resync.bytes_done, resync.bytes_total);
     let (files, all) = (resync.files_done, resync.files_total);
     let mut line = format!(
-        "{phase}: {files} of {all} files, {} of {}",
+        "{phase}: {files} of {}, {} of {}",
+        format_count(all, "file"),
         format_bytes(done),
         format_bytes(total)
     );
@@ -451,8 +501,8 @@ mod tests {
             render_replica(&parse_response(&status), now()),
             "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to \
              date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  \
-             resync     content: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m 2s \
-             remaining\n  details    acknowledged in memory, generation \
+             resync     copying data: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m \
+             2s remaining\n  details    writes wait for the secondary's memory, data generation \
              01234567-89ab-cdef-0123-456789abcdef\n  counters   operations sent 12\n"
         );
     }
@@ -485,7 +535,7 @@ mod tests {
         });
         assert_eq!(
             render_verify_report(&parse_response(&result)),
-            "/a b: differs in content at 4096+8192, 1048576+100\n\
+            "/a b: differs in content at 4096+8192, 1048576+100 (offset+length in bytes)\n\
              /c: differs in mode, xattr user.x\n\
              and 1 more\n\
              12 objects and 2.0 KiB compared in 1.2 s: 3 differences\n"
@@ -495,6 +545,19 @@ mod tests {
             render_replica(&parse_response(&status), now())
                 .contains("verify     done: 12 objects, 3 differences\n")
         );
+    }
+
+    #[test]
+    fn a_noun_agrees_with_its_count() {
+        assert_eq!(format_count(0_u64, "file"), "0 files");
+        assert_eq!(format_count(1_u64, "directory"), "1 directory");
+        assert_eq!(format_count(2_usize, "directory"), "2 directories");
+    }
+
+    #[test]
+    fn counters_have_readable_labels() {
+        assert_eq!(counter_label("on_way_bytes"), "unacknowledged bytes");
+        assert_eq!(counter_label("bytes_sent"), "bytes sent");
     }
 
     #[test]

@@ -428,7 +428,7 @@ fn wait_command_defaults_to_the_local_node() {
         &daemon,
         &["wait", "db", "--state", "SECOND", "--timeout", "300ms"],
         4,
-        "db is not SECOND on a",
+        "db did not reach the state SECOND on a",
     );
     run_and_expect(
         &daemon,

@@ -196,7 +196,11 @@ impl Identity {
         }
         self.state = self.state.lose_cache();
         if let Err(err) = self.store(root) {
-            tracing::warn!(%err, "cannot record the failed flush on disk");
+            tracing::warn!(
+                %err,
+                "a disk flush failed, and the failure could not be recorded in the replica's \
+                 metadata"
+            );
         }
     }
 

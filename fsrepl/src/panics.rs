@@ -68,7 +68,7 @@ fn format_message(panic: &PanicHookInfo<'_>, thread: Option<&str>, contained: bo
     } else {
         "exits so that the other node can react"
     };
-    let thread = thread.unwrap_or("without a name");
+    let thread = thread.unwrap_or("(unnamed)");
     let text = format!(
         "understudy: internal error in thread {thread}: the process {consequence}; please report \
          this bug: {panic}"

@@ -578,7 +578,7 @@ report_dangerous_setting() { report_problem "DANGEROUS SETTING $1 = $2: $3. To f
 # Summarises the reported problems. With STRICT = yes, any problem fails the start.
 summarize_problems() {
     if [ "$PROBLEMS" -gt 0 ] && [ "$STRICT" = yes ]; then
-        fail "application not started: $PROBLEMS problem(s) are listed above, and STRICT = \"yes\". Fix them, or set STRICT = \"no\" in [variables]"
+        fail "application not started: STRICT = \"yes\", and the warnings above report settings that can lose data ($PROBLEMS in total). Fix them, or set STRICT = \"no\" in [variables]"
     fi
-    [ "$PROBLEMS" -eq 0 ] || warn "$PROBLEMS problem(s) listed above can lose data in a failover; continuing because STRICT = \"no\""
+    [ "$PROBLEMS" -eq 0 ] || warn "the settings reported above ($PROBLEMS in total) can lose data in a failover; continuing because STRICT = \"no\""
 }

@@ -35,7 +35,7 @@ fn run_on_host(host: &Host, args: &[&OsStr]) {
     host.run(args);
 }
 
-macro_rules! words {
+macro_rules! args {
     ($($word:expr),* $(,)?) => { &[$(OsStr::new($word)),*] };
 }
 
@@ -44,27 +44,27 @@ impl Disk {
     pub fn new(host: &Host, fs_type: &str, megabytes: u64) -> Disk {
         let [memory, image_store, mount_point] =
             ["memory", "shelf", "disk"].map(|name| host.dir.join(name));
-        run_on_host(host, words!["mkdir", &memory, &image_store, &mount_point]);
+        run_on_host(host, args!["mkdir", &memory, &image_store, &mount_point]);
         run_on_host(
             host,
-            words!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory],
+            args!["mount", "-t", "tmpfs", "-o", "size=100%", "shelf", &memory],
         );
         let image = memory.join("shelf.img");
         run_on_host(
             host,
-            words!["truncate", "-s", &format!("{IMAGE_STORE_MB}M"), &image],
+            args!["truncate", "-s", &format!("{IMAGE_STORE_MB}M"), &image],
         );
-        run_on_host(host, words!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
-        run_on_host(host, words!["mount", "-o", "loop", &image, &image_store]);
+        run_on_host(host, args!["mkfs.xfs", "-q", "-m", "reflink=1", &image]);
+        run_on_host(host, args!["mount", "-o", "loop", &image, &image_store]);
         let current = image_store.join("0.img");
         run_on_host(
             host,
-            words!["truncate", "-s", &format!("{megabytes}M"), &current],
+            args!["truncate", "-s", &format!("{megabytes}M"), &current],
         );
         let force = if fs_type == "ext4" { "-F" } else { "-f" };
         run_on_host(
             host,
-            words![&format!("mkfs.{fs_type}"), "-q", force, &current],
+            args![&format!("mkfs.{fs_type}"), "-q", force, &current],
         );
         let disk = Disk {
             fs_type: fs_type.to_owned(),
@@ -92,7 +92,7 @@ impl Disk {
         };
         run_on_host(
             host,
-            words!["mount", "-o", options, &self.current, &self.mount_point],
+            args!["mount", "-o", options, &self.current, &self.mount_point],
         );
     }
 
@@ -101,22 +101,22 @@ impl Disk {
     pub fn snapshot(&mut self, host: &Host) -> Image {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
-        run_on_host(host, words!["cp", "--reflink=always", &self.current, &copy]);
+        run_on_host(host, args!["cp", "--reflink=always", &self.current, &copy]);
         Image(copy)
     }
 
     /// Replaces the disk with a copy of `image`, even if it is in use. The image is not modified.
     pub fn restore(&mut self, host: &Host, image: &Image) {
-        run_on_host(host, words!["umount", "--lazy", &self.mount_point]);
-        run_on_host(host, words!["rm", "-f", &self.current]);
+        run_on_host(host, args!["umount", "--lazy", &self.mount_point]);
+        run_on_host(host, args!["rm", "-f", &self.current]);
         self.current = self.clone_image(host, image);
         self.mount(host);
     }
 
     /// Like [`Disk::restore`], but consumes the image.
     pub fn boot_from_image(&mut self, host: &Host, image: Image) {
-        run_on_host(host, words!["umount", "--lazy", &self.mount_point]);
-        run_on_host(host, words!["rm", "-f", &self.current]);
+        run_on_host(host, args!["umount", "--lazy", &self.mount_point]);
+        run_on_host(host, args!["rm", "-f", &self.current]);
         self.current = image.0;
         self.mount(host);
     }
@@ -124,7 +124,7 @@ impl Disk {
     fn clone_image(&mut self, host: &Host, image: &Image) -> PathBuf {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
-        run_on_host(host, words!["cp", "--reflink=always", &image.0, &copy]);
+        run_on_host(host, args!["cp", "--reflink=always", &image.0, &copy]);
         copy
     }
 }

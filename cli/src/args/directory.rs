@@ -298,16 +298,20 @@ lost before the resync completes, `restore` returns the copy to that outdated bu
 
   Skip a copy that does not fit:    understudy kept data waive
 
-A resync waits until the data that only the secondary has is preserved. `waive` discards that data
-permanently. Copy what you need from the secondary's directory first.";
+A resync waits until the data that only the secondary has is saved as a conflict copy. `waive`
+discards that data permanently instead. First copy what you need from the secondary's directory.";
 
 #[derive(Clone, Debug, Args)]
-#[command(after_help = KEPT_EXAMPLES)]
+#[command(
+    after_help = KEPT_EXAMPLES,
+    override_usage = "understudy kept [OPTIONS] [NAME] [export ID DIR | remove ID | restore | \
+                      waive]"
+)]
 pub struct KeptArgs {
     /// Module or replica [default: all], optionally followed by `export ID DIR`, `remove ID`,
     /// `restore` or `waive`
-    #[arg(value_name = "[NAME] [export ID DIR | remove ID | restore | waive", num_args = 0..=4)]
-    pub words: Vec<String>,
+    #[arg(value_name = "ARGUMENT", num_args = 0..=4)]
+    pub arguments: Vec<String>,
     /// The node for `restore` [default: this one] or `waive` [default: the secondary]
     #[arg(long, value_name = "NODE")]
     pub node: Option<String>,

@@ -112,7 +112,7 @@ fn run_config_diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
         let reason = format!("there is no other node {name}");
         return Err(Failure::new(
             FailureKind::Usage,
-            "cannot compare",
+            "cannot compare the configuration",
             reason,
             "see `understudy status`",
         ));
@@ -128,7 +128,7 @@ fn run_config_diff(args: &ConfigDiffArgs, global: &Global) -> EngineResult {
                 let hint = "check that its daemon is running and reachable";
                 return Err(Failure::new(
                     FailureKind::Failed,
-                    format!("cannot compare with {}", entry.node),
+                    format!("cannot compare the configuration with {}", entry.node),
                     error,
                     hint,
                 ));
@@ -142,7 +142,9 @@ fn print_diff(name: &str, diff: &str) {
     if diff.is_empty() {
         output::print_line(&format!("{name}: no differences"));
     } else {
-        output::print_line(&format!("{name}: differs (- here, + there)"));
+        output::print_line(&format!(
+            "{name}: differs (lines with - are on this node, lines with + are on {name})"
+        ));
         output::print_text(diff);
     }
 }
@@ -161,7 +163,7 @@ fn run_config_push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
         .here
         .iter()
         .flat_map(|local| &local.changes)
-        .for_each(|change| output::print_line(&format!("here: {}", format_change(change))));
+        .for_each(|change| output::print_line(&format!("this node: {}", format_change(change))));
     for NodePushResult {
         node,
         answer: response,
@@ -339,7 +341,7 @@ pub fn run_reload(args: &ReloadArgs, global: &Global) -> EngineResult {
         return Ok(());
     }
     if response.changes.is_empty() {
-        output::print_line("nothing has changed");
+        output::print_line("the configuration has not changed");
     }
     response
         .changes
@@ -372,7 +374,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
         return Err(Failure::new(
             FailureKind::Usage,
             operation,
-            "cluster.toml has no [notify]",
+            "cluster.toml has no [notify] section",
             hint,
         ));
     }
@@ -395,7 +397,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
         None => Ok(()),
         Some((channel, reason)) => Err(Failure::new(
             FailureKind::Failed,
-            format!("{channel} failed"),
+            format!("failed to send the test notification ({channel})"),
             reason,
             "correct [notify] in cluster.toml",
         )),

@@ -57,9 +57,9 @@ pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
         })
         .to_string()
     } else if *dry_run {
-        format!("{name} would count as fenced until it is reachable again")
+        format!("{name} would be treated as powered off (fenced) until it is reachable again")
     } else {
-        format!("{name} counts as fenced until it is reachable again")
+        format!("{name} is treated as powered off (fenced) until it is reachable again")
     });
     Ok(())
 }

@@ -202,13 +202,13 @@ fn safekit_scripts_run_unmodified() {
     );
     assert!(
         stdout.contains("treating this as a failure and terminating the script")
-            && !stdout.contains("never said"),
+            && !stdout.contains("not printed"),
         "{stdout}"
     );
     fs::write(dir.path().join("licence"), "").expect("written");
     let (succeeded, stdout) = run_script("start", "0");
     assert!(
-        succeeded && stdout.contains("never said without a licence"),
+        succeeded && stdout.contains("not printed without a licence"),
         "{stdout}"
     );
     assert_eq!(run_script("stop", "1"), (true, "killing\n".into()));

@@ -26,7 +26,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub fn run(args: &KeptArgs, global: &Global) -> EngineResult {
-    let arguments: Vec<&str> = args.words.iter().map(String::as_str).collect();
+    let arguments: Vec<&str> = args.arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         [] => print_copies_and_snapshots(None, global),
         [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
@@ -280,13 +280,13 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
         output::print_json(&response);
     } else if let Some(restored) = response.put_back.filter(|_| !args.dry_run) {
         let (names, objects, bytes) = (
-            restored.names,
-            restored.objects,
+            render::format_count(restored.names, "directory entry"),
+            render::format_count(restored.objects, "object"),
             render::format_bytes(restored.bytes),
         );
         output::print_line(&format!(
-            "{name} was restored to its pre-resync snapshot: {names} names, {objects} objects \
-             and {bytes} of content. The data is outdated; to serve it, run `understudy promote \
+            "{name} was restored to its pre-resync snapshot: {names}, {objects} and {bytes} of \
+             content were reverted. The data is outdated; to serve it, run `understudy promote \
              {name} --accept outdated`"
         ));
         if restored.crash_consistent {
@@ -349,8 +349,8 @@ fn waive_conflict_copy(name: &str, args: &KeptArgs, global: &Global) -> EngineRe
     Err(last_error.unwrap_or_else(|| {
         Failure::new(
             FailureKind::Refused,
-            format!("cannot waive a conflict copy of {name}"),
-            "no resync is waiting for one",
+            format!("cannot skip the conflict copy of {name}"),
+            "no resync is waiting for a conflict copy to be made",
             format!("run `understudy status {name}` to see the current state"),
         )
     }))

@@ -99,7 +99,10 @@ fn follow_log(args: &LogArgs, mut after: u64, global: &Global) -> EngineResult {
                 }
             }
             Err(failure) => {
-                tracing::debug!(%failure, "log request failed; retrying");
+                tracing::debug!(
+                    %failure,
+                    "failed to fetch the module's log from the daemon; retrying"
+                );
                 std::thread::sleep(RETRY_DELAY);
             }
         }
@@ -123,7 +126,7 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
         let reason = format!("{} is not a valid state", args.state.display());
         Failure::new(
             FailureKind::Usage,
-            "cannot wait",
+            "cannot wait for the module",
             reason,
             "pass STOP, WAIT, ALONE, PRIM, SECOND or UP to --state",
         )
@@ -150,7 +153,11 @@ pub fn wait_for_module_state(args: &WaitArgs, global: &Global) -> EngineResult {
             return print_wait_result(args, &name, &node_status, started, global);
         }
         if started.elapsed() >= args.timeout {
-            let summary = format!("{} is not {} on {name}", args.module, target_state.as_str());
+            let summary = format!(
+                "{} did not reach the state {} on {name} in time",
+                args.module,
+                target_state.as_str()
+            );
             let reason = format!(
                 "its state is {} ({}): {}",
                 node_status.state,

@@ -97,8 +97,8 @@ fn format_template_keys(template: &Template) -> String {
     for key in &template.keys {
         let requirement = match (&key.default, key.required) {
             (_, true) => "required".to_owned(),
-            (Some(default), _) => format!("default {default}"),
-            (None, _) => "optional".to_owned(),
+            (Some(default), _) if !default.is_empty() => format!("default: {default}"),
+            _ => "optional".to_owned(),
         };
         text += &format!(
             "  --set {}={}\n      {} ({requirement})\n",

@@ -136,7 +136,7 @@ pub fn run_witness(args: &WitnessArgs, global: &Global) -> EngineResult {
             FailureKind::Failed,
             "cannot run the witness",
             err.to_string(),
-            "see the log for earlier errors",
+            "check the resource limits of the process, and start it again",
         )
     })?;
     let server = WitnessServer::start(

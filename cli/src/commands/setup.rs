@@ -461,8 +461,8 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
         Some(false) => Err(Failure::new(
             FailureKind::Failed,
             "understudy is no longer running on this machine",
-            "see the messages above",
-            "start it again",
+            "its process exited with an error",
+            "correct the error that it printed, then start it again",
         )),
         _ => Ok(()),
     }
@@ -510,9 +510,12 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
     let mut lines = vec![first];
     for result in &response.nodes {
         let mirrors = if result.modules.is_empty() {
-            "no shared mirrors".to_owned()
+            "shares no mirror module with the replaced node".to_owned()
         } else {
-            format!("mirrors {}", result.modules.join(", "))
+            format!(
+                "shares these mirror modules with the replaced node: {}",
+                result.modules.join(", ")
+            )
         };
         lines.push(format!("  {}: {mirrors}", result.node));
     }
@@ -544,7 +547,8 @@ pub fn run_shutdown(args: &ShutdownArgs, global: &Global) -> EngineResult {
             .to_string()
     } else {
         format!(
-            "{stopped} modules have stopped on this node; they will start again at the next boot"
+            "stopped {} on this node; stopped modules start again at the next boot",
+            crate::render::format_count(stopped, "module")
         )
     });
     Ok(())
@@ -614,8 +618,14 @@ mod tests {
         };
         let lines = format_replace_response(&response);
         assert_eq!(lines.len(), 5);
-        assert_eq!(lines[1], "  a: mirrors db, web");
-        assert_eq!(lines[2], "  c: no shared mirrors");
+        assert_eq!(
+            lines[1],
+            "  a: shares these mirror modules with the replaced node: db, web"
+        );
+        assert_eq!(
+            lines[2],
+            "  c: shares no mirror module with the replaced node"
+        );
         assert!(lines[3].contains("unreachable: d; "));
         assert!(
             format_replace_response(&NodeReplaceResponse {

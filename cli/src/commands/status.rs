@@ -295,17 +295,17 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
     } else {
         output::print_line(&line);
     }
-    let kind = match code {
+    let (kind, level) = match code {
         0 => return Ok(()),
-        1 => FailureKind::Failed,
-        2 => FailureKind::Usage,
-        _ => FailureKind::Refused,
+        1 => (FailureKind::Failed, "WARNING"),
+        2 => (FailureKind::Usage, "CRITICAL"),
+        _ => (FailureKind::Refused, "UNKNOWN"),
     };
     Err(Failure::new(
         kind,
-        "the status is not OK",
-        "see the line above",
-        "see `understudy status`",
+        "the status check did not return OK",
+        format!("the result is {level}"),
+        "run `understudy status` for details",
     ))
 }
 

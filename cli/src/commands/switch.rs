@@ -62,7 +62,7 @@ pub fn set_drained(args: &ModuleNodeArgs, drained: bool, global: &Global) -> Eng
     let module = node::fetch_module_status(global, &args.module)?;
     if module.kind != "farm" {
         let reason = format!(
-            "it is a {}, and only farm servers can be drained",
+            "it is a {} module, and only farm servers can be drained",
             module.kind
         );
         let hint = if module.is_mirror() {
@@ -105,12 +105,12 @@ pub fn set_guarded(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> Eng
     let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {
         let reason = format!(
-            "it is a {}, and only mirrors have replicated directories",
+            "it is a {} module, and only mirrors have replicated directories",
             module.kind
         );
         return Err(Failure::new(
             FailureKind::Usage,
-            format!("cannot guard or unguard {}", args.module),
+            format!("cannot change the write protection of {}", args.module),
             reason,
             "specify a mirror module",
         ));

@@ -132,7 +132,7 @@ fn ensure_no_data_loss(findings: &Findings) -> EngineResult {
     let reason = match findings.problems.first() {
         Some(problem) => problem.clone(),
         None if findings.acknowledged == 0 => "no operation was acknowledged".into(),
-        None => format!("{} lost", findings.lost),
+        None => format!("acknowledged operations lost: {}", findings.lost),
     };
     Err(environment::guarantee_violation_error(
         "the data does not match the acknowledged writes",

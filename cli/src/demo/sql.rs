@@ -31,7 +31,7 @@ pub enum Database {
 
 /// The statement that creates the table to which clients write.
 const CREATE_TABLE: &str = "CREATE TABLE ledger (worker integer NOT NULL, n bigint NOT NULL, \
-     said varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
+     payload varchar(64) NOT NULL, PRIMARY KEY (worker, n))";
 
 impl Database {
     pub fn from_name(name: &str) -> Option<Database> {

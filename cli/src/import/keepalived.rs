@@ -244,7 +244,7 @@ fn select_instance<'a>(
             .ok_or_else(|| {
                 import_error(
                     format!("{file} has no instance {name}"),
-                    format!("it has {}", names.join(", ")),
+                    format!("select one of these with --instance: {}", names.join(", ")),
                 )
             })?,
     };

@@ -1,7 +1,7 @@
 //! Renders the cluster status as text: the `status` overview, event lines, changes between two
 //! polls, and the monitoring plugin line.
 
-use super::{format_age, format_bytes, format_resync_progress};
+use super::{format_age, format_bytes, format_count, format_resync_progress};
 use crate::engine::api::ConflictCopyInfo;
 use crate::model::{ClusterStatus, ModuleOnNode, ModuleStatus};
 use crate::output::{data_state_name, state_name, to_single_line};
@@ -18,14 +18,14 @@ const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"]
 /// Renders all modules, followed by the findings. `colours` enables terminal colours.
 pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
     let quorum = match status.quorum.kind.as_str() {
-        "" | "none" => "no quorum".to_owned(),
+        "" | "none" => "no quorum configured".to_owned(),
         _ => format!("quorum: {}", status.quorum.description),
     };
     let mut text = to_single_line(&format!(
-        "cluster {}, seen from {}; {} nodes, {quorum}",
+        "cluster {}, seen from {}; {}, {quorum}",
         status.cluster,
         status.node,
-        status.nodes.len()
+        format_count(status.nodes.len(), "node")
     )) + "\n";
     if status.modules.is_empty() {
         text += "\n\
@@ -219,9 +219,12 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
         .lag
         .or_else(|| module.nodes.iter().find_map(|on| on.congestion))
     {
+        let amount = match lag.bytes {
+            0 => String::new(),
+            bytes => format!(" ({} not yet acknowledged)", format_bytes(bytes)),
+        };
         lines.push(format!(
-            "  lag       {} in flight, for up to {:.1} s",
-            format_bytes(lag.bytes),
+            "  lag       the secondary is {:.1} s behind{amount}",
             lag.seconds
         ));
     }
@@ -319,14 +322,14 @@ fn format_snapshot(state: &SnapshotStatus) -> String {
 fn format_farm(module: &ModuleStatus) -> Option<String> {
     let servers = &module.farm.as_ref()?.map.as_ref()?.servers;
     let parts = servers.iter().map(|server| {
-        let drained = if server.drained { " (drained)" } else { "" };
+        let drained = if server.drained { ", drained" } else { "" };
         let serves = if server.serving {
             "is serving"
         } else {
             "is not serving"
         };
         format!(
-            "{} {serves} {:.0} %{drained}",
+            "{} {serves} ({:.0} % of clients{drained})",
             server.name,
             server.share * 100.0
         )

@@ -209,11 +209,14 @@ fn progress_farms_and_colours_are_rendered() {
     status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
     let text = render_cluster_status(&parse_status(&status), now(), true);
     assert!(
-        text.contains("  resync    content: 1 of 2 files, 50 B of 100 B (50 %)\n"),
+        text.contains("  resync    copying data: 1 of 2 files, 50 B of 100 B (50 %)\n"),
         "{text}"
     );
     assert!(
-        text.contains("  servers   alpha is serving 100 %, beta is not serving 0 % (drained)\n"),
+        text.contains(
+            "  servers   alpha is serving (100 % of clients), beta is not serving (0 % of \
+             clients, drained)\n"
+        ),
         "{text}"
     );
     assert!(

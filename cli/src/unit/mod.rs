@@ -701,20 +701,20 @@ fn add_open_questions(facts: &ServiceFacts, proposal: &mut Proposal) {
         proposal.unknown.insert(
             0,
             format!(
-                "the needs of this application that the {template} template covers. Prefer it: \
-                 --from {template}"
+                "what else this application needs. The {template} template was written for it, \
+                 so prefer --from {template}"
             ),
         );
     }
     if !facts.unit.is_running() {
-        let first =
-            "open files and ports, because it is not running. Start it and run this command again";
+        let first = "which files and ports it uses, because it is not running. Start it and run \
+            this command again";
         proposal.unknown.insert(0, first.into());
     }
     proposal.unknown.extend(
         [
-            "files that it writes rarely or elsewhere. Check its manual, or let it run for a day \
-             and repeat this command with --dry-run",
+            "whether it writes other files from time to time. Check its manual, or let it run \
+             for a day and repeat this command with --dry-run",
             "whether its licence is bound to this machine. Ask the vendor for one that is valid \
              on both servers",
         ]

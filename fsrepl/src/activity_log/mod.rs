@@ -405,7 +405,7 @@ impl ActivityLog {
         if !self.open_ops.is_idle() {
             return Err(io::Error::new(
                 io::ErrorKind::ResourceBusy,
-                "operations are still in progress",
+                "cannot close the activity log while operations are in progress",
             ));
         }
         let is_identical = core.in_sync

@@ -367,7 +367,8 @@ impl ReplicatedDir {
         };
         if self.try_resend_range(id, range) != Ok(true) {
             sink.disconnect(
-                "a failed fallocate call left content that only a resync can send",
+                "fallocate failed after it had changed part of a file; the secondary needs a \
+                 resync",
                 "disk",
             );
         }

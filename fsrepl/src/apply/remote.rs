@@ -39,7 +39,7 @@ pub struct Incoming<'a> {
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     /// A system call failed.
-    #[error("{operation}: {err}")]
+    #[error("{operation} failed: {err}")]
     System {
         /// The name of the failed operation.
         operation: &'static str,
@@ -527,8 +527,8 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
 fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     let flags: Flags = decode_body(op)?;
     let _guard = objects.locks.lock_one(op.object);
-    with_context("flags", objects.write_mtime_locked(op.object))?;
-    let open_object = with_context("flags", objects.get_or_open(op.object))?;
+    with_context("set inode flags", objects.write_mtime_locked(op.object))?;
+    let open_object = with_context("set inode flags", objects.get_or_open(op.object))?;
     with_context(
         "pre-resync snapshot",
         objects.snapshot_before_attribute_change(&*open_object),

@@ -98,7 +98,10 @@ impl TrackedOp<'_> {
     ) -> Sys<()> {
         let Some(op) = &self.0 else { return Ok(()) };
         mark_regions(op).map_err(|err| {
-            tracing::error!(%err, "failed to write the activity log: the change is refused");
+            tracing::error!(
+                %err,
+                "failed to write the activity log: the application's write fails with an error"
+            );
             Errno::IO
         })
     }

@@ -79,7 +79,11 @@ pub fn preserve_differing_objects(
     });
     match finished {
         Ok(manifest) => Ok(manifest.map(|manifest| {
-            tracing::warn!(id, manifest.files, "preserved the objects that differ");
+            tracing::warn!(
+                id,
+                manifest.files,
+                "saved this node's version of the differing files as a conflict copy"
+            );
             Preserved {
                 id,
                 files: manifest.files,
@@ -106,7 +110,7 @@ fn build_preserve_error(subject: &str, err: CopyError) -> PreserveError {
         }
         CopyError::System(Errno::NOENT | Errno::STALE) => (
             PreserveFailure::Changed,
-            "moved or removed after the comparison".to_owned(),
+            "it was moved or removed after the comparison".to_owned(),
         ),
         CopyError::System(err) => (PreserveFailure::Other, err.to_string()),
     };

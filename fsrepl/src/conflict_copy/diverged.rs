@@ -318,8 +318,8 @@ mod tests {
         let root = temp.path();
         fs::create_dir_all(root.join("d/e")).unwrap();
         fs::create_dir_all(root.join(META_DIR)).unwrap();
-        fs::write(root.join("d/e/changed"), "new words").unwrap();
-        fs::write(root.join("d/e/same"), "old words").unwrap();
+        fs::write(root.join("d/e/changed"), "new bytes").unwrap();
+        fs::write(root.join("d/e/same"), "old bytes").unwrap();
         let (objects, ids) =
             create_objects_with_ids(root, &["d", "d/e", "d/e/changed", "d/e/same"]);
         let id_high_water = *ids.iter().max().unwrap();
@@ -354,7 +354,7 @@ mod tests {
             .join("tree");
         assert_eq!(
             fs::read_to_string(tree.join("d/e/changed")).unwrap(),
-            "new words"
+            "new bytes"
         );
         assert!(!tree.join("d/e/same").exists());
         assert_eq!(
@@ -412,7 +412,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let root = temp.path();
         fs::create_dir_all(root.join(META_DIR)).unwrap();
-        fs::write(root.join("file"), "words").unwrap();
+        fs::write(root.join("file"), "bytes").unwrap();
         let (objects, ids) = create_objects_with_ids(root, &["file"]);
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let clean = DirtySet::new([], ids[0]);

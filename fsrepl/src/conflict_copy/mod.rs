@@ -326,7 +326,7 @@ fn read_manifest(copies_dir: &OwnedFd, id: &CStr) -> io::Result<Option<Manifest>
             schema: SCHEMA,
             id: id.to_string_lossy().into_owned(),
             time: String::new(),
-            reason: format!("invalid manifest: {err}"),
+            reason: format!("the manifest of the conflict copy is invalid: {err}"),
             generation: Uuid::nil(),
             session: None,
             files: 0,

@@ -368,7 +368,7 @@ mod tests {
         ] {
             replica.write(path, path);
         }
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
         assert!(
             replica.has_path("top"),
             "recording the intent must not move anything"
@@ -409,8 +409,8 @@ mod tests {
         let replica = Replica::new();
         replica.write("one", "first");
         replica.write("two", "first");
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "said again").unwrap();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
         let tree = open_tree(
@@ -438,7 +438,7 @@ mod tests {
     #[test]
     fn empty_directory_creates_no_conflict_copy() {
         let replica = Replica::new();
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "words").unwrap();
+        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
         replica.run_move(&[]);
         count_moved_content(&replica.meta_dir).unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap(), []);

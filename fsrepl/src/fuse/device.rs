@@ -857,7 +857,7 @@ impl BlockingPool {
                 .name(format!("{name}-{number}"))
                 .spawn(work)
             {
-                tracing::warn!(%err, name, "failed to start a pool thread");
+                tracing::warn!(%err, name, "failed to start a FUSE worker thread");
             }
         }
         BlockingPool {

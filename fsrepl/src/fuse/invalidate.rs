@@ -69,7 +69,11 @@ impl Invalidator {
         if self.jobs.len() < INVALIDATION_QUEUE {
             self.submit(Box::new(move |bridge| pages.invalidate(bridge)));
         } else {
-            tracing::warn!(id = %pages.id, "the page cache may keep the data of a failed write");
+            tracing::warn!(
+                id = %pages.id,
+                "failed to invalidate the page cache after a failed write; reads may return the \
+                 unwritten data"
+            );
         }
     }
 

@@ -19,7 +19,10 @@ const PRESENT: u64 = 1; // RWH_WRITE_LIFE_NONE
 /// does not touch the disk.
 pub(super) fn set(root: BorrowedFd<'_>, is_present: bool) {
     if let Err(err) = sys::set_write_hint(root, if is_present { PRESENT } else { ABSENT }) {
-        tracing::debug!(%err, "cannot change the page cache marker");
+        tracing::debug!(
+            %err,
+            "failed to update the marker that detects the loss of unflushed writes"
+        );
     }
 }
 

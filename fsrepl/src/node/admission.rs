@@ -155,71 +155,73 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     match (relation, discard_local) {
         (Relation::Replaced, _) => refuse(
             "replaced",
-            "this disk was replaced: the other node now replicates to another disk",
+            "the secondary's disk was replaced: the primary now replicates to another disk",
             "to rejoin with a full copy, move .understudy (which holds any conflict copies) out \
-             of this directory and remove its record from the state directory; the directory's \
-             content is then saved as a conflict copy",
+             of the secondary's directory and remove its record from the state directory there; \
+             the directory's content is then saved as a conflict copy",
         ),
         (Relation::SenderReplaced, _) => refuse(
             "sender_replaced",
-            "the sender's disk has been replaced by another one",
-            "make the sender the secondary: move .understudy out of its directory and remove its \
+            "the primary is using an old disk that has been replaced by another one",
+            "make that node the secondary: move .understudy out of its directory and remove its \
              record from the state directory on that node",
         ),
         (Relation::SenderIncomplete, _) => refuse(
             "sender_incomplete",
-            "the sender's first copy was never completed",
+            "the primary's data is incomplete, because its initial sync never finished",
             "start the node that has the complete data as the primary",
         ),
         (Relation::Empty, _) => accept(
             "local_empty",
-            "the directory is empty: everything is copied",
+            "the secondary's directory is empty: everything is copied",
             Compare::Attributes,
         ),
         // After a crash, a file can have the correct size and time but not the content.
         (Relation::Unfinished, _) if local.rebooted => accept(
             "copy_unfinished",
-            "resuming the first copy; this machine crashed in the meantime, so content is compared",
+            "resuming the initial sync; the secondary crashed in the meantime, so content is \
+             compared",
             Compare::Content,
         ),
         (Relation::Unfinished, _) => accept(
             "copy_unfinished",
-            "resuming the first copy",
+            "resuming the initial sync",
             Compare::Attributes,
         ),
         (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
             "sender_lost_power",
-            "the sender lost unflushed writes (crash or disk error) while both nodes were in \
-             sync: some acknowledged writes may exist only here",
-            "run `understudy mount` on this node and `understudy receive` on the other",
+            "the primary lost unflushed writes (crash or disk error) while both nodes were in \
+             sync: some acknowledged writes may exist only on the secondary",
+            "reverse the roles: run `understudy mount` on the current secondary and `understudy \
+             receive` on the current primary",
         ),
         (Relation::Same, _) => preserving(accept(
             "same_generation",
-            with_compare_note("both nodes have the same generation", compare_mode),
+            with_compare_note("both nodes have the same data generation", compare_mode),
             compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
             "local_outdated",
-            with_compare_note("the sender continued without this node", compare_mode),
+            with_compare_note("the primary continued without the secondary", compare_mode),
             compare_mode,
         )),
         (Relation::Newer, _) => refuse(
             "local_newer",
-            "this node's data is newer: it continued from the sender's generation without the \
-             sender",
-            "run `understudy mount` on this node and `understudy receive` on the other; to \
-             discard the changes that only this node has, move .understudy out of this directory \
-             and start with --discard-local",
+            "the secondary's data is newer than the primary's, because it served alone after \
+             they were last in sync",
+            "reverse the roles: run `understudy mount` on the current secondary and `understudy \
+             receive` on the current primary; to discard the changes that only the secondary \
+             has, move .understudy out of its directory and start it with --discard-local",
         ),
         (Relation::Diverged, true) => {
             let reason = with_compare_note(
-                "this node's diverged changes are discarded because of --discard-local",
+                "the secondary's diverged changes are discarded because of --discard-local",
                 compare_mode,
             );
             preserving(accept("local_discarded", reason, compare_mode))
         }
         (Relation::Foreign | Relation::Unmarked, true) => {
-            let reason = "the local data is saved as a conflict copy and replaced because of \
+            let reason = "the secondary's data is saved as a conflict copy and replaced because of \
                  --discard-local";
             with_preservation(
                 Preserve::Everything,
@@ -235,12 +237,12 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         ),
         (Relation::Foreign, false) => refuse(
             "other_set",
-            "the directory is a replica of a different data set",
+            "the secondary's directory is a replica of a different data set",
             "specify the correct directory, or discard its data with --discard-local",
         ),
         (Relation::Unmarked, false) => refuse(
             "unrelated_data",
-            "the directory contains data that is not a replica of the sender's",
+            "the secondary's directory contains data that is not a replica of the primary's",
             "empty it, specify another directory, or discard its data with --discard-local",
         ),
     }

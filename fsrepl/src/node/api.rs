@@ -993,7 +993,7 @@ mod tests {
     fn build_view(role: &str, code: &str, more: (&str, Value)) -> EngineView {
         let mut view = json!({
             "version": 3, "pid": 9, "role": role, "state": "WAIT", "data": "uptodate", "reason_code": code,
-            "reason": "ending: cannot go on alone: refused the primary: nobody answered", "serving": true, "session": false,
+            "reason": "ending: cannot continue alone: refused the primary: no response", "serving": true, "session": false,
             "in_sync": false, "holding": null, "identity": null,
         });
         view[more.0] = more.1;

@@ -150,7 +150,7 @@ pub(super) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
         .and_then(|root| {
             conflict_copy::measure_tree(root.as_fd(), conflict_copy::Budget::with_limit(u64::MAX))
         })
-        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that waiving the conflict copy puts at risk"))
+        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that `waive` would discard"))
         .ok()??;
     Some(DataAtRisk {
         path: dir.to_owned(),
@@ -194,9 +194,9 @@ pub fn handle_offline_request(dir: &Path, request: &Request) -> Result<Value, Fa
         )?),
         _ => Err(Failure::new(
             FailureKind::Unreachable,
-            "cannot perform the request",
-            "no engine is running on this node",
-            "start the module",
+            "this command requires a running replication engine",
+            "none is running for this directory on this node",
+            "start the module with `understudy start`",
         )),
     }
 }

@@ -125,7 +125,7 @@ pub fn connect_to_secondary(
     let invalid_hello = |err| {
         build_refusal(
             "protocol",
-            format!("its hello is invalid: {err}"),
+            format!("its handshake message is invalid: {err}"),
             "see the secondary's log",
         )
     };
@@ -303,7 +303,7 @@ impl BulkChannel for BulkClient {
                 .map_err(|err| err.to_string())?
             {
                 if !self.is_session_alive() {
-                    return Err("the session ended".into());
+                    return Err("the replication connection was closed".into());
                 }
             }
             self.reader.fill().map_err(to_text)?;

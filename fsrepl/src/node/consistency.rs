@@ -195,7 +195,7 @@ pub(super) fn read_snapshot_status(
             return Some(missing(reason.into()));
         }
         Ok(_) => {
-            let reason = "it is disabled, or the disk was full or failed (see the log)";
+            let reason = "snapshots are disabled, or the disk was full or failed (see the log)";
             return Some(missing(reason.into()));
         }
         Err(err) => return Some(missing(format!("it cannot be read: {err}"))),

@@ -97,7 +97,7 @@ impl ControlServer {
         fs::create_dir_all(run).map_err(failed)?;
         let files = EngineFiles::new(run, name);
         let lock = take_lock(&files.lock).map_err(failed)?.ok_or_else(|| {
-            let reason = "an engine of that name is already running on this node";
+            let reason = "a replica of that name is already running on this node";
             Failure::new(
                 FailureKind::Refused,
                 format!("cannot start `{name}`"),
@@ -181,7 +181,8 @@ fn listen(run: &Path, files: &EngineFiles, name: &str) -> io::Result<UnixListene
             name,
             %err,
             file = %files.name.display(),
-            "failed to write the engine's name file; the engine will be missing from lists"
+            "failed to write the replica's name to the run directory; `understudy status` will \
+             not list it"
         );
     }
     let directory = File::open(run)?;
@@ -225,7 +226,7 @@ fn admit_client(shared: &Arc<ControlShared>, id: u64, client: UnixStream) {
             let reason = format!("{CONTROL_CLIENTS} clients are already connected");
             let busy = Failure::new(
                 FailureKind::Refused,
-                "cannot handle the request",
+                "the replication engine cannot accept another command",
                 reason,
                 "try again",
             );
@@ -276,7 +277,7 @@ fn invalid_request(reason: impl ToString) -> Failure {
         FailureKind::Usage,
         "invalid control request",
         reason.to_string(),
-        "use the command line of the same version",
+        "use the `understudy` command of the same version as the running process",
     )
 }
 
@@ -284,7 +285,7 @@ fn handle_line(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
     let request: Value = serde_json::from_slice(line).map_err(invalid_request)?;
     if request["schema"] != SCHEMA {
         return Err(invalid_request(format!(
-            "its schema is {}, not {SCHEMA}",
+            "its schema version is {}, not {SCHEMA}",
             request["schema"]
         )));
     }
@@ -373,8 +374,8 @@ pub fn decode_response<A: DeserializeOwned>(
     response_value: Value,
 ) -> Result<A, Failure> {
     serde_json::from_value(response_value).map_err(|err| {
-        let hint = "it runs another version; use that version's command line, or restart it when \
-             convenient";
+        let hint = "it runs another version; use the `understudy` command of that version, or \
+            restart it when convenient";
         Failure::new(
             FailureKind::Failed,
             format!("cannot decode the response of `{name}`"),
@@ -460,10 +461,10 @@ fn describe_call_error(run: &Path, name: &str, timeout: Duration, error: &io::Er
         ConnectionRefused, ConnectionReset, NotFound, PermissionDenied, TimedOut, UnexpectedEof,
         WouldBlock,
     };
-    let operation = format!("cannot reach the engine `{name}`");
+    let operation = format!("cannot reach the replication engine `{name}`");
     let start = format!(
-        "start `understudy mount` or `understudy receive` with that name, or specify its --run \
-         (currently {})",
+        "start `understudy mount` or `understudy receive` with that name, or specify its run \
+         directory with --run (currently {})",
         run.display()
     );
     let failure = match error.kind() {

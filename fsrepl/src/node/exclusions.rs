@@ -55,6 +55,9 @@ pub(super) fn record_patterns(meta_dir: &OwnedFd, patterns: &[String]) {
         Ok(fsync(meta_dir)?)
     };
     if let Err(err) = write() {
-        tracing::warn!(%err, "failed to record the exclude patterns; the next session retries");
+        tracing::warn!(
+            %err,
+            "failed to record the exclude patterns; this is retried at the next connection"
+        );
     }
 }

@@ -123,7 +123,7 @@ pub(super) fn handle_primary_request(
         }),
         Request::Quiesce {} | Request::KeptRestore { .. } => Err(Failure::new(
             FailureKind::Refused,
-            "cannot perform the request",
+            "this operation applies only to a secondary",
             "this node is the primary",
             "run the command on the secondary",
         )),
@@ -213,8 +213,8 @@ fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Val
     } else if !identity.history.contains(&from) {
         return Err(Failure::new(
             FailureKind::Refused,
-            "cannot continue degraded",
-            "this replica has not reached the requested generation yet",
+            "cannot continue without the secondary",
+            "this replica has not reached the requested data generation yet",
             "try again",
         ));
     }
@@ -249,8 +249,8 @@ fn handle_renew_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Renew
         }
         None => Err(Failure::new(
             FailureKind::Refused,
-            "cannot continue degraded",
-            "this replica never had the requested generation",
+            "cannot continue without the secondary",
+            "this replica never had the requested data generation",
             "",
         )),
     }
@@ -262,17 +262,17 @@ fn record_identity_change(
     change: &IdentityChange,
 ) -> Result<RecordResponse, Failure> {
     if change.ends_session() && !shared.fenced.load(SeqCst) {
-        let hint = "stop the application and its engine first";
+        let hint = "stop the application and the replication engine first";
         return Err(Failure::new(
             FailureKind::Refused,
-            "cannot abandon this generation",
+            "cannot give up the current data generation",
             "this node is serving it as the primary",
             hint,
         ));
     }
     if !change.applies_to(&shared.identity.lock()) {
         return Err(stale_change_failure(
-            "the identity change was meant for another session or generation",
+            "the update is obsolete, because the connection or the data generation has changed",
         ));
     }
     shared.store_identity(|identity| change.apply(identity))?;
@@ -283,7 +283,12 @@ fn record_identity_change(
 }
 
 pub(super) fn stale_change_failure(reason: &str) -> Failure {
-    Failure::new(FailureKind::Refused, "cannot record a change", reason, "")
+    Failure::new(
+        FailureKind::Refused,
+        "cannot update the replica's metadata",
+        reason,
+        "",
+    )
 }
 
 fn build_status(shared: &Arc<PrimaryShared>) -> Status {
@@ -343,9 +348,9 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
     let failed = |err: String| {
         Failure::new(
             FailureKind::Failed,
-            "cannot sync",
+            "cannot flush the writes to disk",
             err,
-            "see the engine's log",
+            "check the disks and the logs of both nodes",
         )
     };
     // Write back pages modified through shared mappings first, so that the flush below covers them.
@@ -374,7 +379,7 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
         Ok(Err(err)) => Err(failed(err.to_string())),
         Err(_) => Err(Failure::new(
             FailureKind::TimedOut,
-            "cannot sync",
+            "cannot flush the writes to disk",
             "timed out waiting for the secondary to flush its disk",
             "try again",
         )),

@@ -50,8 +50,8 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
         return Ok(());
     }
     let reason = format!("it is in use by {}", holders::describe_holders(&holders));
-    let hint = "stop these processes first (a service with `systemctl disable --now` on both \
-         servers): files that they have open would not be replicated";
+    let hint = "stop these processes first, because files that they have open would not be \
+        replicated (for a service, run `systemctl disable --now` on both servers)";
     Err(Failure::new(
         FailureKind::Refused,
         format!("cannot take over {}", dir.display()),
@@ -71,7 +71,7 @@ pub(super) fn open_replicated_dir(
             FailureKind::Usage,
             "cannot use --exclude",
             err,
-            "for example --exclude '/tmp/**'",
+            "use a pattern such as --exclude '/tmp/**'",
         )
     })?;
     let root = tree
@@ -135,8 +135,8 @@ pub(super) fn unmount(
         let description = holders::describe_holders(&users);
         if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
-                "{} is still in use by {description}: stop them, or send the signal again to \
-                 force the unmount",
+                "{} is still in use by {description}: stop these processes, or send the signal \
+                 again to force the unmount",
                 dir.display()
             )));
             reported = description;
@@ -214,7 +214,7 @@ fn disconnect_mount_copies(
         }
         if !reported {
             let users = holders::describe_holders(&users);
-            let hint = "stop them, or send the signal again to force the unmount";
+            let hint = "stop these processes, or send the signal again to force the unmount";
             report(EngineEvent::Notice(format!(
                 "{} is still in use through a detached mount or another mount namespace by \
                  {users}: {hint}",
@@ -317,8 +317,8 @@ enum StaleMountKind {
 impl StaleMountKind {
     fn description(self) -> &'static str {
         match self {
-            StaleMountKind::Engine => "the mount of an engine that was killed",
-            StaleMountKind::Cover => "the read-only cover of an engine that was killed",
+            StaleMountKind::Engine => "the stale mount of a killed replication engine",
+            StaleMountKind::Cover => "the read-only mount of a killed replication engine",
         }
     }
 }
@@ -367,14 +367,14 @@ fn ensure_engine_is_dead(dir: &Path) -> Result<(), Failure> {
         Ok(_) => Err(Failure::new(
             FailureKind::Refused,
             operation,
-            "another engine has it mounted and is running",
+            "another replication engine has it mounted and is running",
             "see `understudy status`, and stop that engine first",
         )),
         Err(_) => Err(Failure::new(
             FailureKind::Refused,
             operation,
             format!(
-                "another engine has it mounted and did not respond within {} s",
+                "another replication engine has it mounted and did not respond within {} s",
                 STALE_PROBE.as_secs()
             ),
             "terminate that engine (kill -9 if it is stopped), then start again",
@@ -421,7 +421,10 @@ mod tests {
             drop(fuse(temp.path()));
             let removed = remove_stale_mounts(temp.path()).unwrap();
             assert_eq!(removed.len(), 3, "{removed:?}");
-            assert!(removed[0].contains("mount of an engine"), "{removed:?}");
+            assert!(
+                removed[0].contains("stale mount of a killed"),
+                "{removed:?}"
+            );
             fs::write(temp.path().join("data"), "again").unwrap();
         });
     }

@@ -440,7 +440,7 @@ impl MountRepair {
             ));
         } else if self.cover_restored || self.was_exposed && !primary {
             sentences.push(format!(
-                "The read-only cover of {dir} was unmounted and has been restored. It ensures \
+                "The read-only mount on {dir} was unmounted and has been restored. It ensures \
                  that only the primary changes the directory."
             ));
         }
@@ -523,7 +523,7 @@ impl ReadOnlyCover {
             Ok(ReadOnlyCover { dir, id })
         };
         attempt().map_err(|error| {
-            let operation = format!("cannot mount a read-only cover on {}", dir.display());
+            let operation = format!("cannot protect {} with a read-only mount", dir.display());
             let hint = "Linux 5.12 or newer and CAP_SYS_ADMIN are required";
             Failure::new(FailureKind::Failed, operation, error.to_string(), hint)
         })
@@ -568,7 +568,7 @@ impl ReadOnlyCover {
 
     fn removal_failure(&self, reason: &str) -> Failure {
         let operation = format!(
-            "cannot remove the read-only cover from {}",
+            "cannot remove the read-only mount from {}",
             self.dir.display()
         );
         Failure::new(

@@ -94,7 +94,7 @@ impl OfflineReplica {
         let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot record a change",
+                "cannot update the replica's metadata",
                 "the directory is not a replica yet",
                 "",
             ));
@@ -115,14 +115,14 @@ impl OfflineReplica {
         let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
-                "cannot record a change",
+                "cannot update the replica's metadata",
                 "the directory is not a replica yet",
                 "",
             ));
         };
         if !change.applies_to(current) {
             return Err(super::handlers::stale_change_failure(
-                "it refers to another session or generation",
+                "the update is obsolete, because the connection or the data generation has changed",
             ));
         }
         let mut next = current.clone();

@@ -105,8 +105,8 @@ impl OutOfBand {
                     tracing::warn!(
                         changed = found.changed,
                         paths = ?found.paths,
-                        "files were modified while nothing was mounted; the secondary keeps its \
-                         versions as a conflict copy and is then resynchronised"
+                        "files were modified while replication was stopped; the secondary keeps \
+                         its versions as a conflict copy and is then resynchronised"
                     );
                 }
                 if !stop.load(SeqCst) {
@@ -116,8 +116,8 @@ impl OutOfBand {
             Err(err) => {
                 tracing::error!(
                     %err,
-                    "failed to scan for modifications made while nothing was mounted; the next \
-                     start retries; to compare the nodes now, run `understudy verify`"
+                    "failed to scan for modifications made while replication was stopped; the \
+                     next start retries; to compare the nodes now, run `understudy verify`"
                 );
                 // The tree may be modified, so require a conflict copy. Nothing is written here,
                 // because the `Unscanned` markers already record these periods on disk.

@@ -227,8 +227,11 @@ fn run_replicated(
         .map_or(Ok(()), |()| ctime_scan::record_stop(&meta_dir));
     // Changes made from here on are detected at the next start.
     if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
-        tracing::warn!(%error, "failed to remove the read-only cover: the directory stays \
-             read-only until the next start");
+        tracing::warn!(
+            %error,
+            "failed to remove the read-only mount: the directory stays read-only until the next \
+             start"
+        );
     }
     drop(control);
     stop_recorded.map_err(|error| replication_failure(&options.dir, error))?;
@@ -262,7 +265,12 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
         |id, kind| {
             let keys = out_of_band::whole_object_regions(id, kind).into_iter();
             if let Err(err) = shared.activity_log.begin_op().mark_keys(keys) {
-                tracing::error!(%err, %id, "failed to mark an out-of-band change as dirty");
+                tracing::error!(
+                    %err,
+                    %id,
+                    "failed to mark a file for resync that was modified while replication was \
+                     stopped"
+                );
             }
         },
     );
@@ -271,16 +279,22 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
             tracing::warn!(
                 changed = found.changed,
                 paths = ?found.paths,
-                "files were modified while nothing was mounted; resynchronising the secondary"
+                "files were modified while replication was stopped; resynchronising the secondary"
             );
             shared.primary.disconnect_peer(
-                "the directory was modified while nothing was mounted",
+                "the directory was modified while replication was stopped",
                 "changed_underneath",
             );
         }
-        Ok(found) => tracing::debug!(seen = found.scanned, "no out-of-band changes were found"),
+        Ok(found) => tracing::debug!(
+            seen = found.scanned,
+            "no files were modified while replication was stopped"
+        ),
         Err(err) => {
-            tracing::warn!(%err, "the scan for out-of-band changes failed")
+            tracing::warn!(
+                %err,
+                "failed to scan for files that were modified while replication was stopped"
+            )
         }
     }
 }
@@ -402,7 +416,7 @@ fn serve_until_stopped(
                 shared.fail_fatally(
                     replication_failure(
                         &options.dir,
-                        "the kernel's FUSE connection to this engine was closed",
+                        "the kernel's FUSE connection to the replication engine was closed",
                     ),
                     &stop.sender(),
                 );
@@ -417,7 +431,7 @@ fn serve_until_stopped(
     if !fenced && !drained {
         tracing::error!(
             "the secondary was lost during shutdown and may lack the last changes that were \
-             acknowledged early"
+             acknowledged before it received them"
         );
     }
     let detached = guard.stop_guarding();

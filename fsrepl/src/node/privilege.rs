@@ -83,7 +83,7 @@ fn evaluate_prerequisites(
     hints.dedup();
     Err(Failure::new(
         FailureKind::Failed,
-        "cannot start",
+        "cannot start replication",
         reasons.join(", "),
         hints.join("; "),
     ))
@@ -98,12 +98,15 @@ pub fn protect_process() {
     warn_on_error("raise the open file limit", raise_descriptor_limit());
     // Otherwise an allocation could wait for writeback that in turn waits for this process.
     warn_on_error(
-        "become an I/O flusher",
+        "register as an I/O flusher (PR_SET_IO_FLUSHER)",
         configure_io_flusher_behavior(true).map_err(Into::into),
     );
     // Lock on fault, so that untouched memory (thread stacks, large buffers) is not paged in.
     let lock = MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT;
-    warn_on_error("lock memory", mlockall(lock).map_err(Into::into));
+    warn_on_error(
+        "lock the process's memory against swapping",
+        mlockall(lock).map_err(Into::into),
+    );
     warn_on_error(
         "opt out of the OOM killer",
         fs::write("/proc/self/oom_score_adj", "-1000"),

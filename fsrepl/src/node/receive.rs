@@ -89,7 +89,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     guard.stop_guarding();
     for holder in ReadOnlyCover::remove_all(tree.path())? {
         report(EngineEvent::Notice(format!(
-            "{holder} still has {} open through the read-only cover",
+            "{holder} still has {} open through the read-only mount",
             options.dir.display()
         )));
     }
@@ -185,9 +185,9 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
             let failed = |reason: String| {
                 Failure::new(
                     FailureKind::Failed,
-                    "cannot close the session",
+                    "cannot close the replication connection to the primary",
                     reason,
-                    "stop the engine",
+                    "stop the module on this node",
                 )
             };
             secondary.close_session().map_err(failed)?;
@@ -241,14 +241,14 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
                 let hint = "check the file system of the directory";
                 Failure::new(
                     FailureKind::Failed,
-                    "cannot waive the conflict copy",
+                    "cannot let the resync proceed without a conflict copy",
                     err,
                     hint,
                 )
             })?,
         }),
         Request::Sync {} => primary_only(
-            "cannot sync",
+            "cannot flush the writes to disk",
             "run the command on the primary, which flushes both nodes",
         ),
         Request::Verify(VerifyRequest { full: false, .. })
@@ -256,7 +256,7 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         | Request::VerifyStop {}
         | Request::VerifyRelease {} => primary_only(
             "cannot verify",
-            "run the command on the primary, which alone knows the changes in flight",
+            "run the command on the primary, which performs the comparison",
         ),
         Request::Estimate {} | Request::Resync { .. } | Request::Verify(_) => primary_only(
             "cannot resync",
@@ -265,9 +265,10 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         Request::Fence {}
         | Request::ConnectNow {}
         | Request::Degrade { .. }
-        | Request::Renew { .. } => {
-            primary_only("cannot handle this request", "send it to the primary")
-        }
+        | Request::Renew { .. } => primary_only(
+            "this operation applies only to a primary",
+            "run it on the primary",
+        ),
     }
 }
 

@@ -129,7 +129,7 @@ impl Registry {
             FailureKind::Refused,
             format!("cannot use {}", dir.display()),
             format!(
-                "it is registered as replica `{}`, but its identity is missing",
+                "it is registered as replica `{}`, but its metadata in .understudy is missing",
                 record.name
             ),
             format!(

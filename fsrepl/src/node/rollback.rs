@@ -113,8 +113,8 @@ pub(super) fn activate_snapshot(
         // become the only usable copy.
         Err(err) => {
             return Err(format!(
-                "failed to open the pre-resync snapshot: {err}; check the disk, or set the keep \
-                 budget to 0 to resync without the snapshot"
+                "failed to open the pre-resync snapshot: {err}; check the disk, or set \
+                 `keep_budget` (or --keep-budget) to 0 to resync without the snapshot"
             ));
         }
     };
@@ -135,7 +135,7 @@ fn discard_snapshot_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
         }
     };
     std::thread::Builder::new()
-        .name("kept".into())
+        .name("snapshot-delete".into())
         .spawn(work)
         .map(drop)
 }
@@ -152,7 +152,7 @@ pub(super) fn remove_stale_snapshot(meta_dir: &OwnedFd, identity: Option<&Identi
     if let Err(err) = discarded.and_then(|()| Ok(snapshot::remove_discarded(meta_dir)?)) {
         tracing::warn!(
             %err,
-            "failed to remove a stale pre-resync snapshot; the next session retries"
+            "failed to remove a stale pre-resync snapshot; this is retried at the next connection"
         );
     }
 }
@@ -165,7 +165,10 @@ pub(super) fn drop_snapshot(objects: Option<&Objects>, meta_dir: &OwnedFd) {
         objects.set_snapshot_writer(None);
     }
     if let Err(err) = discard_snapshot_in_background(meta_dir) {
-        tracing::warn!(%err, "failed to remove the pre-resync snapshot; the next session retries");
+        tracing::warn!(
+            %err,
+            "failed to remove the pre-resync snapshot; this is retried at the next connection"
+        );
     }
     if let Err(err) = FlushRecord::remove(meta_dir) {
         tracing::warn!(%err, "failed to remove the record of the last clean stop");
@@ -208,7 +211,7 @@ pub(super) fn check_restorable(
             hint,
         )),
         Some((_, generation)) if generation != identity.current => Err(build_restore_refusal(
-            "the snapshot belongs to a different generation than this copy",
+            "the snapshot belongs to a different data generation than this copy",
             hint,
         )),
         Some((Stage::Prepared | Stage::Recording, _)) => Ok(identity),
@@ -261,7 +264,10 @@ pub(super) fn restore_snapshot(
         "restored the pre-resync snapshot on request"
     );
     if let Err(err) = discard_snapshot_in_background(meta_dir) {
-        tracing::warn!(%err, "failed to remove the restored snapshot; the next session retries");
+        tracing::warn!(
+            %err,
+            "failed to remove the restored snapshot; this is retried at the next connection"
+        );
     }
     Ok(report)
 }
@@ -278,7 +284,7 @@ impl OfflineReplica {
                 FailureKind::Failed,
                 "cannot restore the pre-resync snapshot",
                 cause.to_string(),
-                "see the log",
+                "check the file system of the directory and this node's log",
             )
         };
         let meta_dir = create_meta_dir(self.tree()).map_err(failed)?;
@@ -293,7 +299,7 @@ impl OfflineReplica {
         })?;
         // The next start must not mistake the rollback for an out-of-band modification.
         if let Err(err) = super::ctime_scan::record_stop(&meta_dir) {
-            tracing::warn!(%err, "failed to record the end of the rollback");
+            tracing::warn!(%err, "failed to record that the pre-resync snapshot was restored");
         }
         Ok(Some(report))
     }

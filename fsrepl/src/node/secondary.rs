@@ -170,11 +170,15 @@ impl Secondary {
                 break;
             };
             if let Some(session) = &existing.active_session {
-                session.close_with_reason("a new generation is beginning".into(), "sealed");
+                session.close_with_reason(
+                    "this node disconnected from the primary to prepare for a change of roles"
+                        .into(),
+                    "sealed",
+                );
             }
             drop(current);
             if Instant::now() > deadline {
-                return Err("timed out waiting for the session to close".into());
+                return Err("timed out waiting for the replication connection to close".into());
             }
             std::thread::sleep(Duration::from_millis(1));
         }
@@ -190,7 +194,11 @@ impl Secondary {
                 identity.state = identity.state.mark_secondary_flushed()
             })
         {
-            tracing::warn!(%err, "cannot record the flush; a reboot will count as a power cut");
+            tracing::warn!(
+                %err,
+                "failed to record that the replica was flushed; after a reboot, it is treated as \
+                 if the host had crashed"
+            );
         }
         Ok(())
     }
@@ -240,7 +248,7 @@ impl Secondary {
         self.identity
             .lock()
             .clone()
-            .ok_or_else(|| "the replica has no identity yet".into())
+            .ok_or_else(|| "the directory is not a replica yet".into())
     }
 
     fn store_change_if_applicable(&self, change: &IdentityChange) -> Result<(), String> {
@@ -250,7 +258,10 @@ impl Secondary {
             .as_ref()
             .is_some_and(|identity| change.applies_to(identity));
         if !is_applicable {
-            return Err("the identity change was meant for another session or generation".into());
+            return Err(
+                "the update is obsolete, because the connection or the data generation has changed"
+                    .into(),
+            );
         }
         self.update_identity(|identity| change.apply(identity))
     }
@@ -325,7 +336,7 @@ impl Secondary {
     fn update_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), String> {
         let mut identity = self.identity.lock();
         let Some(existing) = identity.as_ref() else {
-            return Err("the replica has no identity yet".into());
+            return Err("the directory is not a replica yet".into());
         };
         let mut next = existing.clone();
         change(&mut next);
@@ -447,7 +458,7 @@ impl Secondary {
         if let Err(err) = objects.reset_staging_dir() {
             tracing::warn!(
                 %err,
-                "failed to remove partially received files; the next session retries"
+                "failed to remove partially received files; this is retried at the next connection"
             );
         }
         let (reason, code) = if self.primary_stopped_cleanly.load(SeqCst) {
@@ -532,7 +543,7 @@ impl Secondary {
         tracing::warn!(
             changed = found.changed,
             paths = ?found.paths,
-            "files were modified while no engine was running; the next session reverts them"
+            "files were modified while replication was stopped; the next resync reverts them"
         );
         if preserve && let Err(err) = self.preserve_out_of_band_changes(&keys) {
             return tracing::error!(
@@ -567,7 +578,7 @@ impl Secondary {
             .and_then(|current| current.active_session.clone())
         {
             session.close_with_reason(
-                "the directory was modified while no engine was running".into(),
+                "the directory was modified while replication was stopped".into(),
                 "changed_underneath",
             );
         }
@@ -806,7 +817,9 @@ impl SessionObserver for Secondary {
     fn record_in_sync(&self, id_high_water: ObjectId) -> Result<(), String> {
         let (sender, from) = {
             let current = self.current.lock();
-            let current = current.as_ref().ok_or("the session has ended")?;
+            let current = current
+                .as_ref()
+                .ok_or("the replication connection was closed")?;
             (current.sender.clone(), current.from)
         };
         // Clear the activity log before writing the identity, because the new identity states that
@@ -960,7 +973,7 @@ impl Secondary {
                 FailureKind::Failed,
                 "cannot restore the pre-resync snapshot",
                 cause,
-                "see the log",
+                "check the file system of the directory and this node's log",
             )
         };
         let outcome = self

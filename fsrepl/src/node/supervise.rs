@@ -151,7 +151,11 @@ impl PrimaryShared {
                 }
             });
             if let Err(err) = recorded {
-                tracing::warn!(%err, "cannot record the flush; the next checkpoint retries");
+                tracing::warn!(
+                    %err,
+                    "failed to record a completed disk flush in the replica's metadata; this is \
+                     retried at the next checkpoint"
+                );
             }
         }
         Ok(())
@@ -185,8 +189,10 @@ impl PrimaryShared {
     pub fn fence(&self) {
         self.fenced.store(true, SeqCst);
         self.primary.fence(rustix::io::Errno::IO);
-        self.primary
-            .disconnect_peer("this node may no longer serve", "fenced");
+        self.primary.disconnect_peer(
+            "this node is no longer allowed to act as the primary",
+            "fenced",
+        );
     }
 
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
@@ -224,7 +230,7 @@ impl PrimaryShared {
     /// Scans for modifications made in `spans`, while no engine held the directory.
     pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
         let disconnect = || {
-            let reason = "the directory was modified while it was not mounted";
+            let reason = "the directory was modified while replication was stopped";
             self.primary.disconnect_peer(reason, "changed_underneath");
         };
         let objects = &self.replicated_dir.objects;
@@ -493,7 +499,7 @@ impl Supervisor {
         let busy = refusal.code == "busy" && self.started.elapsed() < BUSY_TIMEOUT;
         if self.shared.serving.load(SeqCst) {
             let reason = format!(
-                "the secondary refused the session: {}; {}",
+                "the secondary refused the connection: {}; {}",
                 refusal.reason, refusal.hint
             );
             self.shared
@@ -509,7 +515,7 @@ impl Supervisor {
         Err(Failure::new(
             FailureKind::Refused,
             operation,
-            format!("the secondary refused the session: {}", refusal.reason),
+            format!("the secondary refused the connection: {}", refusal.reason),
             refusal.hint,
         ))
     }
@@ -685,7 +691,10 @@ impl Supervisor {
                         identity.state = identity.state.abort_mirroring(previous)
                     })
                 {
-                    tracing::error!(%err, "failed to record the return to degraded mode");
+                    tracing::error!(
+                        %err,
+                        "failed to record that this node continues without the secondary"
+                    );
                 }
                 None
             }
@@ -717,7 +726,7 @@ impl Supervisor {
                 .wait_for_scan(needs_result, progress, is_connected);
         }
         if !is_connected() {
-            return Err("the session has ended".into());
+            return Err("the replication connection was closed".into());
         }
         shared
             .out_of_band
@@ -769,7 +778,7 @@ impl Supervisor {
                 tracing::debug!(
                     marks = plan.dirty.len(),
                     everything = plan.dirty.is_everything(),
-                    "comparing the dirty regions"
+                    "comparing the regions that have changed"
                 );
                 Ok(plan)
             }

@@ -29,7 +29,10 @@ pub(super) fn start_job(
     request: VerifyRequest,
 ) -> Result<api::VerifyStatus, Failure> {
     if !request.full && shared.mirrored_epoch().is_none() {
-        let cause = format!("the pair is not in sync ({})", shared.status.get().0.reason);
+        let cause = format!(
+            "the nodes are not in sync ({})",
+            shared.status.get().0.reason
+        );
         return Err(verify_refusal(
             cause,
             "wait until the state is PRIM; the resync compares the differing data automatically",
@@ -252,7 +255,8 @@ fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Verif
     while shared.mirrored_epoch().is_some() {
         if Instant::now() > deadline {
             return Err(VerifyError::Peer(
-                "the bulk connection is closed; run `understudy resync NAME` to open a new one"
+                "the connection for resync and verify is closed; run `understudy resync NAME` to \
+                 open a new one"
                     .into(),
             ));
         }
@@ -262,7 +266,7 @@ fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Verif
         }
         std::thread::sleep(Duration::from_millis(5));
     }
-    Err(VerifyError::Peer("the pair is no longer in sync".into()))
+    Err(VerifyError::Peer("the nodes are no longer in sync".into()))
 }
 
 /// Returns the bulk connection for reuse, unless its session has ended.
@@ -319,7 +323,7 @@ fn wait_until_in_sync(shared: &PrimaryShared, job: &VerifyJob) -> Result<(), Ver
 }
 
 fn resync_timeout_error() -> VerifyError {
-    VerifyError::Peer("timed out waiting for the pair to get in sync".into())
+    VerifyError::Peer("timed out waiting for the nodes to get in sync".into())
 }
 
 /// Polls `condition` until it holds or the job is stopped. Fails with `timed_out` after

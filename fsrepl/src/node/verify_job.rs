@@ -147,7 +147,7 @@ impl VerifySlot {
         let job = self.job.lock().clone();
         job.map(|job| job.detailed_status()).ok_or_else(|| {
             verify_refusal(
-                "no verify has been run since this engine started",
+                "no verify has been run since replication was started",
                 "start one with `understudy verify NAME`",
             )
         })

@@ -365,7 +365,7 @@ impl Objects {
         tracing::debug!(
             %id,
             inode = stat.st_ino,
-            "dropping an object whose removal was lost in a crash"
+            "removing a stale entry from the object table: its file was deleted before a crash"
         );
         self.record_removal(id, stat.st_ino);
         Ok(None)
@@ -599,7 +599,7 @@ impl Objects {
             if let Err(err) = self.write_mtime(id)
                 && err != Errno::STALE
             {
-                tracing::debug!(%id, %err, "failed to write the modification time");
+                tracing::debug!(%id, %err, "failed to set the modification time of a file");
             }
         }
         written

@@ -118,7 +118,7 @@ fn to_io_error(err: impl Into<redb::Error>) -> io::Error {
         }
         redb::Error::DatabaseAlreadyOpen => io::Error::new(
             io::ErrorKind::ResourceBusy,
-            "the object table is in use by another engine",
+            "the object table is in use by another replication engine",
         ),
         err => io::Error::other(err.to_string()),
     }

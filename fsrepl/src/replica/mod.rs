@@ -165,6 +165,6 @@ mod tests {
             hint: "wait".into(),
         };
         assert_eq!(Refusal::from_text(&refusal.to_text()), refusal);
-        assert_eq!(Refusal::from_text("older words").reason, "older words");
+        assert_eq!(Refusal::from_text("plain reason").reason, "plain reason");
     }
 }

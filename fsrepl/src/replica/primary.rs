@@ -666,7 +666,11 @@ impl Primary {
         match dependencies_sealed.and_then(|()| self.seal_operation(stream, seq, flags, op)) {
             Ok(()) => drop(self.counters.operations.fetch_add(1, SeqCst)),
             Err(err) => {
-                tracing::error!(%err, kind = op.kind, "cannot seal an operation");
+                tracing::error!(
+                    %err,
+                    kind = op.kind,
+                    "failed to encrypt an operation for the secondary"
+                );
                 let reason = "an operation could not be sent".to_owned();
                 self.handle_loss(stream, (reason, "internal"));
             }

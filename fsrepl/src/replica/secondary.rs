@@ -339,7 +339,7 @@ impl Session {
             }
             Err(err) => (
                 ApplyError::System {
-                    operation: "prepare the resync",
+                    operation: "resync preparation",
                     err,
                 }
                 .into(),
@@ -465,7 +465,8 @@ impl Session {
         if let Err(err) = freed {
             tracing::error!(
                 %err,
-                "failed to free space by discarding the pre-resync snapshot or parked files"
+                "failed to free space by discarding the pre-resync snapshot or the temporary \
+                 files of the resync"
             );
         }
     }
@@ -523,7 +524,7 @@ impl Session {
                 point("committed");
                 match job.scope {
                     FlushScope::InSync(_) if self.has_failed() => {
-                        Err("the session has already failed".into())
+                        Err("the replication connection has already failed".into())
                     }
                     FlushScope::InSync(high_water) => {
                         if let Some(purging) = self.purging.lock().take() {

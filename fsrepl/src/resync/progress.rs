@@ -27,7 +27,7 @@ impl ResyncActivity {
             ResyncActivity::ReadingDirtySet => "reading the secondary's dirty regions".into(),
             ResyncActivity::Names(id) => format!("comparing the entries of {}", path_of(id)),
             ResyncActivity::QueryingCreated => {
-                "querying the objects that the secondary had to create".into()
+                "listing the files that the secondary had to create".into()
             }
             ResyncActivity::Content(id) => {
                 format!(

@@ -46,11 +46,12 @@ const _: () = assert!(size_of::<DatagramHeader>() == HEADER);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
     /// The datagram belongs to another protocol or version.
-    #[error("not a datagram of this protocol")]
+    #[error("the datagram does not use the understudy protocol")]
     UnknownProtocol,
     /// The sender uses a key that is not in this node's key file.
     #[error(
-        "sealed with a key that this node does not have: install the same key file on all nodes"
+        "the datagram is encrypted with a key that this node does not have: install the same key \
+         file on all nodes"
     )]
     UnknownKey,
     /// The datagram was modified or sealed with a different secret.
@@ -60,7 +61,7 @@ pub enum DatagramError {
     #[error("the datagram is addressed to another node")]
     Misdirected,
     /// The payload does not fit into one datagram.
-    #[error("too long for one datagram: {0} bytes")]
+    #[error("the message is too long for one datagram: {0} bytes")]
     TooLong(usize),
     /// The counter is exhausted, or the system provided no random bytes.
     #[error("no unused nonce is available for a datagram")]

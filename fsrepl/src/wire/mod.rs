@@ -36,7 +36,7 @@ pub enum WireError {
         max: usize,
     },
     /// The frame was modified, replayed, reordered, or sealed with a different key.
-    #[error("a frame failed authentication: altered, replayed or out of order")]
+    #[error("a frame failed authentication: it was altered, replayed or out of order")]
     AuthenticationFailed,
     /// The lengths in the header do not add up to the frame's length.
     #[error("inconsistent lengths in a frame: body {body}, payload {payload}, total {total}")]

@@ -2,7 +2,7 @@
 
 use super::disk::{CacheLoss, Disk};
 use super::{initrd, nbd};
-use crate::engine::{DEFAULT_TIMEOUT as HOST_PATIENCE, OutputEvent, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT as HOST_TIMEOUT, OutputEvent, wait_for};
 use crate::hosts::{Host, find_only_child_pid, send_signal};
 use crate::rng::Rng;
 use rustix::process::Signal;
@@ -125,7 +125,7 @@ impl Machine {
                 .and_then(|(stream, _)| nbd::serve_nbd(stream, &served_disk));
         });
         serial.set_nonblocking(true).expect("set a socket's mode");
-        let connected = wait_for(HOST_PATIENCE, || {
+        let connected = wait_for(HOST_TIMEOUT, || {
             serial
                 .accept()
                 .ok()
@@ -137,7 +137,7 @@ impl Machine {
         };
         stream.set_nonblocking(false).expect("set a socket's mode");
         let pid =
-            wait_for(HOST_PATIENCE, || find_only_child_pid(nsenter.id())).expect("nsenter forks");
+            wait_for(HOST_TIMEOUT, || find_only_child_pid(nsenter.id())).expect("nsenter forks");
         let output = Arc::new((Mutex::new(SerialOutput::default()), Condvar::new()));
         let log = self
             .host

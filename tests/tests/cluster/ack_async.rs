@@ -28,7 +28,7 @@ fn setup_cluster_with_lost_primary(lab: &Arc<Lab>) -> Site {
         query_status_text(&site, 0)
     );
     assert!(
-        query_status_text(&site, 0).contains("in flight"),
+        query_status_text(&site, 0).contains("s behind"),
         "{}",
         query_status_text(&site, 0)
     );
@@ -117,7 +117,7 @@ fn operator_promotes_lagging_secondary() {
             "{code:?} {response}"
         );
         b.wait_state("ALONE", REACTION_TIMEOUT);
-        fs::write(b.mounted_dir().join("after"), "it went on").expect("write");
+        fs::write(b.mounted_dir().join("after"), "continued").expect("write");
 
         site.power_on(0);
         wait_in_sync(&site, 1);
@@ -195,7 +195,7 @@ fn slow_link_is_reported_as_congestion() {
         });
         let text = query_status_text(&site, 0);
         assert!(
-            text.contains("throttled") && text.contains("in flight"),
+            text.contains("throttled") && text.contains("s behind"),
             "{text}"
         );
         site.nodes[1].host.run(["nft", "delete table ip slow"]);

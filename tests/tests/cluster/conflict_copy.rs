@@ -126,7 +126,7 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
             assert_eq!(code, Some(3), "{output}");
             assert!(output.contains("not enough free space"), "{output}");
             let output = node.run_cli(["kept", MODULE]);
-            assert!(output.contains("outstanding conflict copy"), "{output}");
+            assert!(output.contains("conflict copy not made yet"), "{output}");
             let output = node.run_cli(["kept", MODULE, "waive", "--dry-run"]);
             assert!(output.contains("20.0 MiB  unique"), "{output}");
         }
@@ -139,6 +139,6 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
         fs::remove_file(ballast_path(&rig)).expect("remove the ballast");
         primary.run_cli(["resync", MODULE]);
         let output = primary.run_cli(["kept", MODULE]);
-        assert!(!output.contains("outstanding"), "{output}");
+        assert!(!output.contains("not made yet"), "{output}");
     });
 }

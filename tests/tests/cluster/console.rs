@@ -814,8 +814,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
                 ..Setup::default()
             },
         );
-        std::fs::write(site.nodes[1].backing_dir().join("<b>`old\n"), "gives way")
-            .expect("written");
+        std::fs::write(site.nodes[1].backing_dir().join("<b>`old\n"), "replaced").expect("written");
         site.nodes.iter_mut().for_each(Node::start_daemon);
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
         site.wait_roles(0);

@@ -42,7 +42,7 @@ fn wait_for_health_code(site: &Site, index: usize, code: &str) -> (Option<i32>, 
 /// the status was "stopped by the operator", and only a warning.
 #[test]
 fn exhausted_restarts_are_reported_as_critical() {
-    run_scenario("c-words-gave-up", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-gave-up", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(
             lab,
             Setup {
@@ -79,7 +79,7 @@ fn exhausted_restarts_are_reported_as_critical() {
 
 #[test]
 fn dead_peer_and_witness_are_reported() {
-    run_scenario("c-words-dead", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-dead", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(
             lab,
             Setup {
@@ -144,7 +144,7 @@ fn assert_permission_error(site: &Site) {
 /// was running nowhere.
 #[test]
 fn dead_daemon_is_reported_on_both_nodes() {
-    run_scenario("c-words-daemon", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-daemon", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());
         assert_permission_error(&site);
         site.nodes[0].kill_daemon();
@@ -167,7 +167,7 @@ fn dead_daemon_is_reported_on_both_nodes() {
 /// cause of the failure was never shown.
 #[test]
 fn missing_directory_is_reported() {
-    run_scenario("c-words-directory", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-directory", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::prepare(lab, Setup::default());
         let data_dir = site.nodes[0].data[0].display().to_string();
         for node in &site.nodes {
@@ -206,7 +206,7 @@ fn missing_directory_is_reported() {
 /// and a switchover ran the old configuration.
 #[test]
 fn configuration_mismatch_is_reported_and_blocks_swap() {
-    run_scenario("c-words-configuration", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-configuration", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         for node in &site.nodes {
             let file = node
@@ -250,7 +250,7 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
 /// configurations differed permanently and every switchover was refused.
 #[test]
 fn reload_picks_up_changed_script() {
-    run_scenario("c-words-script", SCENARIO_TIMEOUT, |lab| {
+    run_scenario("c-health-script", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());
         for node in &site.nodes {
             fs::write(

@@ -101,7 +101,8 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         let application = site.nodes[1].application_pid();
         let output = site.nodes[1].run_cli(["node", "replace", "a"]);
         assert!(
-            output.contains("a is replaced") && output.contains(&format!("mirrors {MODULE}")),
+            output.contains("a is replaced")
+                && output.contains(&format!("the replaced node: {MODULE}")),
             "{output}"
         );
 
@@ -197,7 +198,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             site.nodes[0]
                 .send_module_request("log", json!({ "count": 1000 }))
                 .to_string()
-                .contains("this disk was replaced")
+                .contains("the secondary's disk was replaced")
         };
         site.nodes[0].wait_for_status("refused because of its disk", REACTION_TIMEOUT, refused);
         assert_not_primary(&site);

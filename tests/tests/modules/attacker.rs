@@ -13,7 +13,7 @@ use tests::engine::wait_for;
 use tests::hosts::Host;
 
 /// The content of a file that only root may read.
-const SECRET: &str = "nobody reads this";
+const SECRET: &str = "confidential data";
 /// A user that is unrelated to any application.
 const OTHER_USER: &str = "daemon";
 /// The names of the temporary and state files that the scripts use.

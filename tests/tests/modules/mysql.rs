@@ -174,7 +174,7 @@ fn reports_dangerous_settings(mut database: Database<'_>) {
         .rig
         .run_script("start")
         .assert_failure()
-        .assert_contains("5 problem(s)");
+        .assert_contains("(5 in total)");
     database
         .rig
         .assert_not_running(database.flavor.process_name());

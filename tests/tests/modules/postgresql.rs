@@ -236,7 +236,7 @@ fn dangerous_settings_are_reported_or_refused() {
             .rig
             .run_script("start")
             .assert_failure()
-            .assert_contains("3 problem(s)")
+            .assert_contains("(3 in total)")
             .assert_contains("not started");
         database.rig.assert_not_running("postgres");
         database.append_to_config("fsync = on\nfull_page_writes = on\nsynchronous_commit = on\n");

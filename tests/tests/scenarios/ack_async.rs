@@ -56,7 +56,7 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
         )
         .spawn();
         new_primary.wait_ready();
-        fs::write(pair.replica_path().join("after"), "it went on").expect("write");
+        fs::write(pair.replica_path().join("after"), "continued").expect("write");
         let new_secondary = with_common_args(
             EngineBuilder::with_wrapper(&pair.a, &[], "receive", &pair.dir_a)
                 .args(["--listen", &address]),

@@ -56,7 +56,7 @@ fn a_remounted_primary_does_not_overwrite_the_secondary() {
         remount_primary_disk(&pair, &disk);
         pair.mount_command()
             .spawn()
-            .assert_refuses_to_start(&["only here"]);
+            .assert_refuses_to_start(&["only on the secondary"]);
         let content = fs::read_to_string(pair.replica_path().join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
     });
@@ -196,7 +196,7 @@ fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
         pair.primary.take().expect("the primary runs").stop();
         pair.mount_command()
             .spawn()
-            .assert_refuses_to_start(&["only here"]);
+            .assert_refuses_to_start(&["only on the secondary"]);
         let replica = fs::read(pair.replica_path().join("file")).expect("read the file");
         assert!(replica == content, "the secondary's copy differs");
     });

@@ -68,7 +68,7 @@ fn aborted_fuse_connection_is_reported() {
         let is_reported = || {
             pair.primary()
                 .stderr()
-                .contains("connection to this engine was closed")
+                .contains("connection to the replication engine was closed")
                 .then_some(())
         };
         assert!(

@@ -140,7 +140,7 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
         let (code, text) = run_understudy(&pair.a, &["verify", "pair", "--repair"]);
         assert_eq!(code, Some(5), "{text}");
         assert!(
-            text.contains("2 differences were repaired") && !text.contains("understudy: "),
+            text.contains("repaired 2 differences") && !text.contains("understudy: "),
             "{text}"
         );
         assert!(

@@ -223,7 +223,7 @@ impl Rig {
             self.query_snapshot_status()
         );
         let status = self.cli_stdout_on_secondary(&["status", "pair"]);
-        assert!(status.contains("no pre-resync snapshot"), "{status}");
+        assert!(status.contains("no snapshot to return to"), "{status}");
         assert_eq!(self.run_snapshot_restore().status.code(), Some(3));
     }
 

@@ -133,7 +133,7 @@ fn verify_finds_and_repairs_out_of_band_changes() {
         corrupt_file_content(&files.join("bytes"), 150_000);
         with_preserved_mtime(&files, || {
             fs::remove_file(files.join("gone")).expect("remove");
-            fs::write(files.join("stranger"), "nobody's").expect("write");
+            fs::write(files.join("stranger"), "extra file").expect("write");
         });
         fs::set_permissions(files.join("mode"), PermissionsExt::from_mode(0o751)).expect("chmod");
         rustix::fs::setxattr(

@@ -131,7 +131,7 @@ impl FarmHeartbeat {
         let unreadable = |cause: String| HeartbeatError::Malformed(bytes.len(), cause);
         if bytes.len() > limits::MAX_HEARTBEAT_LEN {
             return Err(unreadable(format!(
-                "more than {} bytes",
+                "it is longer than {} bytes",
                 limits::MAX_HEARTBEAT_LEN
             )));
         }

@@ -192,7 +192,11 @@ impl Farm {
         let from = member_by_name(&self.settings, from)?;
         let heartbeat = FarmHeartbeat::decode(bytes)?;
         if heartbeat.from != from {
-            return Err(HeartbeatError::Rejected(from, "it names another sender").into());
+            return Err(HeartbeatError::Rejected(
+                from,
+                "the server name in it does not match its sender",
+            )
+            .into());
         }
         Ok(self.membership.on_heartbeat(heartbeat, now)?)
     }
@@ -311,7 +315,7 @@ impl Farm {
         if old.is_none_or(|old| old.stamp != plan.stamp) {
             info!(
                 module = self.settings.module,
-                epoch, "the farm's distribution has changed"
+                epoch, "the distribution of clients among the farm's servers has changed"
             );
         }
     }

@@ -227,13 +227,13 @@ impl Settings {
     fn check_rules(&self) -> Result<(), SettingsError> {
         if self.rules.len() > limits::MAX_RULES {
             return Err(self.make_settings_error(
-                format!("{} [[load_balancing]]", self.rules.len()),
+                format!("{} [[load_balancing]] rules", self.rules.len()),
                 "at most 64 per farm",
             ));
         }
         if !self.addresses.is_empty() && self.rules.is_empty() {
             return Err(self.make_settings_error(
-                "an address and no [[load_balancing]]".into(),
+                "a virtual IP without a [[load_balancing]] rule".into(),
                 "the ports to distribute, each with its protocol",
             ));
         }
@@ -431,7 +431,8 @@ mod tests {
                 .contains("224.0.0.1")
         );
         assert!(
-            validation_error_after(|farm| farm.rules.clear()).contains("no [[load_balancing]]")
+            validation_error_after(|farm| farm.rules.clear())
+                .contains("without a [[load_balancing]] rule")
         );
         assert!(
             validation_error_after(|farm| farm.rules.push(farm.rules[0].clone()))

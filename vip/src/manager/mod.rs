@@ -82,7 +82,7 @@ pub enum VipError {
         /// The problem and how to correct it.
         reason: String,
     },
-    #[error("no interface for {ip}: {err}")]
+    #[error("cannot choose an interface for {ip}: {err}")]
     NoInterface {
         /// The virtual address.
         ip: IpAddr,
@@ -101,7 +101,7 @@ pub enum VipError {
         module: String,
     },
     /// The packet socket could not be opened.
-    #[error("failed to announce on {interface}: {err} (CAP_NET_RAW is required)")]
+    #[error("failed to announce the virtual IP on {interface}: {err} (CAP_NET_RAW is required)")]
     Announce {
         /// The name of the interface.
         interface: String,

@@ -65,7 +65,11 @@ pub(super) fn reset_connections(ip: IpAddr, timeout: Duration) -> Result<usize, 
                 Ok(()) => reset_count += 1,
                 Err(Errno::NOENT) => {}
                 Err(Errno::OPNOTSUPP) => {
-                    return Err("the kernel was built without INET_DIAG_DESTROY".into());
+                    return Err(
+                        "the kernel cannot reset connections, because it was built without \
+                         INET_DIAG_DESTROY"
+                            .into(),
+                    );
                 }
                 Err(err) => return Err(format!("failed to reset a connection: {err}")),
             }

@@ -519,8 +519,8 @@ fn format_node_data(node_data: &NodeDataSummary) -> String {
         .map(|newest| format!(", last modified {newest}"))
         .unwrap_or_default();
     format!(
-        "{name}: {qualifier}{} files, {}{newest}{missing}",
-        data.files,
+        "{name}: {qualifier}{}, {}{newest}{missing}",
+        render::format_count(data.files, "file"),
         render::format_bytes(data.bytes)
     )
 }
@@ -551,8 +551,8 @@ fn describe_data_loss(
         .unwrap_or_default();
     match accept {
         Accept::First => format!(
-            "{target} is the sync source: {directories} on {other} becomes a copy of it, and the \
-             current content on {other} is replaced"
+            "the current content of {directories} on {other}, which is replaced by a copy from \
+             {target}, the sync source"
         ),
         Accept::Outdated
             if target_status.is_some_and(|node_status| node_status.reason_code == "may_lag") =>
@@ -572,9 +572,10 @@ fn describe_data_loss(
              resynchronised from {target}"
         ),
         Accept::Inconsistent => format!(
-            "the resync to {target} is incomplete, so files may be missing or of different ages, \
-             and the application may fail to start or find corruption; when {other} returns, it \
-             saves its data as a conflict copy and is resynchronised from {target}"
+            "the data that {target} has not received: its resync is incomplete, so files may be \
+             missing or of different ages, and the application may fail to start or find \
+             corruption; when {other} returns, it saves its data as a conflict copy and is \
+             resynchronised from {target}"
         ),
         Accept::Split => format!(
             "everything that {other} wrote during the split brain; {other} saves it as a \
@@ -632,8 +633,8 @@ mod tests {
         let first = describe_data_loss(Accept::First, &module, "a", None);
         assert_eq!(
             first,
-            "a is the sync source: /srv/db on b becomes a copy of it, and the current content on \
-             b is replaced"
+            "the current content of /srv/db on b, which is replaced by a copy from a, the sync \
+             source"
         );
         assert!(
             describe_data_loss(Accept::Outdated, &module, "a", Some("2026-01-02T03:04:05Z")).contains(

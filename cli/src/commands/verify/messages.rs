@@ -120,9 +120,8 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
 pub fn describe_manual_swap(subject: &Subject) -> String {
     format!(
         "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
-         `understudy receive`; (3) start `understudy receive` on the former primary and \
-         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` \
-         there",
+         `understudy receive`; (3) start `understudy receive` on the previous primary and \
+         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` there",
         subject.format_verify_command("--preserve"),
         subject.format_verify_command("--repair"),
     )
@@ -134,11 +133,10 @@ pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> Strin
     for saved in &status.conflict_copies {
         let node = saved.node.clone();
         text += &format!(
-            "the version on {} was saved as conflict copy {} ({} files, {}); see `understudy \
-             kept {}`\n",
+            "the version on {} was saved as conflict copy {} ({}, {}); see `understudy kept {}`\n",
             node.unwrap_or_else(|| format!("the {}", saved.side)),
             saved.copy.id,
-            saved.copy.files,
+            render::format_count(saved.copy.files, "file"),
             render::format_bytes(saved.copy.bytes),
             subject.name,
         );
@@ -151,8 +149,8 @@ pub fn build_incomplete_error(operation: String, status: &VerifyStatus) -> Failu
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
-            "free space on that node (a conflict copy may use half of it) and run the command \
-             again; {waiver}"
+            "provide more free space on that node (a conflict copy may use half of it) and run \
+             the command again; {waiver}"
         ),
         Some(PreserveFailure::Other) => format!(
             "check that node's disk, copy the readable files elsewhere, and run the command \
@@ -192,11 +190,10 @@ pub fn evaluate_outcome(subject: &Subject, source: Side, status: &VerifyStatus) 
     } else {
         format!("the conflict copies (`understudy kept {name}` lists them)")
     };
+    let differences = render::format_count(count, "difference");
     let (cause, hint) = match status.left_count {
         None => (
-            format!(
-                "{count} differences were found, and verify cannot determine which copy is correct"
-            ),
+            format!("verify found {differences} and cannot determine which copy is correct"),
             format!(
                 "inspect {inspect}, then run `{}`, where NODE is the one with the correct data \
                  ({} or {})",
@@ -206,18 +203,18 @@ pub fn evaluate_outcome(subject: &Subject, source: Side, status: &VerifyStatus) 
             ),
         ),
         Some(0) if status.conflict_copies.is_empty() => (
-            format!("{count} differences were repaired from {source}"),
+            format!("repaired {differences} with the data from {source}"),
             "check the disks of both nodes".to_owned(),
         ),
         Some(0) => (
-            format!("{count} differences were repaired from {source}"),
+            format!("repaired {differences} with the data from {source}"),
             format!(
                 "check the data and the disks before you remove the overwritten version, which \
                  `understudy kept {name}` lists"
             ),
         ),
         Some(remaining) => (
-            format!("{remaining} of {count} differences remain after the repair from {source}"),
+            format!("the repair from {source} left {remaining} of {differences}"),
             "check the logs and the disks of both nodes".to_owned(),
         ),
     };

@@ -400,7 +400,9 @@ impl Verification<'_> {
         if self.interrupted.load(SeqCst) {
             return fail(FailureKind::Failed, "interrupted before the swap");
         }
-        self.print_text(&format!("swapping, so that {source} becomes the primary\n"));
+        self.print_text(&format!(
+            "swapping the roles, so that {source} becomes the primary\n"
+        ));
         self.request_swap(false)?;
         let deadline = Instant::now() + SWAP_TIMEOUT;
         let mut was_primary = false;

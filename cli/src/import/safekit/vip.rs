@@ -96,7 +96,7 @@ fn read_address<'a>(
         let found = if given.is_empty() {
             "empty".to_owned()
         } else {
-            format!("`{given}`, and host names are not resolved")
+            format!("`{given}`, which is not an IP address (host names are not resolved)")
         };
         let text =
             format!("its address is {found}: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"");

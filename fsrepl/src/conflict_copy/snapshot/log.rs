@@ -188,7 +188,7 @@ fn compute_digest(parts: &[&[u8]]) -> [u8; DIGEST] {
 fn corrupt_log_error(detail: &str) -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,
-        format!("the undo log is corrupt: {detail}"),
+        format!("the undo log of the snapshot is corrupt: {detail}"),
     )
 }
 

@@ -424,7 +424,10 @@ fn spawn_cleanup(snapshot_dir: &OwnedFd) {
             }
         }
     };
-    if let Err(err) = std::thread::Builder::new().name("kept".into()).spawn(work) {
+    if let Err(err) = std::thread::Builder::new()
+        .name("snapshot-delete".into())
+        .spawn(work)
+    {
         tracing::warn!(%err, "failed to start the cleanup thread; the abandoned pre-resync \
              snapshot is deleted when the resync completes");
     }

@@ -28,8 +28,13 @@ impl Secondary {
         channel: Channel,
         hello: &[u8],
     ) -> Result<Vec<u8>, Refusal> {
-        let hello: Hello = op::decode(hello)
-            .map_err(|err| build_refusal("protocol", format!("invalid greeting: {err}"), ""))?;
+        let hello: Hello = op::decode(hello).map_err(|err| {
+            build_refusal(
+                "protocol",
+                format!("the primary's handshake message is invalid: {err}"),
+                "",
+            )
+        })?;
         match (channel, hello) {
             (
                 Channel::Ordered,
@@ -58,7 +63,7 @@ impl Secondary {
                 if self.restoring.load(SeqCst) {
                     return Err(build_refusal(
                         "busy",
-                        "its pre-resync snapshot is being restored",
+                        "the secondary is restoring its pre-resync snapshot",
                         "try again",
                     ));
                 }
@@ -93,7 +98,7 @@ impl Secondary {
                 if !is_current {
                     return Err(build_refusal(
                         "session",
-                        "the session has ended",
+                        "the replication connection was closed",
                         "connect again",
                     ));
                 }
@@ -108,7 +113,7 @@ impl Secondary {
             }
             _ => Err(build_refusal(
                 "protocol",
-                "the greeting does not match the type of the connection",
+                "the handshake message does not match the type of the connection",
                 "run the same version on both nodes",
             )),
         }
@@ -120,21 +125,21 @@ impl Secondary {
         if self.quiesced.load(SeqCst) {
             return Err(build_refusal(
                 "sealed",
-                "this node no longer replicates that generation",
-                "replicate from this node, or wait until it is a secondary again",
+                "the secondary is changing roles and no longer accepts data from this primary",
+                "make that node the primary, or wait until it is a secondary again",
             ));
         }
         if self.restoring.load(SeqCst) {
             return Err(build_refusal(
                 "busy",
-                "its pre-resync snapshot is being restored",
+                "the secondary is restoring its pre-resync snapshot",
                 "try again",
             ));
         }
         if self.stopping.load(SeqCst) {
             return Err(build_refusal(
                 "stopping",
-                "this node is being stopped",
+                "the secondary is being stopped",
                 "start `understudy receive` again",
             ));
         }
@@ -145,7 +150,7 @@ impl Secondary {
                 return Ok(());
             };
             if existing.sender.node != sender.node || Instant::now() > deadline {
-                let reason = format!("it is already receiving from {}", existing.from);
+                let reason = format!("the secondary is already receiving from {}", existing.from);
                 return Err(build_refusal(
                     "busy",
                     reason,
@@ -223,8 +228,8 @@ impl Secondary {
         let record_failed = |err: String| {
             build_refusal(
                 "disk",
-                format!("it failed to record the new primary: {err}"),
-                "see its log",
+                format!("the secondary failed to record the new primary: {err}"),
+                "see the secondary's log",
             )
         };
         if preserve == Preserve::Everything {
@@ -232,7 +237,7 @@ impl Secondary {
                 .identity
                 .as_ref()
                 .map_or(Uuid::nil(), |local_identity| local_identity.current);
-            let reason = "this data existed before the first copy from the other node";
+            let reason = "this data existed before the initial sync from the other node";
             // Record the intent to move the local files into a conflict copy before writing the
             // identity, because afterwards they count as a copy of the peer's data.
             conflict_copy::record_move_intent(&self.meta_dir, generation, reason)
@@ -276,7 +281,7 @@ impl Secondary {
             reason = welcome.reason,
             code = welcome.code,
             compare = ?welcome.compare,
-            "admitted a primary"
+            "accepted a connection from the primary"
         );
         Ok(welcome)
     }
@@ -392,7 +397,10 @@ impl Secondary {
             }
             secondary.status.notify_watchers();
         };
-        if let Err(err) = std::thread::Builder::new().name("kept".into()).spawn(count) {
+        if let Err(err) = std::thread::Builder::new()
+            .name("conflict-count".into())
+            .spawn(count)
+        {
             tracing::warn!(
                 %err,
                 "failed to start the thread that counts the files in the conflict copy"

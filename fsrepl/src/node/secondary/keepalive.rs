@@ -17,7 +17,7 @@ pub(super) fn spawn_monitor(
     timeout: Duration,
 ) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
-        .name("pulse".into())
+        .name("keepalive".into())
         .spawn(move || monitor_session(&secondary, &session, timeout))
 }
 

@@ -118,7 +118,9 @@ impl Secondary {
         compare: Compare,
         sender_dirty: &DirtySet,
     ) -> Result<(), String> {
-        let identity = self.identity().ok_or("the replica has no identity")?;
+        let identity = self
+            .identity()
+            .ok_or("the directory is not a replica yet")?;
         let fulfilled = identity.conflict_copy;
         match fulfilled {
             ConflictCopy::Required { scope, session } => {
@@ -152,7 +154,9 @@ impl Secondary {
             may_apply = !identity.needs_conflict_copy();
         })?;
         may_apply.then_some(()).ok_or_else(|| {
-            "more data must be preserved before the resync; this is retried automatically".into()
+            "more data must be saved as a conflict copy before the resync; this is retried \
+             automatically"
+                .into()
         })
     }
 
@@ -289,7 +293,7 @@ impl Secondary {
             let provenance = Provenance {
                 generation: Uuid::nil(),
                 session: None,
-                reason: "these files were modified while no engine was running, and the resync \
+                reason: "these files were modified while replication was stopped, and the resync \
                      reverted them",
             };
             let budget = Budget::from_free_space(&self.root)?;
@@ -317,7 +321,8 @@ impl Secondary {
             *self.copy_attempt.lock() = CopyAttempt::Waived;
             self.status.notify_watchers();
             tracing::warn!(
-                "an operator waived the conflict copy; the next resync discards the data"
+                "an operator chose to skip the conflict copy; the next resync discards the data \
+                 that only this node has"
             );
         }
         Ok(is_outstanding)

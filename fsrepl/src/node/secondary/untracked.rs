@@ -33,13 +33,13 @@ impl Secondary {
         }
         let exclude = match self.current.lock().as_ref() {
             Some(current) => Exclude::new(&current.exclude)?,
-            None => return Err("the session has ended".into()),
+            None => return Err("the replication connection was closed".into()),
         };
         let is_unmodified = |id: ObjectId| {
             let index = unmodified.partition_point(|(_, last)| *last < id);
             unmodified.get(index).is_some_and(|(first, _)| *first <= id)
         };
-        let reason = "the other node's directory was modified while it was not mounted";
+        let reason = "the other node's directory was modified while replication was stopped";
         self.preserve_selected(&exclude, reason, |_, stat| {
             !objects
                 .table

@@ -55,7 +55,10 @@ impl PrimaryShared {
             self.status.set(
                 State::Prim,
                 DataState::Uptodate,
-                format!("{reason}: I/O is suspended, requesting permission to continue"),
+                format!(
+                    "{reason}: I/O is suspended until the peer or the quorum allows this node to \
+                     continue alone"
+                ),
                 "holding",
             );
         }
@@ -134,7 +137,7 @@ fn build_degraded_mode_refusal(cause: Cause, reason: &str) -> Failure {
     };
     Failure::new(
         FailureKind::Refused,
-        "cannot continue degraded",
+        "cannot continue without the secondary",
         reason,
         hint,
     )

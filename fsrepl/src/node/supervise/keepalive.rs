@@ -30,7 +30,7 @@ pub(super) fn spawn_session_monitor(
         // connection.
         links[1].shutdown();
     };
-    if let Err(err) = spawn_named("pulse", monitor) {
+    if let Err(err) = spawn_named("keepalive", monitor) {
         shared.primary.disconnect_peer(
             format!("failed to start the keepalive thread: {err}"),
             "internal",

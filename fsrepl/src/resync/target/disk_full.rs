@@ -89,6 +89,6 @@ impl ResyncTarget {
                 .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
         )?;
         self.purge_parked_objects(objects)?;
-        with_context("purge", std::mem::take(&mut self.purger).wait())
+        with_context("delete", std::mem::take(&mut self.purger).wait())
     }
 }

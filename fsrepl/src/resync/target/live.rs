@@ -82,7 +82,8 @@ impl ResyncTarget {
         tracing::debug!(
             ?affected,
             %error,
-            "operation does not match the local tree; its objects will be compared"
+            "a replicated operation does not match the local files; the resync will compare the \
+             affected files"
         );
         for id in affected {
             let kind = objects.table.with_entry(*id, |entry| entry.kind);
@@ -259,7 +260,10 @@ impl ResyncTarget {
     /// Moves a directory whose surplus entries have not been compared yet to the parking directory,
     /// so that an UNLINK or RENAME can succeed.
     fn park_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
-        let dir = with_context("park", objects.get_or_open(name.parent))?;
+        let dir = with_context(
+            "move to the staging directory",
+            objects.get_or_open(name.parent),
+        )?;
         let path = validate_name_in(dir.id, &name.name)?;
         let stat = with_context(
             "park",

@@ -93,7 +93,7 @@ impl Purger {
             work(&stop)
         };
         let thread = std::thread::Builder::new().name("purge".into()).spawn(task);
-        self.thread = Some(with_context("purge", thread.map_err(|_| Errno::AGAIN))?);
+        self.thread = Some(with_context("delete", thread.map_err(|_| Errno::AGAIN))?);
         Ok(())
     }
 
@@ -270,7 +270,7 @@ impl ResyncTarget {
             // A pending object may itself be one that the primary no longer has, so wait until the
             // background removal has deleted it.
             self.purger.thread.take().map_or(Ok(()), |thread| {
-                with_context("purge", thread.join().unwrap_or(Err(Errno::IO)))
+                with_context("delete", thread.join().unwrap_or(Err(Errno::IO)))
             })?;
         }
         let exists = |id: &ObjectId| {
@@ -418,7 +418,7 @@ impl ResyncTarget {
             .map_err(|err| {
                 tracing::error!(%err, "failed to write the activity log");
                 ApplyError::System {
-                    operation: "remember",
+                    operation: "activity log write",
                     err: Errno::from_io_error(&err).unwrap_or(Errno::IO),
                 }
             })
@@ -524,8 +524,10 @@ impl ResyncTarget {
         } else if let Some(stat) = stat_entry(&self.parked, &parked_as)?
             && objects.table.with_entry(id, |entry| entry.inode) == Some(stat.st_ino)
         {
-            let parked_fd =
-                with_context("place", open_file_or_dir(self.parked.as_fd(), &parked_as))?;
+            let parked_fd = with_context(
+                "move into place",
+                open_file_or_dir(self.parked.as_fd(), &parked_as),
+            )?;
             let fds: Vec<_> = parked_fd
                 .iter()
                 .map(AsFd::as_fd)
@@ -547,7 +549,7 @@ impl ResyncTarget {
             )?;
         } else {
             // The object's other name is removed when the directory that contains it is compared.
-            let object = with_context("place", objects.open_for_metadata(id))?;
+            let object = with_context("move into place", objects.open_for_metadata(id))?;
             with_context(
                 "pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
@@ -555,7 +557,7 @@ impl ResyncTarget {
             let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
             match link() {
                 Err(Errno::PERM) => {
-                    let opened = with_context("place", objects.get_or_open(id))?;
+                    let opened = with_context("move into place", objects.get_or_open(id))?;
                     with_context(
                         "pre-resync snapshot",
                         objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
@@ -565,7 +567,7 @@ impl ResyncTarget {
                         retry_with_locking_flags_cleared(&[opened.as_fd(), dir.as_fd()], link),
                     )?;
                 }
-                other => with_context("place", other)?,
+                other => with_context("move into place", other)?,
             }
         }
         objects.table.update(id, |entry| entry.parent = dir.id);
@@ -593,7 +595,7 @@ impl ResyncTarget {
                     self.rename_directory(objects, id, dir.as_fd(), path),
                 )
             }
-            other => with_context("place", other),
+            other => with_context("move into place", other),
         }
     }
 
@@ -708,9 +710,15 @@ impl ResyncTarget {
         )?
         .st_ino;
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
-            with_context("park", self.rename_to_anonymous(parked_as))?;
+            with_context(
+                "move to the staging directory",
+                self.rename_to_anonymous(parked_as),
+            )?;
         }
-        let entry = with_context("park", open_file_or_dir(dir.as_fd(), path))?;
+        let entry = with_context(
+            "move to the staging directory",
+            open_file_or_dir(dir.as_fd(), path),
+        )?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
         with_context(
             "pre-resync snapshot",
@@ -730,14 +738,14 @@ impl ResyncTarget {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
-        with_context("park", moved)?;
+        with_context("move to the staging directory", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
         match retry_with_locking_flags_cleared(&fds, || {
             rustix::fs::unlinkat(dir, path, AtFlags::empty())
         }) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
-            Err(err) => with_context("park", Err(err)),
+            Err(err) => with_context("move to the staging directory", Err(err)),
         }
     }
 
@@ -745,7 +753,10 @@ impl ResyncTarget {
     fn apply_park(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
         let name: Name = decode_body(op.body)?;
         self.tolerate_mismatch(objects, &[name.parent], |target| {
-            let dir = with_context("park", objects.get_or_open(name.parent))?;
+            let dir = with_context(
+                "move to the staging directory",
+                objects.get_or_open(name.parent),
+            )?;
             target.park_entry_as(
                 objects,
                 &dir,
@@ -764,7 +775,7 @@ impl ResyncTarget {
     fn apply_place(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
         let create: Create = decode_body(op.body)?;
         self.tolerate_mismatch(objects, &[create.parent], |target| {
-            let dir = with_context("place", objects.get_or_open(create.parent))?;
+            let dir = with_context("move into place", objects.get_or_open(create.parent))?;
             target.place_object(objects, &dir, op.object, &create, op.offset)?;
             dir.invalidate_entries();
             objects
@@ -777,7 +788,7 @@ impl ResyncTarget {
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
     fn purge_parked_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
-        let mut names = with_context("purge", list_names(&self.parked))?;
+        let mut names = with_context("delete", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
             return Ok(());
@@ -806,12 +817,12 @@ impl ResyncTarget {
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never_cancelled = AtomicBool::new(false);
                 return names.iter().try_for_each(|name| {
-                    with_context("purge", remove_tree(&self.parked, name, &never_cancelled))
+                    with_context("delete", remove_tree(&self.parked, name, &never_cancelled))
                 });
             }
-            other => with_context("purge", other)?,
+            other => with_context("delete", other)?,
         }
-        let parked = with_context("purge", rustix::io::dup(&self.parked))?;
+        let parked = with_context("delete", rustix::io::dup(&self.parked))?;
         self.purger.in_progress = vec![old_name.clone()];
         self.purger
             .enqueue(move |stop| remove_tree(&parked, &old_name, stop))
@@ -829,7 +840,7 @@ impl ResyncTarget {
         };
         let mut taken = Vec::new();
         while let Some(name) = names.pop() {
-            match with_context("purge", objects.move_tree_to_snapshot(&self.parked, &name))? {
+            match with_context("delete", objects.move_tree_to_snapshot(&self.parked, &name))? {
                 Some(parked_as) => taken.push(parked_as),
                 None => {
                     names.push(name);

@@ -66,7 +66,7 @@ fn exchange_with_excluded_name_is_replicated() {
     let v = &pair.primary;
     create_file_with_content(v, "x.tmp", b"new").unwrap();
     rename(v, "x.tmp", "x", libc::RENAME_EXCHANGE).unwrap();
-    write(v, "x.tmp", 0, b"nobody hears of it").unwrap();
+    write(v, "x.tmp", 0, b"excluded file data").unwrap();
     rename(v, "x", "x.tmp", libc::RENAME_EXCHANGE).unwrap();
     write(v, "x", 0, b"here").unwrap();
     assert_equal_without_resync(&pair, "exchanged");
@@ -84,7 +84,7 @@ fn file_is_replicated_while_any_link_is_included() {
     link(v, "mail", "copy.tmp").unwrap();
     write(v, "copy.tmp", 0, b"MAIL").unwrap();
     remove(v, "mail").unwrap();
-    write(v, "copy.tmp", 0, b"nobody hears of it").unwrap();
+    write(v, "copy.tmp", 0, b"excluded file data").unwrap();
     link(v, "copy.tmp", "again").unwrap();
     rename(v, "copy.tmp", "third", 0).unwrap();
     write(v, "third", 0, b"both").unwrap();
@@ -98,7 +98,7 @@ fn rename_to_excluded_name_removes_file_on_secondary() {
         mkdir(&pair.primary, "cache").unwrap();
     });
     rename(&pair.primary, "x", "cache/x", 0).unwrap();
-    write(&pair.primary, "cache/x", 0, b"nobody hears of it").unwrap();
+    write(&pair.primary, "cache/x", 0, b"excluded file data").unwrap();
     assert_equal_without_resync(&pair, "left");
     assert!(
         !pair.secondary_root.join("x").exists() && !pair.secondary_root.join("cache/x").exists()
@@ -127,7 +127,7 @@ fn renaming_excluded_directory_replicates_its_contents() {
     pair.run_session(pair.build_resync_plan(), &|| (), None)
         .unwrap();
     rename(&v, "data", "cache", 0).unwrap();
-    write(&v, "cache/deep/file", 0, b"nobody hears of it").unwrap();
+    write(&v, "cache/deep/file", 0, b"excluded file data").unwrap();
     assert_equal_after_resync(&mut pair, "data became cache");
     // The secondary's old copy of the directory is still there, but it is stale.
     pair.run_session(pair.build_resync_plan(), &|| (), None)

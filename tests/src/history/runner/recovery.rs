@@ -172,7 +172,7 @@ impl History {
             // A protocol error would be hidden by the successful retry, so check for it explicitly.
             let text = format!("{events:?}");
             for error in [
-                "its hello is invalid",
+                "handshake message is invalid",
                 "invalid greeting",
                 "invalid operation",
                 "invalid message from",
