@@ -149,6 +149,18 @@ pub fn delay(variable: &str) {
     }
 }
 
+/// Blocks while the file named by the environment variable `variable` exists, or until
+/// `should_stop` returns true.
+pub fn hold(variable: &str, should_stop: impl Fn() -> bool) {
+    let Some(path) = read_test_variable(variable) else {
+        return;
+    };
+    tracing::warn!(variable, "fault injection: held until the file is removed");
+    while std::path::Path::new(&path).exists() && !should_stop() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+}
+
 /// Returns the only protocol version to advertise, if `UNDERSTUDY_TEST_PROTOCOL_VERSION=N` is set.
 pub fn protocol_version_override() -> Option<u16> {
     static VERSION: OnceLock<Option<u16>> = OnceLock::new();

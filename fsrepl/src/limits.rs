@@ -338,8 +338,6 @@ pub const WRITEBACK_ERROR_BYTES: u64 = 1024;
 pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum paths listed by a scan for out-of-band modifications.
 pub const OUT_OF_BAND_PATHS: usize = 20;
-/// Time for which an incremental resync waits for the scan for out-of-band modifications.
-pub const OUT_OF_BAND_GRACE: Duration = Duration::from_secs(1);
 /// Ranges of unmodified objects in one request: at most 19 bytes each, below [`FRAME_BODY`].
 pub const OUT_OF_BAND_RANGES: usize = 48 * 1024;
 /// Maximum objects counted for an estimate.

@@ -103,6 +103,11 @@ impl Handle {
     }
 }
 
+/// Returns the error number of `err`, or `EIO` if it has none.
+pub fn to_errno(err: &std::io::Error) -> Errno {
+    Errno::from_io_error(err).unwrap_or(Errno::IO)
+}
+
 /// Returns the handle of `name` in `dir`, or of `dir` itself if `name` is empty. Symbolic links are
 /// not followed.
 pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {

@@ -286,6 +286,7 @@ impl ReplicatedDir {
             self.objects.get_or_open(parent)?,
         );
         let is_excluded = self.is_excluded_entry((parent, name))?;
+        self.objects.check_ctime(&*object)?;
         tracked.mark_entries(parent)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
             tracked.mark_regions_dirty(&self.plan_inbound_transfer(id)?.0)?;
@@ -376,6 +377,7 @@ impl ReplicatedDir {
     ) -> Sys<(Arc<OpenObject>, bool)> {
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
+        self.objects.check_ctime_by_id(id)?;
         tracked.mark_entries(parent)?;
         credentials::switch_to_root();
         let pin = open_path(&dir, &path)?;
@@ -548,6 +550,10 @@ impl ReplicatedDir {
             self.objects.get_or_open(from.0)?,
             self.objects.get_or_open(to.0)?,
         );
+        let (old_name, new_name) = (to_cstring(from.1)?, to_cstring(to.1)?);
+        self.objects
+            .check_entry_ctime(from_dir.as_fd(), &old_name)?;
+        self.objects.check_entry_ctime(to_dir.as_fd(), &new_name)?;
         tracked.mark_entries(from.0)?;
         tracked.mark_entries(to.0)?;
         crossing.map_or(Ok(()), |crossing| {
@@ -565,7 +571,7 @@ impl ReplicatedDir {
         let overwritten = replaced.filter(|_| !exchange);
         let overwritten = match overwritten {
             Some((id, _)) => {
-                let pin = open_path(&to_dir, &to_cstring(to.1)?)?;
+                let pin = open_path(&to_dir, &new_name)?;
                 let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
                 Some((id, stat, pin))
             }
@@ -579,9 +585,9 @@ impl ReplicatedDir {
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,
-            &*to_cstring(from.1)?,
+            &*old_name,
             &*to_dir,
-            &*to_cstring(to.1)?,
+            &*new_name,
             RenameFlags::from_bits_retain(flags),
         );
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
@@ -606,11 +612,8 @@ impl ReplicatedDir {
         }
         let mut whiteout = None;
         if flags & libc::RENAME_WHITEOUT != 0 {
-            let (found, is_excluded) = self.register_new_object(
-                from,
-                &from_dir,
-                &open_path(&from_dir, &to_cstring(from.1)?)?,
-            )?;
+            let (found, is_excluded) =
+                self.register_new_object(from, &from_dir, &open_path(&from_dir, &old_name)?)?;
             whiteout = (!is_excluded).then_some(found);
         }
         Ok(RenameOutcome {

@@ -7,7 +7,9 @@ use super::META_DIR;
 use super::meta::update_owner_and_mode;
 use super::names::{NewObject, create_inode, open_path};
 use crate::id::{ObjectId, Timestamp};
-use crate::objects::{Entry, Kind, Objects, OpenObject, credentials, flags, set_mtime};
+use crate::objects::{
+    Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, flags, set_mtime,
+};
 use crate::op::{self, Create, Fallocate, Flags, Name, Rename, SetAttr, Xattr, kind};
 use crate::sys::{self, Sys, to_cstring};
 use rustix::fd::AsFd;
@@ -49,6 +51,9 @@ pub enum ApplyError {
     /// The operation is invalid.
     #[error("invalid operation: {0}")]
     ProtocolError(String),
+    /// The operation was refused because out-of-band modifications must be preserved first.
+    #[error("its directory was modified while replication was stopped")]
+    ModifiedOutOfBand,
 }
 
 /// The objects that must be flushed to make an operation durable.
@@ -61,7 +66,10 @@ pub enum FlushSet {
 }
 
 pub(crate) fn with_context<T>(operation: &'static str, result: Sys<T>) -> Result<T, ApplyError> {
-    result.map_err(|err| ApplyError::System { operation, err })
+    result.map_err(|err| match err {
+        MODIFIED_OUT_OF_BAND => ApplyError::ModifiedOutOfBand,
+        _ => ApplyError::System { operation, err },
+    })
 }
 
 fn decode_body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, ApplyError> {
@@ -266,6 +274,7 @@ pub(crate) fn link_into_dir(
     path: &CString,
 ) -> Result<(), ApplyError> {
     let object = with_context("link", objects.open_for_metadata(id))?;
+    with_context("link", objects.check_ctime(&*object))?;
     with_context(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, path),

@@ -89,14 +89,21 @@ pub struct ReplicatedDir {
 
 /// The activity log guard of one operation. Regions are marked before the system call and stay
 /// protected until the operation has its sequence number.
-pub(super) struct TrackedOp<'a>(Option<activity_log::LoggedOp<'a>>);
+///
+/// Marking an object also checks it for an out-of-band modification that the change would hide.
+pub(super) struct TrackedOp<'a> {
+    logged: Option<activity_log::LoggedOp<'a>>,
+    objects: &'a Objects,
+}
 
 impl TrackedOp<'_> {
     fn mark_dirty_with(
         &self,
         mark_regions: impl FnOnce(&activity_log::LoggedOp<'_>) -> std::io::Result<()>,
     ) -> Sys<()> {
-        let Some(op) = &self.0 else { return Ok(()) };
+        let Some(op) = &self.logged else {
+            return Ok(());
+        };
         mark_regions(op).map_err(|err| {
             tracing::error!(
                 %err,
@@ -107,10 +114,12 @@ impl TrackedOp<'_> {
     }
 
     pub(super) fn mark_extent(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
+        self.objects.check_ctime_by_id(id)?;
         self.mark_dirty_with(|op| op.mark_extent(id, offset, length))
     }
 
     pub(super) fn mark_entries(&self, directory: ObjectId) -> Sys<()> {
+        self.objects.check_ctime_by_id(directory)?;
         self.mark_dirty_with(|op| op.mark_entries(directory))
     }
 
@@ -123,6 +132,7 @@ impl TrackedOp<'_> {
     }
 
     pub(super) fn mark_attrs(&self, id: ObjectId) -> Sys<()> {
+        self.objects.check_ctime_by_id(id)?;
         self.mark_dirty_with(|op| op.mark_attrs(id))
     }
 
@@ -130,7 +140,7 @@ impl TrackedOp<'_> {
     /// state is unknown, so all dirty regions stay dirty for the rest of this run.
     pub(super) fn report_failure(&self, err: Errno) {
         if err == Errno::IO
-            && let Some(op) = &self.0
+            && let Some(op) = &self.logged
         {
             op.report_unknown_outcome();
         }
@@ -138,7 +148,7 @@ impl TrackedOp<'_> {
 
     /// Completes the operation in the activity log, recording its replication sequence number.
     pub(super) fn finish(self, seq: Seq) {
-        if let Some(op) = self.0 {
+        if let Some(op) = self.logged {
             op.finish(seq);
         }
     }
@@ -163,11 +173,10 @@ impl ReplicatedDir {
 
     /// Begins an operation in the activity log.
     pub(super) fn begin_op(&self) -> TrackedOp<'_> {
-        TrackedOp(
-            self.activity_log
-                .as_ref()
-                .map(|activity_log| activity_log.begin_op()),
-        )
+        TrackedOp {
+            logged: self.activity_log.as_deref().map(ActivityLog::begin_op),
+            objects: &self.objects,
+        }
     }
 
     /// Reports that the disk failed to persist data. All dirty regions stay dirty for the rest of

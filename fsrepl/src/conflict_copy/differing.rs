@@ -14,14 +14,14 @@ use crate::id::ObjectId;
 use crate::objects::trees::{find_parent_and_name, open_file_or_dir};
 use crate::objects::{Kind, Objects, OpenObject, credentials, flags, mtime, set_mtime};
 use crate::op::{Bytes, PreserveError, PreserveFailure, Preserved, Selection};
-use crate::sys::{self, Sys};
+use crate::sys::{self, Sys, to_errno};
 use rustc_hash::FxHashSet;
 use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::fs::{FileType, Mode, OFlags, Stat, fstat, openat};
 use rustix::io::Errno;
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
-use std::io::{self, Write};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::rc::Rc;
 use uuid::Uuid;
@@ -116,10 +116,6 @@ fn build_preserve_error(subject: &str, err: CopyError) -> PreserveError {
     };
     let reason = format!("{subject}: {cause}");
     PreserveError { code, reason }
-}
-
-fn to_errno(err: &io::Error) -> Errno {
-    Errno::from_io_error(err).unwrap_or(Errno::IO)
 }
 
 fn format_tree_path(path: &[CString]) -> String {

@@ -7,9 +7,8 @@
 use super::copy::{self, CopyError, list_names};
 use super::unrelated::measure_tree;
 use super::{Budget, CopyBuilder, Manifest, Provenance};
-use crate::activity_log::{Aspect, DirtySet, Level};
+use crate::activity_log::{Aspect, DirtySet};
 use crate::apply::{Exclude, META_DIR};
-use crate::id::ObjectId;
 use crate::limits::{CONFLICT_COPY_MAX_FULL_BYTES, MAX_MANIFEST_DIRECTORIES};
 use crate::objects::{Kind, Objects, credentials};
 use crate::sys::Sys;
@@ -59,11 +58,44 @@ pub fn preserve_changes(
     provenance: Provenance<'_>,
     budget: Budget,
 ) -> Result<Option<Manifest>, io::Error> {
+    let inodes = (!dirty.is_everything()).then(|| resolve_dirty_inodes(objects, dirty));
+    build_copy(objects, meta_dir, (inodes, exclude), provenance, budget)
+}
+
+/// Like [`preserve_changes`], for objects that are given by inode number. The new entries of a
+/// directory are copied with it.
+pub fn preserve_inodes(
+    objects: &Objects,
+    meta_dir: &OwnedFd,
+    changed: impl Iterator<Item = (u64, Kind)>,
+    provenance: Provenance<'_>,
+    budget: Budget,
+) -> io::Result<Option<Manifest>> {
+    let mut inodes = DirtyInodes::default();
+    for (inode, kind) in changed {
+        inodes.objects.insert(inode);
+        if kind == Kind::Directory {
+            inodes.directories.insert(inode);
+        }
+    }
+    let selection = (Some(inodes), &Exclude::default());
+    build_copy(objects, meta_dir, selection, provenance, budget)
+}
+
+/// Copies `inodes`, or everything if that is `None`.
+fn build_copy(
+    objects: &Objects,
+    meta_dir: &OwnedFd,
+    (inodes, exclude): (Option<DirtyInodes>, &Exclude),
+    provenance: Provenance<'_>,
+    budget: Budget,
+) -> io::Result<Option<Manifest>> {
     credentials::switch_to_root();
+    let is_whole = inodes.is_none();
     let mut builder = CopyBuilder::begin(meta_dir, provenance.generation, budget)?;
     copy::copy_attributes(objects.root(), builder.tree())?;
-    match copy_changes(objects, dirty, exclude, &mut builder) {
-        Ok(renamed_in) => builder.finish(provenance, renamed_in, dirty.is_everything()),
+    match copy_changes(objects, inodes, exclude, &mut builder) {
+        Ok(renamed_in) => builder.finish(provenance, renamed_in, is_whole),
         Err(err) => {
             builder.abort()?;
             Err(match err {
@@ -76,12 +108,12 @@ pub fn preserve_changes(
 
 fn copy_changes(
     objects: &Objects,
-    dirty: &DirtySet,
+    inodes: Option<DirtyInodes>,
     exclude: &Exclude,
     builder: &mut CopyBuilder,
 ) -> Result<Vec<String>, CopyError> {
     let root = objects.root();
-    if dirty.is_everything() {
+    let Some(inodes) = inodes else {
         for name in list_names(root)? {
             if name.as_bytes() != META_DIR.as_bytes() {
                 copy::copy_tree(
@@ -94,8 +126,7 @@ fn copy_changes(
             }
         }
         return Ok(Vec::new());
-    }
-    let inodes = resolve_dirty_inodes(objects, dirty);
+    };
     if inodes.objects.is_empty() && inodes.directories.is_empty() {
         return Ok(Vec::new());
     }
@@ -112,38 +143,12 @@ fn copy_changes(
 /// Resolves the dirty regions to the inode numbers of existing objects.
 fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
     let mut inodes = DirtyInodes::default();
-    let mut add = |id: ObjectId, is_entries: bool| {
-        if let Some((inode, kind)) = objects
-            .table
-            .with_entry(id, |entry| (entry.inode, entry.kind))
-        {
-            match (kind, is_entries) {
-                (Kind::Directory, true) => drop(inodes.directories.insert(inode)),
-                (_, false) => drop(inodes.objects.insert(inode)),
-                _ => {}
-            }
-        }
-    };
-    for key in dirty.keys() {
-        let is_entries = key.aspect() == Aspect::Entries;
-        let (first, last) = key.object_id_range();
-        if key.level() <= Level::Object {
-            add(first, is_entries);
-        } else {
-            objects
-                .table
-                .objects_in_range(first, last)
-                .into_iter()
-                .for_each(|(id, _)| add(id, is_entries));
-        }
-    }
-    for (id, kind) in objects
-        .table
-        .objects_in_range(ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX))
-    {
-        add(id, false);
-        if kind == Kind::Directory {
-            add(id, true);
+    for (id, kind, aspect) in objects.list_dirty_aspects(dirty) {
+        let inode = objects.table.with_entry(id, |entry| entry.inode);
+        match (aspect, kind) {
+            (Aspect::Entries, Kind::Directory) => inodes.directories.extend(inode),
+            (Aspect::Entries, _) => {}
+            (Aspect::Content | Aspect::Attrs, _) => inodes.objects.extend(inode),
         }
     }
     inodes
@@ -270,6 +275,7 @@ mod tests {
     use super::*;
     use crate::activity_log::RegionKey;
     use crate::conflict_copy::{list_copies, remove, remove_unfinished};
+    use crate::id::ObjectId;
     use std::fs;
     use std::os::unix::fs::MetadataExt;
     use uuid::Uuid;

@@ -16,7 +16,7 @@ mod unrelated;
 
 pub use copy::CopyError;
 pub use differing::preserve_differing_objects;
-pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes};
+pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes, preserve_inodes};
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::preserve_selected;
 pub use unrelated::{

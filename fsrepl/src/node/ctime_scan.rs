@@ -6,17 +6,23 @@
 //! modified out of band. This detects changes by administrators and backup tools. It proves nothing
 //! if the clock was set back or after a crash, where the activity log and the resync's comparison
 //! apply instead.
+//!
+//! The tree is in use during the scan. Until it ends, [`Objects::start_ctime_checks`] keeps changes
+//! from hiding a modification.
 
 use super::markers::Marker;
 pub use super::markers::Span;
 use crate::apply::META_DIR;
 use crate::id::{ObjectId, Timestamp};
 use crate::limits::{OUT_OF_BAND_PATHS, UNGUARDED_SCAN_WINDOW};
+use crate::objects::trees::{list_names, open_directory};
 use crate::objects::{Kind, Objects, credentials};
 use crate::sys::Sys;
 use crossbeam::channel::{Sender, bounded};
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, Stat, fstat, openat, statat};
+use parking_lot::Mutex;
+use rustc_hash::FxHashSet;
+use rustix::fd::{AsFd, OwnedFd};
+use rustix::fs::{AtFlags, Mode, OFlags, Stat, fstat, openat, statat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
 use std::sync::atomic::AtomicBool;
@@ -31,6 +37,11 @@ pub(super) fn ctime(stat: &Stat) -> Timestamp {
         sec: stat.st_ctime,
         nsec: stat.st_ctime_nsec as u32,
     }
+}
+
+/// Returns true if the object was last changed in one of `spans`.
+pub(super) fn is_changed_in(spans: &[Span], stat: &Stat) -> bool {
+    spans.iter().any(|span| span.contains(ctime(stat)))
 }
 
 fn create_marker(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
@@ -128,8 +139,82 @@ pub struct ScanResult {
     pub scanned: u64,
 }
 
-/// Walks the tree and calls `mark` for each object that changed in one of `spans`. Returns early if
-/// `stop` is set.
+/// The progress of the scan at startup.
+#[derive(Default)]
+pub(super) struct StartupScan {
+    /// The periods that are being scanned. Empty if no scan is running.
+    spans: Mutex<Vec<Span>>,
+    has_findings: AtomicBool,
+}
+
+impl StartupScan {
+    pub(super) fn begin(&self, spans: &[Span]) {
+        *self.spans.lock() = spans.to_vec();
+    }
+
+    /// Records that the scan has ended and its findings have been handled.
+    pub(super) fn finish(&self) {
+        self.spans.lock().clear();
+    }
+
+    /// Returns the periods that are being scanned, or `None` if no scan is running.
+    pub(super) fn running_spans(&self) -> Option<Vec<Span>> {
+        Some(self.spans.lock().clone()).filter(|spans| !spans.is_empty())
+    }
+
+    pub(super) fn record_finding(&self) {
+        self.has_findings.store(true, SeqCst);
+    }
+
+    pub(super) fn has_findings(&self) -> bool {
+        self.has_findings.load(SeqCst)
+    }
+
+    /// Waits until the scan has finished. Returns false if `keep_waiting` returned false first.
+    pub(super) fn wait(&self, keep_waiting: impl Fn() -> bool) -> bool {
+        while !self.spans.lock().is_empty() {
+            if !keep_waiting() {
+                return false;
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        true
+    }
+}
+
+/// An object that was modified out of band.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Finding {
+    pub inode: u64,
+    pub kind: Kind,
+    /// The object to mark dirty: the modified one or, if that has no ID, its nearest ancestor that
+    /// has one.
+    pub dirty: (ObjectId, Kind),
+}
+
+/// The parameters of a scan.
+pub(super) struct Scan<'a> {
+    pub objects: &'a Objects,
+    pub spans: &'a [Span],
+    /// Ends the scan early when it is set.
+    pub stop: &'a AtomicBool,
+    /// False on a secondary, where a new ID could collide with one that the primary assigns.
+    pub assigns_ids: bool,
+    /// True for the scan at startup, which also visits the directories that are moved meanwhile.
+    pub is_startup: bool,
+}
+
+/// A directory on the stack of a scan.
+struct OpenDirectory {
+    fd: OwnedFd,
+    /// The ID of the directory, or of its nearest ancestor that has one.
+    id: ObjectId,
+    path: Vec<CString>,
+    remaining: Vec<CString>,
+}
+
+/// Walks the tree of a running primary and calls `mark` for each object that changed in one of
+/// `spans`. Returns early if `stop` is set.
 ///
 /// # Errors
 /// A directory cannot be read.
@@ -139,69 +224,145 @@ pub fn scan_for_changes(
     stop: &AtomicBool,
     mut mark: impl FnMut(ObjectId, Kind),
 ) -> Sys<ScanResult> {
-    crate::faults::delay("UNDERSTUDY_TEST_SCAN_DELAY");
-    credentials::switch_to_root();
-    let mut result = ScanResult::default();
-    let changed = |stat: &Stat| spans.iter().any(|span| span.contains(ctime(stat)));
-    let root = rustix::io::dup(objects.root())?;
-    if changed(&fstat(&root)?) {
-        // The engine's own start and stop marker files cannot have caused this: they change the
-        // `ctime` of the metadata directory, not that of the root.
-        record_change(&mut result, &[], None);
-        mark(ObjectId::ROOT, Kind::Directory);
-    }
-    let mut stack: Vec<(OwnedFd, ObjectId, Vec<CString>, Vec<CString>)> =
-        vec![(root, ObjectId::ROOT, Vec::new(), Vec::new())];
-    if let Some(frame) = stack.last_mut() {
-        frame.3 = list_names(frame.0.as_fd())?;
-    }
-    while let Some((dir, parent, path, remaining)) = stack.last_mut() {
-        let Some(name) = remaining.pop() else {
-            stack.pop();
-            continue;
-        };
-        if stop.load(SeqCst) {
-            break;
+    let scan = Scan {
+        objects,
+        spans,
+        stop,
+        assigns_ids: true,
+        is_startup: false,
+    };
+    scan.run(|finding| mark(finding.dirty.0, finding.dirty.1))
+}
+
+impl Scan<'_> {
+    /// Walks the tree and calls `report` for each object that changed in one of the periods.
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub(super) fn run(&self, mut report: impl FnMut(Finding)) -> Sys<ScanResult> {
+        crate::faults::delay("UNDERSTUDY_TEST_SCAN_DELAY");
+        credentials::switch_to_root();
+        let mut result = ScanResult::default();
+        let root = rustix::io::dup(self.objects.root())?;
+        let stat = fstat(&root)?;
+        if is_changed_in(self.spans, &stat) {
+            // The engine's own start and stop marker files cannot have caused this: they change the
+            // `ctime` of the metadata directory, not that of the root.
+            record_change(&mut result, &[], None);
+            report(Finding {
+                inode: stat.st_ino,
+                kind: Kind::Directory,
+                dirty: (ObjectId::ROOT, Kind::Directory),
+            });
         }
-        if path.is_empty() && name.as_bytes() == META_DIR.as_bytes() {
-            continue;
+        let mut listed = FxHashSet::default();
+        let mut stack = Vec::from_iter(list_once(&mut listed, root, ObjectId::ROOT, Vec::new())?);
+        crate::faults::hold("UNDERSTUDY_TEST_SCAN_HOLD", || self.stop.load(SeqCst));
+        while !self.stop.load(SeqCst) {
+            let entered = match stack.last_mut() {
+                Some(dir) => match dir.remaining.pop() {
+                    Some(name) => self.examine_entry(dir, name, &mut result, &mut report)?,
+                    None => {
+                        stack.pop();
+                        None
+                    }
+                },
+                None => match self.take_moved_directory()? {
+                    None => break,
+                    moved => moved,
+                },
+            };
+            if let Some((fd, id, path)) = entered {
+                stack.extend(list_once(&mut listed, fd, id, path)?);
+            }
         }
-        let stat = match statat(&*dir, &*name, AtFlags::SYMLINK_NOFOLLOW) {
-            Err(Errno::NOENT) => continue,
+        Ok(result)
+    }
+
+    /// Reports an entry if it was modified. If it is a directory, returns it with its ID and path.
+    fn examine_entry(
+        &self,
+        dir: &OpenDirectory,
+        name: CString,
+        result: &mut ScanResult,
+        report: &mut impl FnMut(Finding),
+    ) -> Sys<Option<(OwnedFd, ObjectId, Vec<CString>)>> {
+        if dir.path.is_empty() && name.as_bytes() == META_DIR.as_bytes() {
+            return Ok(None);
+        }
+        let stat = match statat(&dir.fd, &*name, AtFlags::SYMLINK_NOFOLLOW) {
+            Err(Errno::NOENT) => return Ok(None),
             other => other?,
         };
         result.scanned += 1;
         let kind = Kind::from_mode(stat.st_mode);
-        let is_modified = changed(&stat);
+        let is_modified = is_changed_in(self.spans, &stat);
         if !is_modified && kind != Kind::Directory {
-            continue;
+            return Ok(None);
         }
-        let id = match objects.find_or_assign_id(dir.as_fd(), *parent, &name, &stat) {
+        let (objects, fd) = (self.objects, dir.fd.as_fd());
+        let id = if self.assigns_ids {
+            objects
+                .find_or_assign_id(fd, dir.id, &name, &stat)
+                .map(Some)
+        } else {
+            objects.find_id(fd, dir.id, &name, &stat)
+        };
+        let dirty = match id {
             // The entry was removed concurrently, or is the mount point of another file system.
-            Err(Errno::NOENT | Errno::STALE | Errno::XDEV) => continue,
-            other => other?,
+            Err(Errno::NOENT | Errno::STALE | Errno::XDEV) => return Ok(None),
+            other => other?.map_or((dir.id, Kind::Directory), |id| (id, kind)),
         };
         if is_modified {
-            record_change(&mut result, path, Some(&name));
-            mark(id, kind);
+            record_change(result, &dir.path, Some(&name));
+            let inode = stat.st_ino;
+            report(Finding { inode, kind, dirty });
         }
-        if kind == Kind::Directory {
-            let inner = match openat(
-                &*dir,
-                &*name,
-                OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-                Mode::empty(),
-            ) {
-                Err(Errno::NOENT | Errno::NOTDIR) => continue,
-                other => other?,
-            };
-            let children = list_names(inner.as_fd())?;
-            let mut path = path.clone();
-            path.push(name);
-            stack.push((inner, id, path, children));
+        if kind != Kind::Directory {
+            return Ok(None);
         }
+        let inner = match open_directory(fd, &name) {
+            Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
+            other => other?,
+        };
+        Ok(Some((inner, dirty.0, [&dir.path[..], &[name]].concat())))
     }
-    Ok(result)
+
+    /// Returns a directory that the walk may have missed because it was moved. The directory itself
+    /// was checked before the move.
+    fn take_moved_directory(&self) -> Sys<Option<(OwnedFd, ObjectId, Vec<CString>)>> {
+        if !self.is_startup {
+            return Ok(None);
+        }
+        let Some(dir) = self.objects.take_moved_directory()? else {
+            return Ok(None);
+        };
+        let id = self.objects.table.find_by_inode(fstat(&dir)?.st_ino);
+        let unknown_path = vec![c"...".to_owned()];
+        Ok(Some((dir, id.unwrap_or(ObjectId::ROOT), unknown_path)))
+    }
+}
+
+/// Lists a directory, unless it has been removed or its inode number is in `listed` already.
+fn list_once(
+    listed: &mut FxHashSet<u64>,
+    fd: OwnedFd,
+    id: ObjectId,
+    path: Vec<CString>,
+) -> Sys<Option<OpenDirectory>> {
+    if !listed.insert(fstat(&fd)?.st_ino) {
+        return Ok(None);
+    }
+    let remaining = match list_names(&fd) {
+        Err(Errno::NOENT) => return Ok(None),
+        other => other?,
+    };
+    Ok(Some(OpenDirectory {
+        fd,
+        id,
+        path,
+        remaining,
+    }))
 }
 
 fn record_change(result: &mut ScanResult, path: &[CString], name: Option<&CString>) {
@@ -214,23 +375,6 @@ fn record_change(result: &mut ScanResult, path: &[CString], name: Option<&CStrin
             .collect();
         result.paths.push(format!("/{}", components.join("/")));
     }
-}
-
-fn list_names(dir: BorrowedFd<'_>) -> Sys<Vec<CString>> {
-    let reopened = openat(
-        dir,
-        c".",
-        OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?;
-    let mut names = Vec::new();
-    for entry in Dir::new(reopened)? {
-        let name = entry?.file_name().to_owned();
-        if name.as_c_str() != c"." && name.as_c_str() != c".." {
-            names.push(name);
-        }
-    }
-    Ok(names)
 }
 
 #[cfg(test)]

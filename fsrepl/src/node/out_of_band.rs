@@ -7,25 +7,26 @@
 //! object that the primary cannot show to be unmodified (ADR 67).
 
 use super::admission::has_data;
-use super::ctime_scan;
+use super::ctime_scan::{self, Scan, StartupScan};
 use super::markers::{Marker, Span};
-use crate::activity_log::{ActivityLog, Aspect, DirtySet, RegionKey};
-use crate::apply::META_DIR;
+use crate::activity_log::{ActivityLog, Aspect, RegionKey};
+use crate::apply::{META_DIR, ReplicationSink};
 use crate::id::{ObjectId, Timestamp};
-use crate::limits::{OUT_OF_BAND_GRACE, OUT_OF_BAND_RANGES};
+use crate::limits::OUT_OF_BAND_RANGES;
 use crate::objects::trees::list_names;
 use crate::objects::{Kind, Objects, credentials};
 use crate::op::{Query, QueryRequest, QueryResult};
 use crate::resync::{BulkChannel, Progress};
+use crate::sys::Sys;
 use parking_lot::Mutex;
-use rustix::fd::{AsFd, OwnedFd};
-use rustix::fs::{AtFlags, Stat, fstat, statat};
+use rustix::fd::OwnedFd;
+use rustix::fs::{AtFlags, statat};
 use rustix::io::Errno;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::time::{Duration, Instant};
 
 /// Treats an empty replica as modified out of band. Call it at a start at which the period without
 /// a running engine is unknown and cannot be scanned for modifications, as after a crash, and only
@@ -54,54 +55,112 @@ pub(super) fn mark_modified_if_empty(
 /// The primary's knowledge of out-of-band modifications to its own tree.
 pub(super) struct OutOfBand {
     meta_dir: OwnedFd,
-    is_scanning: AtomicBool,
-    /// The periods without a running engine that have not yet been scanned for modifications.
-    unscanned: Vec<Span>,
+    activity_log: Arc<ActivityLog>,
+    sink: Arc<dyn ReplicationSink>,
+    scan: StartupScan,
+    /// True once the findings of this run have a [`Marker::Modified`]. The lock is held while it is
+    /// written.
+    has_marker: Mutex<bool>,
     /// Periods with modifications for which the secondary has not made a conflict copy yet.
     modified: Mutex<Vec<Span>>,
 }
 
 impl OutOfBand {
-    /// Loads the periods with out-of-band modifications that earlier runs have recorded. If
-    /// `unscanned` is not empty, the caller must call [`OutOfBand::scan_and_mark_dirty`].
-    pub(super) fn open(meta_dir: &OwnedFd, unscanned: &[Span]) -> io::Result<OutOfBand> {
-        Ok(OutOfBand {
+    /// Loads the periods with out-of-band modifications that earlier runs have recorded.
+    ///
+    /// If `unscanned` is not empty, `objects` are checked before each change from now on, and the
+    /// caller must call [`OutOfBand::scan_and_mark_dirty`].
+    pub(super) fn open(
+        meta_dir: &OwnedFd,
+        unscanned: &[Span],
+        objects: &Objects,
+        activity_log: Arc<ActivityLog>,
+        sink: Arc<dyn ReplicationSink>,
+    ) -> io::Result<Arc<OutOfBand>> {
+        let out_of_band = Arc::new(OutOfBand {
             meta_dir: meta_dir.try_clone()?,
-            is_scanning: AtomicBool::new(!unscanned.is_empty()),
-            unscanned: unscanned.to_vec(),
+            activity_log,
+            sink,
+            scan: StartupScan::default(),
+            has_marker: Mutex::new(false),
             modified: Mutex::new(Marker::Modified.list_spans(meta_dir)?),
-        })
+        });
+        if !unscanned.is_empty() {
+            out_of_band.scan.begin(unscanned);
+            let (state, spans) = (out_of_band.clone(), unscanned.to_vec());
+            objects.start_ctime_checks(move |objects, stat| {
+                if !ctime_scan::is_changed_in(&spans, stat) {
+                    return Ok(());
+                }
+                let id = objects.table.find_by_inode(stat.st_ino);
+                state.record_before_change(&spans, id, Kind::from_mode(stat.st_mode))
+            });
+        }
+        Ok(out_of_band)
     }
 
-    /// Marks the objects that were modified in `spans` as dirty. Calls `disconnect` at the first
-    /// finding, to stop a resync for which the secondary has made no conflict copy, and again at
-    /// the end, so that a new resync covers the dirty regions.
+    /// Durably records a modified object whose ctime is about to be overwritten, because no scan
+    /// can find it afterwards.
+    fn record_before_change(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
+        let keys = id.into_iter().flat_map(|id| whole_object_regions(id, kind));
+        self.record_finding(spans)
+            .and_then(|()| self.activity_log.begin_op().mark_keys(keys))
+            .map_err(|err| {
+                tracing::error!(
+                    %err,
+                    "failed to record an out-of-band modification: the change is refused"
+                );
+                Errno::IO
+            })
+    }
+
+    /// Requires a conflict copy, and closes the session if this is the first finding. No further
+    /// resync starts before the scan has ended, so regions that are marked dirty from now on stay
+    /// dirty until then.
+    fn record_finding(&self, spans: &[Span]) -> io::Result<()> {
+        let mut has_marker = self.has_marker.lock();
+        if !self.scan.has_findings() {
+            self.scan.record_finding();
+            self.modified.lock().extend(spans);
+            self.disconnect();
+        }
+        if !*has_marker {
+            Marker::Modified.set_for_spans(&self.meta_dir, spans)?;
+            *has_marker = true;
+        }
+        Ok(())
+    }
+
+    fn disconnect(&self) {
+        let reason = "the directory was modified while replication was stopped";
+        self.sink.disconnect(reason, "changed_underneath");
+    }
+
+    /// Marks the objects that were modified in `spans` as dirty.
     ///
     /// The scan is repeated at the next start unless all of its results are durable.
-    pub(super) fn scan_and_mark_dirty(
-        &self,
-        objects: &Objects,
-        activity_log: &ActivityLog,
-        spans: &[Span],
-        stop: &AtomicBool,
-        disconnect: impl Fn(),
-    ) {
+    pub(super) fn scan_and_mark_dirty(&self, objects: &Objects, spans: &[Span], stop: &AtomicBool) {
         let (mut keys, mut recorded) = (Vec::new(), Ok(()));
-        let found = ctime_scan::scan_for_changes(objects, spans, stop, |id, kind| {
+        let scan = Scan {
+            objects,
+            spans,
+            stop,
+            assigns_ids: true,
+            is_startup: true,
+        };
+        let found = scan.run(|finding| {
             if keys.is_empty() {
-                recorded = self.require_conflict_copy(spans);
-                disconnect();
+                recorded = self.record_finding(spans);
             }
-            keys.extend(whole_object_regions(id, kind));
+            keys.extend(whole_object_regions(finding.dirty.0, finding.dirty.1));
         });
-        // Mark the regions dirty only after the scan, because a checkpoint during a long scan would
-        // clear those marked earlier.
+        let is_interrupted = stop.load(SeqCst);
         let outcome = recorded
-            .and_then(|()| activity_log.begin_op().mark_keys(keys.iter().copied()))
+            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()))
             .and(found.map_err(io::Error::from));
         match outcome {
             Ok(found) => {
-                if found.changed > 0 {
+                if self.scan.has_findings() {
                     tracing::warn!(
                         changed = found.changed,
                         paths = ?found.paths,
@@ -109,7 +168,7 @@ impl OutOfBand {
                          its versions as a conflict copy and is then resynchronised"
                     );
                 }
-                if !stop.load(SeqCst) {
+                if !is_interrupted {
                     Marker::Unscanned.remove_for_spans(&self.meta_dir, spans);
                 }
             }
@@ -122,40 +181,24 @@ impl OutOfBand {
                 // The tree may be modified, so require a conflict copy. Nothing is written here,
                 // because the `Unscanned` markers already record these periods on disk.
                 self.modified.lock().extend(spans);
+                self.disconnect();
             }
         }
-        if !keys.is_empty() {
-            disconnect();
+        // After an interruption, the checks protect the unscanned objects until the engine exits.
+        if !is_interrupted {
+            objects.stop_ctime_checks();
+            self.scan.finish();
         }
-        self.is_scanning.store(false, SeqCst);
     }
 
-    fn require_conflict_copy(&self, spans: &[Span]) -> io::Result<()> {
-        self.modified.lock().extend(spans);
-        Ok(Marker::Modified.set_for_spans(&self.meta_dir, spans)?)
-    }
-
-    /// Returns true if the scan is still running and a resync of `dirty` would replicate a
-    /// modification.
-    pub(super) fn may_affect_resync(&self, objects: &Objects, dirty: &DirtySet) -> bool {
-        self.is_scanning.load(SeqCst) && is_any_modified(objects, dirty, &self.unscanned)
-    }
-
-    /// Waits for the scan before a resync: until its end if `needs_result`, and otherwise at most
-    /// [`OUT_OF_BAND_GRACE`], which keeps the cost independent of the size of the tree.
-    pub(super) fn wait_for_scan(
-        &self,
-        needs_result: bool,
-        progress: &Progress,
-        is_connected: impl Fn() -> bool,
-    ) {
-        let start = Instant::now();
-        while self.is_scanning.load(SeqCst)
-            && is_connected()
-            && (needs_result || start.elapsed() < OUT_OF_BAND_GRACE)
-        {
-            progress.steps.fetch_add(1, Relaxed);
-            std::thread::sleep(Duration::from_millis(2));
+    /// Delays a resync until the end of the scan, if a modification has been found. Otherwise the
+    /// resync checks each object before sending it.
+    pub(super) fn wait_for_scan(&self, progress: &Progress, is_connected: impl Fn() -> bool) {
+        if self.scan.has_findings() {
+            self.scan.wait(|| {
+                progress.steps.fetch_add(1, Relaxed);
+                is_connected()
+            });
         }
     }
 
@@ -198,46 +241,6 @@ impl OutOfBand {
         Marker::Modified.remove_for_spans(&self.meta_dir, &spans);
         Ok(())
     }
-}
-
-/// Returns true if an object that a resync of `dirty` examines may have been modified in one of
-/// `spans`. Unlike the scan, this takes time in proportion to that resync.
-pub(super) fn is_any_modified(objects: &Objects, dirty: &DirtySet, spans: &[Span]) -> bool {
-    let is_in_spans = |stat: &Stat| {
-        spans
-            .iter()
-            .any(|span| span.contains(ctime_scan::ctime(stat)))
-    };
-    let check = |id, kind| -> io::Result<bool> {
-        let object = match objects.open_for_reading(id) {
-            // A deletion shows in the ctime of the parent directory.
-            Err(Errno::STALE | Errno::NOENT) => return Ok(false),
-            other => other?,
-        };
-        let mut is_modified = is_in_spans(&fstat(&*object)?);
-        if kind == Kind::Directory {
-            // Recently created objects have no ID on a returning secondary. The resync finds them
-            // by name, below a dirty directory.
-            crate::conflict_copy::walk_tree(object.as_fd(), |dir, name, path| {
-                if is_modified || id == ObjectId::ROOT && path == Path::new(META_DIR) {
-                    return Ok(false);
-                }
-                let stat = match statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) {
-                    Err(Errno::NOENT) => return Ok(false),
-                    other => other?,
-                };
-                is_modified = is_in_spans(&stat);
-                let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
-                Ok(is_directory && objects.table.find_by_inode(stat.st_ino).is_none())
-            })?;
-        }
-        Ok(is_modified)
-    };
-    credentials::switch_to_root();
-    dirty.is_everything()
-        || objects
-            .list_dirty_objects(dirty)
-            .any(|(id, kind)| check(id, kind).unwrap_or(true))
 }
 
 /// Returns the regions that make a resync compare all of an object.

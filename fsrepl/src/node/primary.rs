@@ -155,6 +155,9 @@ fn run_replicated(
     }
     volume.activity_log = Some(activity_log.clone());
     volume.sink = Some(primary.clone() as Arc<dyn ReplicationSink>);
+    let (log, sink) = (activity_log.clone(), primary.clone());
+    let out_of_band = OutOfBand::open(&meta_dir, &spans, &volume.objects, log, sink)
+        .map_err(|err| replication_failure(&options.dir, err))?;
     let waiting = StateLine {
         state: State::Wait,
         data: DataState::Uptodate,
@@ -192,8 +195,7 @@ fn run_replicated(
         bulk: Mutex::default(),
         verify: Default::default(),
         writeback: Writeback::default(),
-        out_of_band: OutOfBand::open(&meta_dir, &spans)
-            .map_err(|err| replication_failure(&options.dir, err))?,
+        out_of_band,
     });
     match &options.clustered {
         // One write changes the state and the generation: an outdated or inconsistent copy is never

@@ -115,7 +115,7 @@ fn start_mount_guard(
     // is made.
     let scan_requests =
         ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
-            scan_secondary.scan_out_of_band(&[span], false)
+            scan_secondary.rescan_after_exposure(span)
         })?;
     guard.spawn_watcher(move |found| match found {
         Ok(found) => {

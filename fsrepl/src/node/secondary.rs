@@ -4,6 +4,7 @@
 mod admit;
 mod keepalive;
 mod preserve;
+mod scan;
 mod untracked;
 
 use super::api::RESYNC_BLOCKED;
@@ -13,7 +14,7 @@ use super::markers::Marker;
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
-use super::{consistency, ctime_scan, out_of_band, rollback};
+use super::{consistency, ctime_scan, rollback};
 use crate::activity_log::{ActivityLog, DirtySet, RegionKey};
 use crate::apply::Exclude;
 use crate::conflict_copy::snapshot;
@@ -91,7 +92,7 @@ pub(super) struct Secondary {
     last_rejection: Mutex<Option<(IpAddr, String)>>,
     rejection_log: LogRateLimiter,
     copy_attempt: Mutex<preserve::CopyAttempt>,
-    scan: Mutex<preserve::StartupScan>,
+    scan: Arc<ctime_scan::StartupScan>,
     /// The reason why the last session was declined before anything was applied.
     declined: Mutex<Option<String>>,
     pub(super) stopping: AtomicBool,
@@ -146,7 +147,7 @@ impl Secondary {
             last_rejection: Mutex::new(None),
             rejection_log: LogRateLimiter::default(),
             copy_attempt: Mutex::default(),
-            scan: Mutex::default(),
+            scan: Arc::default(),
             declined: Mutex::default(),
             stopping: AtomicBool::new(false),
             primary_stopped_cleanly: AtomicBool::new(false),
@@ -389,6 +390,7 @@ impl Secondary {
         let objects = Arc::new(Objects::open(self.root.try_clone()?, &self.meta_dir)?);
         // This only removes the leftovers of a primary that was killed.
         objects.init_unnamed_dir(&self.meta_dir)?;
+        self.start_ctime_checks(&objects);
         *cached = Some(objects.clone());
         Ok(objects)
     }
@@ -441,7 +443,7 @@ impl Secondary {
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
-            .and_then(|()| self.wait_for_scan(&session, compare, &sender_dirty))
+            .and_then(|()| self.wait_for_scan(&session, compare))
             .and_then(|()| self.preserve_replaced_data(&session, &exclude, compare, &sender_dirty))
             .and_then(|()| self.preserve_newly_included(&included, &exclude));
         *self.declined.lock() = prepared.clone().err();
@@ -508,80 +510,6 @@ impl Secondary {
             .dirty_regions()
             .id_high_water
             .min(objects.table.id_high_water())
-    }
-
-    /// Scans for modifications that were made while no engine held the directory, and marks them
-    /// dirty so that the next session reverts them. With `preserve`, they are first saved as a
-    /// conflict copy.
-    pub fn scan_out_of_band(&self, spans: &[ctime_scan::Span], preserve: bool) {
-        let mut keys = Vec::new();
-        let scan_result = self
-            .get_or_open_objects()
-            .map_err(|error| error.to_string())
-            .and_then(|objects| {
-                let mark = |id, kind| {
-                    self.record_modification_found();
-                    keys.extend(out_of_band::whole_object_regions(id, kind));
-                };
-                ctime_scan::scan_for_changes(&objects, spans, &self.stopping, mark)
-                    .map_err(|error| error.to_string())
-            });
-        // The next start repeats an interrupted scan, possibly as the primary.
-        if self.stopping.load(SeqCst) {
-            return;
-        }
-        let found = match scan_result {
-            Ok(found) if found.changed > 0 => found,
-            Ok(_) => return Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
-            Err(error) => {
-                return tracing::warn!(
-                    error,
-                    "the scan for files modified out of band was aborted"
-                );
-            }
-        };
-        tracing::warn!(
-            changed = found.changed,
-            paths = ?found.paths,
-            "files were modified while replication was stopped; the next resync reverts them"
-        );
-        if preserve && let Err(err) = self.preserve_out_of_band_changes(&keys) {
-            return tracing::error!(
-                %err,
-                "files modified out of band cannot be preserved and are not reverted; repair the \
-                 file system, then run `understudy verify`"
-            );
-        }
-        // Hold the lock, because a session that reaches sync in the meantime would clear the
-        // activity log, including these regions.
-        let mut out_of_band_keys = self.out_of_band_keys.lock();
-        *out_of_band_keys = keys.clone();
-        // If this node is promoted before the modifications are undone, it sends them to the peer.
-        let marked = Marker::Modified
-            .set_for_spans(&self.meta_dir, spans)
-            .map_err(io::Error::from)
-            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()));
-        match marked {
-            Ok(()) => Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
-            Err(error) => {
-                tracing::error!(
-                    %error,
-                    "failed to record the out-of-band modifications in the activity log"
-                )
-            }
-        }
-        drop(out_of_band_keys);
-        if let Some(session) = self
-            .current
-            .lock()
-            .as_ref()
-            .and_then(|current| current.active_session.clone())
-        {
-            session.close_with_reason(
-                "the directory was modified while replication was stopped".into(),
-                "changed_underneath",
-            );
-        }
     }
 
     /// Returns one batch of this node's dirty regions, starting at index `from`.

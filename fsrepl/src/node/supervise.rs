@@ -96,7 +96,7 @@ pub(super) struct PrimaryShared {
     /// Writes back the dirty pages of shared mappings while the directory is mounted.
     pub writeback: super::writeback::Writeback,
     /// Modifications to the tree that did not go through the mount.
-    pub out_of_band: super::out_of_band::OutOfBand,
+    pub out_of_band: Arc<super::out_of_band::OutOfBand>,
 }
 
 /// The result of the first contact with the secondary.
@@ -229,18 +229,9 @@ impl PrimaryShared {
 
     /// Scans for modifications made in `spans`, while no engine held the directory.
     pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
-        let disconnect = || {
-            let reason = "the directory was modified while replication was stopped";
-            self.primary.disconnect_peer(reason, "changed_underneath");
-        };
         let objects = &self.replicated_dir.objects;
-        self.out_of_band.scan_and_mark_dirty(
-            objects,
-            &self.activity_log,
-            spans,
-            &self.stopping,
-            disconnect,
-        );
+        self.out_of_band
+            .scan_and_mark_dirty(objects, spans, &self.stopping);
     }
 
     fn build_run_info(&self) -> RunInfo {
@@ -613,7 +604,7 @@ impl Supervisor {
         compare: Compare,
     ) -> Option<Receiver<()>> {
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
-        if let Err(reason) = self.preserve_secondary_files(progress, &mut bulk, compare) {
+        if let Err(reason) = self.preserve_secondary_files(progress, &mut bulk) {
             shared.primary.disconnect_peer(
                 format!("the resync cannot start: {reason}"),
                 "resync_failed",
@@ -708,23 +699,10 @@ impl Supervisor {
         &self,
         progress: &Progress,
         bulk: &mut BulkClient,
-        compare: Compare,
     ) -> Result<(), String> {
         let shared = &self.shared;
         let is_connected = || shared.primary.attached_epoch() == Some(self.epoch);
-        // Only an initial sync compares by attributes, and it overwrites no replicated data on the
-        // secondary.
-        if compare != Compare::Attributes {
-            let dirty = shared.activity_log.dirty_regions();
-            let needs_result = compare == Compare::Content
-                || shared.full_resync_requested.load(SeqCst)
-                || shared
-                    .out_of_band
-                    .may_affect_resync(&shared.replicated_dir.objects, &dirty);
-            shared
-                .out_of_band
-                .wait_for_scan(needs_result, progress, is_connected);
-        }
+        shared.out_of_band.wait_for_scan(progress, is_connected);
         if !is_connected() {
             return Err("the replication connection was closed".into());
         }

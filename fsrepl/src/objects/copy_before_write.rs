@@ -1,7 +1,8 @@
 //! Copy-before-write hooks that run before the secondary's tree is modified. They are the only path
-//! from applied operations to the pre-resync snapshot.
+//! from applied operations to the pre-resync snapshot. They also run the checks for out-of-band
+//! modifications ([`super::ctime_check`]).
 //!
-//! Most of the time no snapshot is active, and each hook only reads an atomic flag.
+//! Most of the time neither is active, and each hook only reads atomic flags.
 
 use super::Objects;
 use crate::sys::Sys;
@@ -62,7 +63,7 @@ impl Objects {
         self.snapshot.read().clone()
     }
 
-    fn with_snapshot<T: Default>(
+    pub(super) fn with_snapshot<T: Default>(
         &self,
         hook: impl FnOnce(&dyn SnapshotWriter) -> Sys<T>,
     ) -> Sys<T> {
@@ -79,11 +80,13 @@ impl Objects {
 
     /// Must be called before the attributes of an object change.
     pub fn snapshot_before_attribute_change(&self, object: impl AsFd) -> Sys<()> {
+        self.check_ctime(&object)?;
         self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))
     }
 
     /// Must be called before the bytes `from..to` of a file change.
     pub fn snapshot_before_content_change(&self, file: impl AsFd, from: u64, to: u64) -> Sys<()> {
+        self.check_ctime(&file)?;
         self.with_snapshot(|writer| writer.save_content(file.as_fd(), from, to))
     }
 
@@ -101,20 +104,28 @@ impl Objects {
     pub fn snapshot_before_name_changes<'a>(
         &self,
         dir: impl AsFd,
-        names: impl Iterator<Item = &'a CStr>,
+        names: impl Iterator<Item = &'a CStr> + Clone,
     ) -> Sys<()> {
+        self.check_ctime(&dir)?;
+        names
+            .clone()
+            .try_for_each(|name| self.check_entry_ctime(dir.as_fd(), name))?;
         let mut names = names;
         self.with_snapshot(|writer| writer.save_names(dir.as_fd(), &mut names))
     }
 
     /// Must be called before a name is removed or replaced. `stat` describes its current object.
     pub fn snapshot_before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
+        self.check_ctime(&dir)?;
+        self.check_entry_ctime(dir.as_fd(), name)?;
         self.with_snapshot(|writer| writer.save_last_link(dir.as_fd(), name, stat))
     }
 
     /// Moves an empty directory into the snapshot instead of removing it. Returns false if the
     /// caller must remove it.
     pub fn move_directory_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
+        self.check_ctime(&dir)?;
+        self.check_entry_ctime(dir.as_fd(), name)?;
         self.with_snapshot(|writer| writer.save_directory(dir.as_fd(), name))
     }
 

@@ -3,6 +3,7 @@
 
 mod copy_before_write;
 pub mod credentials;
+mod ctime_check;
 mod entry;
 mod excluded_names;
 mod fd_cache;
@@ -15,6 +16,7 @@ pub mod trees;
 mod unnamed;
 
 pub use copy_before_write::SnapshotWriter;
+pub use ctime_check::MODIFIED_OUT_OF_BAND;
 pub use entry::{Entry, Kind};
 pub use excluded_names::ExcludedNames;
 pub use fd_cache::{DirCursor, DirEntry, OpenObject};
@@ -22,7 +24,7 @@ pub use locks::{LockGuard, Locks};
 pub use table::Table;
 pub use times::{Housekeeper, Times, now as times_now};
 
-use crate::activity_log::DirtySet;
+use crate::activity_log::{Aspect, DirtySet};
 use crate::id::{ObjectId, Timestamp};
 use crate::sys::{self, Sys};
 use parking_lot::RwLock;
@@ -60,6 +62,7 @@ pub struct Objects {
     /// The pre-resync snapshot, while this node is the target of a resync.
     snapshot: RwLock<Option<Arc<dyn SnapshotWriter>>>,
     has_snapshot: AtomicBool,
+    ctime_checks: ctime_check::CtimeChecks,
 }
 
 impl Objects {
@@ -102,6 +105,7 @@ impl Objects {
             unnamed: Default::default(),
             snapshot: RwLock::default(),
             has_snapshot: AtomicBool::new(false),
+            ctime_checks: Default::default(),
         }
     }
 
@@ -206,13 +210,28 @@ impl Objects {
     /// Returns the objects in the table that the dirty set covers. An object may occur more than
     /// once.
     pub fn list_dirty_objects(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
+        self.list_dirty_aspects(dirty)
+            .map(|(id, kind, _)| (id, kind))
+    }
+
+    /// Like [`Objects::list_dirty_objects`], with the aspect that is dirty. A coarse region also
+    /// yields objects to which its aspect does not apply.
+    pub fn list_dirty_aspects(
+        &self,
+        dirty: &DirtySet,
+    ) -> impl Iterator<Item = (ObjectId, Kind, Aspect)> {
         let above_floor = (ObjectId(dirty.id_high_water.0 + 1), ObjectId(u64::MAX));
-        let mut ranges: Vec<_> = dirty.keys().map(|key| key.object_id_range()).collect();
-        ranges.push(above_floor);
-        ranges.sort_unstable();
+        let mut ranges: Vec<_> = dirty
+            .keys()
+            .map(|key| (key.object_id_range(), key.aspect()))
+            .chain(Aspect::ALL.map(|aspect| (above_floor, aspect)))
+            .collect();
+        ranges.sort_unstable_by_key(|(range, aspect)| (*range, *aspect as u8));
         ranges.dedup();
-        let known = |(first, last)| self.table.objects_in_range(first, last);
-        ranges.into_iter().flat_map(known)
+        ranges.into_iter().flat_map(|((first, last), aspect)| {
+            let known = self.table.objects_in_range(first, last).into_iter();
+            known.map(move |(id, kind)| (id, kind, aspect))
+        })
     }
 
     /// Returns a descriptor of the object that is suitable for metadata operations only.
@@ -582,7 +601,8 @@ impl Objects {
             // Append-only objects can be modified but reject `utimensat`.
             Err(Errno::PERM) => {
                 let object = self.get_or_open(id)?;
-                self.snapshot_before_attribute_change(&*object)?;
+                // The change that set this time has checked the ctime already.
+                self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
                 flags::with_locking_flags_cleared(&object, || set_mtime(object.as_fd(), stamp))
             }
             other => other,

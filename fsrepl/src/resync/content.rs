@@ -159,6 +159,7 @@ impl ResyncSource<'_> {
         &mut self,
         id: ObjectId,
     ) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
+        self.check_unmodified(id)?;
         let (volume, objects) = (self.volume, &self.volume.objects);
         if volume.is_content_in_sync(id, self.epoch) {
             return Ok(None);

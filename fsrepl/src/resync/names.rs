@@ -72,6 +72,7 @@ impl ResyncSource<'_> {
         let Some(directory) = Self::none_if_gone(id, volume.objects.get_or_open(id))? else {
             return Ok(false);
         };
+        self.check_unmodified(id)?;
         self.send_dir_entries(id, &directory)?;
         // Send the attributes immediately: from now on, new entries inherit from them on both
         // nodes.

@@ -443,6 +443,13 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
+    /// Checks an object for an out-of-band modification before anything of it is sent. A finding
+    /// closes the session, because the secondary must first preserve its version.
+    pub(super) fn check_unmodified(&self, id: ObjectId) -> Result<(), ResyncError> {
+        let checked = self.volume.objects.check_ctime_by_id(id);
+        checked.map_err(|err| ResyncError::Local(id, err))
+    }
+
     /// Sends one resync operation and accounts for it in the send window. The window is bounded
     /// because the application's operations queue behind it.
     pub(super) fn send_resync_op(&mut self, op: &Op<'_>, flush: bool) -> Result<Seq, ResyncError> {

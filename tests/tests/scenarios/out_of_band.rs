@@ -3,10 +3,13 @@
 
 use crate::LIMIT;
 use std::fs;
-use std::path::Path;
+use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tests::disk::{Disk, configured_fs_type};
-use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, understudy_command, wait_for};
+use tests::engine::{
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+};
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
 use tests::survivors::{Versions, list_conflict_copies, write_labelled_files};
@@ -54,6 +57,10 @@ fn remove_files(root: &Path) {
 /// modifications have been replicated.
 fn start_and_wait_until_equal(pair: &mut Pair) {
     pair.start();
+    wait_until_equal(pair);
+}
+
+fn wait_until_equal(pair: &Pair) {
     wait_for(DEFAULT_TIMEOUT, || {
         let found =
             list_tree_differences(&pair.mount_path(), &pair.replica_path(), &Ignore::default());
@@ -161,8 +168,7 @@ fn files_added_to_a_stopped_secondary_are_preserved_before_the_resync() {
     });
 }
 
-/// Delays the scan for out-of-band modifications for longer than a resync waits for a scan that has
-/// found nothing.
+/// Delays the scan for out-of-band modifications, so that the resync begins first.
 const SLOW_SCAN: (&str, &str) = ("UNDERSTUDY_TEST_SCAN_DELAY", "3s");
 
 /// Returns a stopped pair in which `top` is dirty on the primary, so that any resync sends it.
@@ -208,6 +214,214 @@ fn a_slow_scan_preserves_an_edit_that_the_resync_reverts() {
         let edited = Versions::read_from_tree(&pair.dir_b);
         resync_with_slow_scans(&mut pair);
         edited.assert_preserved(&pair.replica_path());
+    });
+}
+
+/// Stops the scans of a pair after they have listed the root directory.
+struct ScanHold(PathBuf);
+
+impl ScanHold {
+    const VARIABLE: &str = "UNDERSTUDY_TEST_SCAN_HOLD";
+
+    fn new(pair: &Pair) -> ScanHold {
+        let path = pair.a.dir.join("hold-scan");
+        fs::write(&path, "").expect("write");
+        ScanHold(path)
+    }
+
+    fn spawn(&self, command: EngineBuilder) -> Option<Engine> {
+        let path = self.0.to_str().expect("a UTF-8 path");
+        let engine = command.env(Self::VARIABLE, path).spawn();
+        engine.wait_ready();
+        let is_held = || engine.stderr().contains(Self::VARIABLE).then_some(());
+        wait_for(DEFAULT_TIMEOUT, is_held).expect("the scan is held");
+        Some(engine)
+    }
+
+    /// Starts both engines. The pair gets in sync although neither scan has finished.
+    fn start_pair(&self, pair: &mut Pair) {
+        wait_for_fs_clock_tick(&pair.a.dir);
+        pair.secondary = self.spawn(pair.receive_command());
+        pair.primary = self.spawn(pair.mount_command());
+        pair.wait_in_sync();
+    }
+
+    fn release(self) {
+        fs::remove_file(self.0).expect("remove");
+    }
+}
+
+/// Overwrites a part of a file without changing its size.
+fn overwrite(path: PathBuf, offset: u64, data: &[u8]) {
+    let file = fs::OpenOptions::new().write(true).open(path).expect("open");
+    file.write_all_at(data, offset).expect("write");
+}
+
+fn edit_one(root: &Path) {
+    overwrite(root.join("base/one"), 0, b"edited");
+}
+
+fn write_to_one(root: &Path) {
+    overwrite(root.join("base/one"), 100, b"application");
+}
+
+fn add_entry(root: &Path) {
+    write_labelled_files(root, "edited", &["base/new"]);
+    // Only the directory's ctime reveals a removal.
+    fs::remove_file(root.join("base/two")).expect("remove");
+}
+
+fn rename(root: &Path, from: &str, to: &str) {
+    fs::rename(root.join(from), root.join(to)).expect("rename");
+}
+
+type TreeChange = fn(&Path);
+
+/// Pairs of an out-of-band modification and a change by the application that hides it from a scan.
+const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
+    ("write", edit_one, write_to_one),
+    ("chmod", edit_one, |root| {
+        let mode = fs::Permissions::from_mode(0o600);
+        fs::set_permissions(root.join("base/one"), mode).expect("chmod");
+    }),
+    ("link", edit_one, |root| {
+        fs::hard_link(root.join("base/one"), root.join("link")).expect("link");
+    }),
+    ("unlink", edit_one, |root| {
+        fs::remove_file(root.join("base/one")).expect("remove");
+    }),
+    ("rename", edit_one, |root| rename(root, "base/one", "moved")),
+    ("replace", edit_one, |root| rename(root, "top", "base/one")),
+    ("move-dir", edit_one, |root| rename(root, "base", "moved")),
+    ("create", add_entry, |root| {
+        write_labelled_files(root, "application", &["base/other"]);
+    }),
+];
+
+/// Waits until the trees are equal, and checks that the secondary still has the content of `path`
+/// in a conflict copy. The file may have been renamed.
+fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
+    let is_preserved = || {
+        let copies = list_conflict_copies(&pair.replica_path());
+        let paths = [path.to_owned(), path.replace("base/", "moved/")];
+        let mut files = copies
+            .iter()
+            .flat_map(|copy| paths.iter().map(|path| copy.join(path)));
+        files.find(|file| fs::read(file).is_ok_and(|found| found == content))
+    };
+    wait_for(DEFAULT_TIMEOUT, is_preserved).expect("a conflict copy has the file");
+    wait_until_equal(&pair);
+    pair.stop_and_compare();
+}
+
+#[test]
+fn a_change_during_the_scan_does_not_hide_an_edit_on_the_primary() {
+    for (name, edit, change) in HIDING_CHANGES {
+        run_scenario(&format!("oob-hide-a-{name}"), LIMIT, move |lab| {
+            let mut pair = Pair::prepare(lab);
+            start_and_write_files(&mut pair);
+            stop_both_engines(&mut pair);
+            let path = if *name == "create" {
+                "base/two"
+            } else {
+                "base/one"
+            };
+            let good = fs::read(pair.dir_b.join(path)).expect("read");
+            edit(&pair.dir_a);
+            let hold = ScanHold::new(&pair);
+            hold.start_pair(&mut pair);
+            change(&pair.mount_path());
+            hold.release();
+            assert_converges_and_preserves(pair, path, &good);
+        });
+    }
+}
+
+#[test]
+fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
+    for (name, edit, change) in HIDING_CHANGES {
+        run_scenario(&format!("oob-hide-b-{name}"), LIMIT, move |lab| {
+            let mut pair = Pair::prepare(lab);
+            start_and_write_files(&mut pair);
+            stop_both_engines(&mut pair);
+            edit(&pair.dir_b);
+            let path = if *name == "create" {
+                "base/new"
+            } else {
+                "base/one"
+            };
+            let edited = fs::read(pair.dir_b.join(path)).expect("read");
+            let hold = ScanHold::new(&pair);
+            hold.start_pair(&mut pair);
+            change(&pair.mount_path());
+            hold.release();
+            assert_converges_and_preserves(pair, path, &edited);
+        });
+    }
+}
+
+/// The next scan cannot find the edit, because the write has changed the ctime.
+#[test]
+fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
+    run_scenario("oob-hide-crash", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        start_and_write_files(&mut pair);
+        stop_both_engines(&mut pair);
+        let good = fs::read(pair.dir_b.join("base/one")).expect("read");
+        edit_one(&pair.dir_a);
+        let hold = ScanHold::new(&pair);
+        hold.start_pair(&mut pair);
+        write_to_one(&pair.mount_path());
+        pair.primary.take().expect("the primary is running").kill();
+        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary().wait_ready();
+        hold.release();
+        assert_converges_and_preserves(pair, "base/one", &good);
+    });
+}
+
+#[test]
+fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
+    run_scenario("oob-refused-crash", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        start_and_write_files(&mut pair);
+        stop_both_engines(&mut pair);
+        edit_one(&pair.dir_b);
+        let edited = fs::read(pair.dir_b.join("base/one")).expect("read");
+        let hold = ScanHold::new(&pair);
+        hold.start_pair(&mut pair);
+        write_to_one(&pair.mount_path());
+        let mut secondary = pair.secondary.take().expect("the secondary is running");
+        secondary.kill();
+        pair.secondary = Some(pair.receive_command().spawn());
+        hold.release();
+        assert_converges_and_preserves(pair, "base/one", &edited);
+    });
+}
+
+/// The resync removes the directory as a whole, without changing the edited file itself.
+#[test]
+fn a_resync_during_the_scan_preserves_an_edit_in_a_removed_directory() {
+    run_scenario("oob-removed-dir", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        start_and_write_files(&mut pair);
+        let mark = pair.primary().event_count();
+        let mut secondary = pair.secondary.take().expect("the secondary is running");
+        secondary.stop();
+        pair.wait_alone_since(mark);
+        fs::remove_dir_all(pair.mount_path().join("base")).expect("remove");
+        wait_for_fs_clock_tick(&pair.b.dir);
+        overwrite(pair.dir_b.join("base/deep/three"), 0, b"edited");
+        let edited = fs::read(pair.dir_b.join("base/deep/three")).expect("read");
+        wait_for_fs_clock_tick(&pair.b.dir);
+        let hold = ScanHold::new(&pair);
+        pair.secondary = hold.spawn(pair.receive_command());
+        pair.secondary()
+            .wait_for_event_since(0, "the refusal", DEFAULT_TIMEOUT, |event| {
+                matches!(event, OutputEvent::State { reason, .. } if reason.contains("was modified"))
+            });
+        hold.release();
+        assert_converges_and_preserves(pair, "base/deep/three", &edited);
     });
 }
 

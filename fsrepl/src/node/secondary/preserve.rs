@@ -1,21 +1,16 @@
 //! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
 
 use super::Secondary;
-use crate::activity_log::{DirtySet, RegionKey};
+use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
 use crate::conflict_copy::{self, Budget, Provenance};
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
-use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE, OUT_OF_BAND_GRACE};
-use crate::node::ctime_scan::Span;
-use crate::node::out_of_band;
+use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
 use crate::replica::Compare;
-use crate::replica::secondary::Session;
 use crate::report::DataState;
 use std::io;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
-use uuid::Uuid;
+use std::time::Instant;
 
 /// The outcome of the latest attempt to make a conflict copy since the pair was last in sync. The
 /// need for a conflict copy is recorded on disk, so losing this state only causes another attempt.
@@ -33,79 +28,7 @@ pub(super) enum CopyAttempt {
     Waived,
 }
 
-/// The progress of the scan for files that were modified while no engine was running.
-#[derive(Clone, Default)]
-pub(super) enum StartupScan {
-    #[default]
-    NotRunning,
-    /// The scan is searching for modifications made in these periods, and has found none yet.
-    NothingFound(Vec<Span>),
-    ModificationsFound,
-}
-
 impl Secondary {
-    /// Scans for out-of-band modifications in the background, and preserves what it finds.
-    pub fn start_out_of_band_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
-        *self.scan.lock() = StartupScan::NothingFound(spans.clone());
-        let secondary = self.clone();
-        let scan = move || {
-            secondary.scan_out_of_band(&spans, true);
-            *secondary.scan.lock() = StartupScan::NotRunning;
-        };
-        let thread = std::thread::Builder::new().name("ctime-scan".into());
-        thread.spawn(scan).map(drop)
-    }
-
-    pub(super) fn record_modification_found(&self) {
-        let mut scan = self.scan.lock();
-        if matches!(*scan, StartupScan::NothingFound(_)) {
-            *scan = StartupScan::ModificationsFound;
-        }
-    }
-
-    /// Delays the resync until the startup scan has preserved the files that were modified out of
-    /// band. If the scan has found nothing so far and the resync would not revert such a
-    /// modification, the delay is at most [`OUT_OF_BAND_GRACE`], so that it does not grow with the
-    /// size of the tree.
-    ///
-    /// # Errors
-    /// The session ended first.
-    pub(super) fn wait_for_scan(
-        &self,
-        session: &Session,
-        compare: Compare,
-        sender_dirty: &DirtySet,
-    ) -> Result<(), String> {
-        let started = Instant::now();
-        let scan = self.scan.lock().clone();
-        let needs_result = match scan {
-            StartupScan::NothingFound(spans) if compare == Compare::Changed => {
-                let dirty = self.activity_log.dirty_regions().union(sender_dirty);
-                out_of_band::is_any_modified(session.objects(), &dirty, &spans)
-            }
-            _ => true,
-        };
-        loop {
-            let scan = self.scan.lock().clone();
-            match scan {
-                StartupScan::NotRunning => return Ok(()),
-                StartupScan::NothingFound(_)
-                    if !needs_result && started.elapsed() >= OUT_OF_BAND_GRACE =>
-                {
-                    return Ok(());
-                }
-                _ if session.end_cause().is_some() => {
-                    return Err(
-                        "the scan for files modified out of band has not finished; the resync is \
-                         retried automatically"
-                            .into(),
-                    );
-                }
-                _ => std::thread::sleep(Duration::from_millis(2)),
-            }
-        }
-    }
-
     /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
     ///
     /// # Errors
@@ -278,31 +201,6 @@ impl Secondary {
             );
         }
         Ok(())
-    }
-
-    /// Preserves objects that were modified out of band, before a resync reverts them. If that
-    /// fails, the resync is blocked until a copy succeeds or is waived.
-    ///
-    /// # Errors
-    /// The copy failed, and the need for it could not be recorded on disk either. The objects must
-    /// not be reverted.
-    pub(super) fn preserve_out_of_band_changes(&self, keys: &[RegionKey]) -> Result<(), String> {
-        let copy = || {
-            let objects = self.get_or_open_objects()?;
-            let dirty = DirtySet::new(keys.iter().copied(), objects.table.next_id());
-            let provenance = Provenance {
-                generation: Uuid::nil(),
-                session: None,
-                reason: "these files were modified while replication was stopped, and the resync \
-                     reverted them",
-            };
-            let budget = Budget::from_free_space(&self.root)?;
-            let selection = (&dirty, &Exclude::default());
-            conflict_copy::preserve_changes(&objects, &self.meta_dir, selection, provenance, budget)
-        };
-        let Err(err) = copy() else { return Ok(()) };
-        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
-        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
     }
 
     /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if

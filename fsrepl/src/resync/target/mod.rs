@@ -30,7 +30,7 @@ use crate::op::{self, Create, Name, SyncNames, kind};
 use crate::sys::{self, Sys};
 use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
-use rustix::fd::{AsFd, BorrowedFd, OwnedFd};
+use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{Access, AtFlags, Mode, Stat};
 use rustix::io::Errno;
 use std::ffi::{CStr, CString};
@@ -550,6 +550,7 @@ impl ResyncTarget {
         } else {
             // The object's other name is removed when the directory that contains it is compared.
             let object = with_context("move into place", objects.open_for_metadata(id))?;
+            with_context("move into place", objects.check_ctime(&*object))?;
             with_context(
                 "pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
@@ -608,6 +609,9 @@ impl ResyncTarget {
     ) -> Sys<()> {
         let opened = objects.get_or_open(id)?;
         let (old_parent, name) = find_parent_and_name(&*opened)?;
+        if dir.as_raw_fd() == self.parked.as_raw_fd() {
+            objects.check_subtree_ctimes(old_parent.as_fd(), &name)?;
+        }
         objects.snapshot_before_name_change(&old_parent, &name)?;
         objects.snapshot_before_name_change(dir, path)?;
         objects.snapshot_before_clearing_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
@@ -715,6 +719,10 @@ impl ResyncTarget {
                 self.rename_to_anonymous(parked_as),
             )?;
         }
+        with_context(
+            "move to the staging directory",
+            objects.check_subtree_ctimes(dir.as_fd(), path),
+        )?;
         let entry = with_context(
             "move to the staging directory",
             open_file_or_dir(dir.as_fd(), path),
@@ -776,6 +784,7 @@ impl ResyncTarget {
         let create: Create = decode_body(op.body)?;
         self.tolerate_mismatch(objects, &[create.parent], |target| {
             let dir = with_context("move into place", objects.get_or_open(create.parent))?;
+            with_context("move into place", objects.check_ctime(&*dir))?;
             target.place_object(objects, &dir, op.object, &create, op.offset)?;
             dir.invalidate_entries();
             objects

@@ -1,0 +1,213 @@
+//! The secondary's scan for out-of-band modifications (ADR 67).
+//!
+//! Sessions run during the scan. From the first finding until the conflict copy has been made, the
+//! secondary refuses every change. A modified object thus keeps its content and its ctime, and the
+//! scan of this or a later run finds it.
+
+use super::Secondary;
+use crate::activity_log::RegionKey;
+use crate::conflict_copy::{self, Budget, Provenance};
+use crate::identity::ConflictScope;
+use crate::limits::SESSION_CLOSE_TIMEOUT;
+use crate::node::ctime_scan::{Finding, Scan, Span, is_changed_in};
+use crate::node::markers::Marker;
+use crate::node::out_of_band::whole_object_regions;
+use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
+use crate::replica::Compare;
+use crate::replica::secondary::Session;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::SeqCst;
+use uuid::Uuid;
+
+impl Secondary {
+    /// Scans for out-of-band modifications in the background, and preserves what it finds. Call it
+    /// before the objects are opened.
+    pub fn start_out_of_band_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
+        self.scan.begin(&spans);
+        let secondary = self.clone();
+        let thread = std::thread::Builder::new().name("ctime-scan".into());
+        thread
+            .spawn(move || secondary.run_startup_scan(&spans))
+            .map(drop)
+    }
+
+    /// Checks `objects` before each change, if the startup scan is running.
+    pub(super) fn start_ctime_checks(&self, objects: &Objects) {
+        let Some(spans) = self.scan.running_spans() else {
+            return;
+        };
+        let scan = self.scan.clone();
+        objects.start_ctime_checks(move |_, stat| {
+            if is_changed_in(&spans, stat) {
+                scan.record_finding();
+            }
+            if scan.has_findings() {
+                Err(MODIFIED_OUT_OF_BAND)
+            } else {
+                Ok(())
+            }
+        });
+    }
+
+    /// Delays the resync until the end of the startup scan if a modification has been found, or if
+    /// the resync compares everything and therefore takes longer than the scan anyway.
+    ///
+    /// # Errors
+    /// The session ended first.
+    pub(super) fn wait_for_scan(&self, session: &Session, compare: Compare) -> Result<(), String> {
+        let may_overlap = compare == Compare::Changed && !self.scan.has_findings();
+        if may_overlap || self.scan.wait(|| session.end_cause().is_none()) {
+            return Ok(());
+        }
+        Err(
+            "the scan for files modified out of band has not finished; the resync is retried \
+             automatically"
+                .into(),
+        )
+    }
+
+    fn run_startup_scan(&self, spans: &[Span]) {
+        let found = self.find_modifications(spans, true);
+        // The next start repeats an interrupted scan, possibly as the primary. The checks stay
+        // enabled, because the session may still be applying operations.
+        if self.stopping.load(SeqCst) {
+            return;
+        }
+        let preserved = match found {
+            Ok(findings) if findings.is_empty() => {
+                Marker::Unscanned.remove_for_spans(&self.meta_dir, spans);
+                Ok(())
+            }
+            Ok(findings) => self
+                .preserve_findings(&findings)
+                .map(|()| self.mark_findings_dirty(spans, &findings)),
+            // Something was modified, but the extent is unknown.
+            Err(_) if self.scan.has_findings() => self.update_identity(|identity| {
+                identity.require_conflict_copy(ConflictScope::Everything)
+            }),
+            Err(_) => Ok(()),
+        };
+        if let Err(err) = preserved {
+            tracing::error!(
+                %err,
+                "files modified out of band cannot be preserved and are not reverted; repair the \
+                 file system, then run `understudy verify`"
+            );
+        }
+        if self.scan.has_findings() {
+            self.close_session_after_findings();
+        }
+        let objects = self.objects.lock();
+        if let Some(objects) = &*objects {
+            objects.stop_ctime_checks();
+        }
+        self.scan.finish();
+    }
+
+    /// Marks the objects that changed in `span` as dirty, so that the next session reverts them. No
+    /// conflict copy is made.
+    pub fn rescan_after_exposure(&self, span: Span) {
+        if let Ok(findings) = self.find_modifications(&[span], false)
+            && !findings.is_empty()
+            && !self.stopping.load(SeqCst)
+        {
+            self.mark_findings_dirty(&[span], &findings);
+            self.close_session_after_findings();
+        }
+    }
+
+    /// Runs a scan and logs its outcome.
+    fn find_modifications(&self, spans: &[Span], is_startup: bool) -> io::Result<Vec<Finding>> {
+        let mut findings = Vec::new();
+        let scanned = self.get_or_open_objects().and_then(|objects| {
+            let scan = Scan {
+                objects: &objects,
+                spans,
+                stop: &self.stopping,
+                assigns_ids: false,
+                is_startup,
+            };
+            Ok(scan.run(|finding| {
+                if is_startup {
+                    self.scan.record_finding();
+                }
+                findings.push(finding);
+            })?)
+        });
+        match &scanned {
+            Ok(found) if found.changed > 0 => tracing::warn!(
+                changed = found.changed,
+                paths = ?found.paths,
+                "files were modified while replication was stopped; the next resync reverts them"
+            ),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, "the scan for files modified out of band was aborted")
+            }
+        }
+        scanned.map(|_| findings)
+    }
+
+    /// Preserves objects that were modified out of band, before a resync reverts them. If that
+    /// fails, the resync is blocked until a copy succeeds or is waived.
+    ///
+    /// # Errors
+    /// The copy failed, and the need for it could not be recorded on disk either. The objects must
+    /// not be reverted.
+    fn preserve_findings(&self, findings: &[Finding]) -> Result<(), String> {
+        let copy = || {
+            let objects = self.get_or_open_objects()?;
+            let provenance = Provenance {
+                generation: Uuid::nil(),
+                session: None,
+                reason: "these files were modified while replication was stopped, and the resync \
+                     reverted them",
+            };
+            let budget = Budget::from_free_space(&self.root)?;
+            // Select by inode number, because a session that begins may discard IDs.
+            let inodes = findings.iter().map(|finding| (finding.inode, finding.kind));
+            conflict_copy::preserve_inodes(&objects, &self.meta_dir, inodes, provenance, budget)
+        };
+        let Err(err) = copy() else { return Ok(()) };
+        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
+        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
+    }
+
+    fn mark_findings_dirty(&self, spans: &[Span], findings: &[Finding]) {
+        let keys: Vec<RegionKey> = findings
+            .iter()
+            .flat_map(|finding| whole_object_regions(finding.dirty.0, finding.dirty.1))
+            .collect();
+        // Hold the lock, because a session that reaches sync in the meantime would clear the
+        // activity log, including these regions.
+        let mut out_of_band_keys = self.out_of_band_keys.lock();
+        out_of_band_keys.clone_from(&keys);
+        // If this node is promoted before the modifications are undone, it sends them to the peer.
+        let marked = Marker::Modified
+            .set_for_spans(&self.meta_dir, spans)
+            .map_err(io::Error::from)
+            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()));
+        match marked {
+            Ok(()) => Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
+            Err(error) => tracing::error!(
+                %error,
+                "failed to record the out-of-band modifications in the activity log"
+            ),
+        }
+    }
+
+    /// Ends the session, so that the next one covers the new dirty regions, and waits until it
+    /// applies no more operations.
+    fn close_session_after_findings(&self) {
+        if let Some(session) = self.active_session() {
+            let reason = "the directory was modified while replication was stopped";
+            session.close_with_reason(reason.into(), "changed_underneath");
+            session.wait_for_end(SESSION_CLOSE_TIMEOUT);
+        }
+    }
+
+    pub(super) fn active_session(&self) -> Option<Arc<Session>> {
+        self.current.lock().as_ref()?.active_session.clone()
+    }
+}
