@@ -1,4 +1,4 @@
-//! Copies single objects and whole trees, preserving holes and attributes and using reflinks where
+//! Copies single objects and whole trees, preserving holes, hard links and attributes and using reflinks where
 //! available.
 
 use super::Budget;
@@ -110,6 +110,10 @@ pub fn copy_non_directory(
     to: BorrowedFd<'_>,
     budget: &mut Budget,
 ) -> Result<(), CopyError> {
+    if budget.hard_links.try_link(stat, to, name) {
+        budget.files += 1;
+        return Ok(());
+    }
     let outcome = match Kind::from_mode(stat.st_mode) {
         Kind::File => return copy_file(from, name, stat, to, budget),
         Kind::Symlink => {
@@ -147,6 +151,7 @@ pub fn copy_non_directory(
                 Some(rustix::fs::Gid::from_raw(stat.st_gid)),
                 AtFlags::SYMLINK_NOFOLLOW,
             )?;
+            budget.hard_links.record_copy(stat, to, name);
             Ok(set_mtime(created.as_fd(), crate::objects::mtime(stat))?)
         }
         Err(Errno::EXIST) => Ok(()),
@@ -183,6 +188,7 @@ fn copy_file(
     budget.files += 1;
     copy_content(source.as_fd(), target.as_fd(), stat.st_size as u64)?;
     copy_attributes(source.as_fd(), target.as_fd())?;
+    budget.hard_links.record_copy(stat, to, name);
     Ok(())
 }
 

@@ -365,6 +365,11 @@ impl Copier<'_> {
         }
         let (name, parent) = path.split_last().ok_or(Errno::INVAL)?;
         let (name, parent) = (name.as_c_str(), self.create_directories(parent)?);
+        let budget = &mut self.builder.budget;
+        if budget.hard_links.try_link(&stat, parent.as_fd(), name) {
+            budget.files += 1;
+            return Ok(None);
+        }
         let target = match kind {
             Kind::File => {
                 let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
@@ -388,7 +393,9 @@ impl Copier<'_> {
             }
         };
         attributes.apply_to(target.as_fd())?;
-        self.builder.budget.files += 1;
+        let budget = &mut self.builder.budget;
+        budget.hard_links.record_copy(&stat, parent.as_fd(), name);
+        budget.files += 1;
         self.copied.insert(stat.st_ino);
         Ok(None)
     }

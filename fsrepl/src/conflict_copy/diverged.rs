@@ -255,18 +255,17 @@ impl Walk<'_> {
 fn create_parent_copies(
     root: BorrowedFd<'_>,
     path: &[CString],
-    builder: &mut CopyBuilder,
+    builder: &CopyBuilder,
 ) -> Result<OwnedFd, CopyError> {
     let mut from = rustix::io::dup(root)?;
     let mut to = rustix::io::dup(builder.tree())?;
-    let mut budget = builder.budget.clone();
+    // Ancestor directories are not counted as changed.
+    let mut budget = Budget::with_limit(u64::MAX);
     for name in path {
         let name: &CStr = name;
         to = copy::copy_empty_directory(from.as_fd(), name, to.as_fd(), &mut budget)?;
         from = copy::open_directory(from.as_fd(), name)?;
     }
-    // Ancestor directories are not counted as changed; only their bytes are charged.
-    builder.budget.bytes = budget.bytes;
     Ok(to)
 }
 
@@ -385,6 +384,37 @@ mod tests {
         assert!(remove(&meta_dir, &manifest.id).unwrap());
         assert_eq!(list_copies(&meta_dir).unwrap(), []);
         assert!(!remove(&meta_dir, &manifest.id).unwrap());
+    }
+
+    /// Regression test: each link was copied and counted, so the copy did not fit.
+    #[test]
+    fn hard_links_are_preserved_and_counted_once() {
+        testbed::require_root();
+        let temp = tempfile::tempdir().unwrap();
+        let root = temp.path();
+        fs::create_dir_all(root.join(META_DIR)).unwrap();
+        fs::create_dir(root.join("d")).unwrap();
+        fs::write(root.join("a"), vec![1; 1 << 20]).unwrap();
+        for link in ["b", "d/c"] {
+            fs::hard_link(root.join("a"), root.join(link)).unwrap();
+        }
+        let (objects, ids) = create_objects_with_ids(root, &["d", "a"]);
+        let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
+        let budget = Budget::with_limit(3 << 19);
+        assert!(can_copy_everything(&objects, &meta_dir, &budget).unwrap());
+        let one_file = DirtySet::new([RegionKey::for_extent(ids[1], 0)], ids[1]);
+        for dirty in [one_file, DirtySet::everything()] {
+            let selection = (&dirty, &Exclude::default());
+            let provenance = sample_provenance(Uuid::new_v4());
+            let manifest =
+                preserve_changes(&objects, &meta_dir, selection, provenance, budget.clone())
+                    .unwrap()
+                    .unwrap();
+            assert_eq!((manifest.files, manifest.bytes >> 20), (3, 1));
+            let tree = root.join(format!("{META_DIR}/kept/{}/tree", manifest.id));
+            assert_eq!(fs::metadata(tree.join("d/c")).unwrap().nlink(), 3);
+        }
+        assert_eq!(fs::metadata(root.join("a")).unwrap().nlink(), 3);
     }
 
     #[test]

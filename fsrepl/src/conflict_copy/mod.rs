@@ -9,6 +9,7 @@
 pub mod copy;
 mod differing;
 mod diverged;
+mod hard_links;
 mod newest;
 mod selected;
 pub mod snapshot;
@@ -58,6 +59,8 @@ pub struct Budget {
     pub files: u64,
     /// The number of directories created.
     pub directories: u64,
+    /// The objects with several links that have been counted, so that each is stored only once.
+    hard_links: hard_links::HardLinks,
 }
 
 impl Budget {
@@ -68,6 +71,7 @@ impl Budget {
             bytes: 0,
             files: 0,
             directories: 0,
+            hard_links: Default::default(),
         }
     }
 

@@ -154,9 +154,11 @@ pub fn measure_tree(
             stat.st_mtime,
             stat.st_mtime_nsec as u32,
         );
-        budget
-            .charge_bytes(stat.st_blocks as u64 * 512)
-            .map_err(|_| Errno::DQUOT)?;
+        if budget.hard_links.is_first_link(&stat) {
+            budget
+                .charge_bytes(stat.st_blocks as u64 * 512)
+                .map_err(|_| Errno::DQUOT)?;
+        }
         Ok(false)
     });
     match result {
