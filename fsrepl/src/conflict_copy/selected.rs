@@ -1,10 +1,10 @@
 //! A conflict copy of the objects that a predicate selects.
 
 use super::copy::{self, CopyError};
-use super::unrelated::{create_parents, walk_tree};
-use super::{Budget, CopyBuilder, Manifest, Provenance};
+use super::unrelated::{create_parents, open_tree, walk_tree};
+use super::{Budget, CopyBuilder, Manifest, Provenance, list_copies, open_copies_dir};
 use crate::apply::{Exclude, META_DIR};
-use crate::objects::{Kind, credentials};
+use crate::objects::{Kind, credentials, mtime};
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{AtFlags, Stat, statat};
 use rustix::io::Errno;
@@ -13,7 +13,8 @@ use std::path::Path;
 use uuid::Uuid;
 
 /// Copies every object below `root` that `is_selected` accepts into a new conflict copy, and
-/// flushes it. Excluded paths are skipped. Returns `None` if only directories were selected.
+/// flushes it. Excluded paths are skipped. Returns `None` if only directories were selected, or if
+/// an existing conflict copy already holds all selected files.
 ///
 /// # Errors
 /// `ENOSPC` if the copy needs more than half of the free space, or any error of the file system.
@@ -26,6 +27,16 @@ pub fn preserve_selected(
     is_selected: impl Fn(&Path, &Stat) -> bool,
 ) -> io::Result<Option<Manifest>> {
     credentials::switch_to_root();
+    let copies_dir = open_copies_dir(meta_dir)?;
+    for earlier in list_copies(meta_dir)?.iter().rev() {
+        let is_reusable = open_tree(&copies_dir, earlier)
+            .and_then(|tree| check_contains_selection(&tree, root, exclude, &is_selected));
+        if is_reusable.is_ok() {
+            // The manifest is visible, but the flush of its directory may have failed.
+            crate::sys::syncfs(meta_dir)?;
+            return Ok(None);
+        }
+    }
     // The generation is nil because only selected objects are replaced and no generation is
     // discarded.
     let generation = Uuid::nil();
@@ -64,4 +75,61 @@ pub fn preserve_selected(
         reason,
     };
     builder.finish(provenance, Vec::new(), is_complete)
+}
+
+/// Succeeds if `tree` holds the current version of every selected object other than a directory.
+fn check_contains_selection(
+    tree: &OwnedFd,
+    root: &OwnedFd,
+    exclude: &Exclude,
+    is_selected: impl Fn(&Path, &Stat) -> bool,
+) -> io::Result<()> {
+    let attributes = |stat: &Stat| (stat.st_mode, stat.st_size, mtime(stat));
+    let ctime = |stat: &Stat| (stat.st_ctime, stat.st_ctime_nsec);
+    walk_tree(root.as_fd(), |dir, name, path| {
+        if path == Path::new(META_DIR) || exclude.matches_path(path) {
+            return Ok(false);
+        }
+        let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
+        let is_directory = Kind::from_mode(stat.st_mode) == Kind::Directory;
+        if is_directory || !is_selected(path, &stat) {
+            return Ok(is_directory);
+        }
+        let copy = statat(tree, path, AtFlags::SYMLINK_NOFOLLOW)?;
+        // An original with a later ctime has changed since it was copied. A hard link to the
+        // original would be overwritten with it.
+        let is_current = attributes(&copy) == attributes(&stat) && ctime(&stat) <= ctime(&copy);
+        if is_current && copy.st_ino != stat.st_ino {
+            Ok(false)
+        } else {
+            Err(Errno::STALE)
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::fs::{Mode, OFlags};
+    use std::fs;
+
+    /// Regression test: each restart of an emptied primary caused another copy of the same files.
+    #[test]
+    fn files_are_copied_again_only_if_one_has_changed() {
+        let temp = tempfile::tempdir().unwrap();
+        let at = |path: &str| temp.path().join(path);
+        fs::create_dir(at(META_DIR)).unwrap();
+        fs::create_dir(at("d")).unwrap();
+        fs::write(at("d/file"), "first").unwrap();
+        let open = |path| rustix::fs::open(at(path), OFlags::DIRECTORY, Mode::empty()).unwrap();
+        let (root, meta_dir, exclude) = (open(""), open(META_DIR), Exclude::default());
+        let preserve = || preserve_selected(&root, &meta_dir, &exclude, "test", |_, _| true);
+        assert!(preserve().unwrap().is_some());
+        assert!(preserve().unwrap().is_none());
+        fs::write(at("d/file"), "changed").unwrap();
+        assert!(preserve().unwrap().is_some());
+        fs::write(at("new"), "").unwrap();
+        assert!(preserve().unwrap().is_some());
+        assert_eq!(list_copies(&meta_dir).unwrap().len(), 3);
+    }
 }

@@ -108,10 +108,10 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
 }
 
 fn assert_unflushed_file_is_preserved(pair: &Pair) {
-    let copy = list_conflict_copies(&pair.dir_b)
-        .pop()
-        .expect("a conflict copy");
-    let content = fs::read_to_string(copy.join("unflushed"));
+    // The primary is also empty, which must not cause a second copy.
+    let copies = list_conflict_copies(&pair.dir_b);
+    assert_eq!(copies.len(), 1, "{copies:?}");
+    let content = fs::read_to_string(copies[0].join("unflushed"));
     assert_eq!(content.expect("read the file"), CONTENT);
 }
 

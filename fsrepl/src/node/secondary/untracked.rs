@@ -11,6 +11,7 @@ use crate::objects::Objects;
 use rustix::fs::Stat;
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 impl Secondary {
     /// Saves a conflict copy before the resync replicates out-of-band modifications of the
@@ -30,6 +31,18 @@ impl Secondary {
         let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
         if *preserved == Some(request) || is_first_copy {
             return Ok(());
+        }
+        // The copy that the identity requires comes first, because it may contain the same files.
+        let session = self
+            .active_session()
+            .ok_or("the replication connection was closed")?;
+        while self
+            .identity()
+            .is_some_and(|local| local.needs_conflict_copy())
+        {
+            if session.wait_for_end(Duration::from_millis(2)) {
+                return Err("the replication connection was closed".into());
+            }
         }
         let exclude = match self.current.lock().as_ref() {
             Some(current) => Exclude::new(&current.exclude)?,
