@@ -21,7 +21,8 @@ pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes, pre
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::preserve_selected;
 pub use unrelated::{
-    count_moved_content, measure_tree, move_into_conflict_copy, record_move_intent,
+    LOST_FOUND, count_moved_content, has_recovered_files, measure_tree, move_into_conflict_copy,
+    record_move_intent,
 };
 
 pub(crate) use unrelated::walk_tree;

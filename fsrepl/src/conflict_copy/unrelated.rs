@@ -29,6 +29,17 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use uuid::Uuid;
 
+/// The directory in which fsck places the files that it recovers.
+pub const LOST_FOUND: &CStr = c"lost+found";
+
+/// Returns true if `lost+found` in `root` exists and is not known to be an empty directory.
+pub fn has_recovered_files(root: impl AsFd) -> bool {
+    match open_directory(root.as_fd(), LOST_FOUND).and_then(|dir| list_names(dir.as_fd())) {
+        Ok(names) => !names.is_empty(),
+        Err(err) => err != Errno::NOENT,
+    }
+}
+
 /// Durably records that the whole content of the directory must be preserved. This does not move
 /// anything yet.
 pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
@@ -177,7 +188,8 @@ pub fn open_tree(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<OwnedFd> {
 fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
     let mut moved_all = true;
     for name in list_names(root)? {
-        if matches!(name.as_bytes(), b"lost+found") || name.as_bytes() == META_DIR.as_bytes() {
+        let is_empty_lost_found = name.as_c_str() == LOST_FOUND && !has_recovered_files(root);
+        if is_empty_lost_found || name.as_bytes() == META_DIR.as_bytes() {
             continue;
         }
         match move_entry(root, &name, to.as_fd()) {
@@ -384,10 +396,10 @@ mod tests {
             ("a/b/x.tmp", true),
             ("cache/deep/one", true),
             ("local", true),
-            ("lost+found/x", true),
+            ("lost+found/x", false),
         ] {
             assert_eq!(replica.has_path(path), stays, "{path}");
-            let is_in_copy = !matches!(path, "local" | "lost+found/x");
+            let is_in_copy = path != "local";
             assert_eq!(
                 replica.read_from_conflict_copy(0, path).as_deref(),
                 is_in_copy.then_some(path)
@@ -402,7 +414,7 @@ mod tests {
                 copies[0].whole,
                 copies[0].moving
             ),
-            (1, 4, true, None)
+            (1, 5, true, None)
         );
     }
 

@@ -64,7 +64,8 @@ pub enum Admission {
 }
 
 /// Returns true if these top-level names of a directory include application data. `lost+found`
-/// belongs to the file system, and `.understudy` to the replica.
+/// belongs to the file system, and `.understudy` to the replica. Before overwriting a directory,
+/// also check [`crate::conflict_copy::has_recovered_files`].
 pub fn has_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
     names
         .into_iter()

@@ -81,6 +81,7 @@ impl OfflineReplica {
         };
         let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
         has_data(names.iter().map(|name| name.as_bytes()))
+            || crate::conflict_copy::has_recovered_files(&self.tree)
     }
 
     pub(super) fn tree(&self) -> &PrivateTree {

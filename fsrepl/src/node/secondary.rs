@@ -445,6 +445,7 @@ impl Secondary {
         let prepared = snapshot
             .and_then(|()| self.wait_for_scan(&session, compare))
             .and_then(|()| self.preserve_replaced_data(&session, &exclude, compare, &sender_dirty))
+            .and_then(|()| self.preserve_recovered_files(&objects, &exclude))
             .and_then(|()| self.preserve_newly_included(&included, &exclude));
         *self.declined.lock() = prepared.clone().err();
         self.status.notify_watchers();

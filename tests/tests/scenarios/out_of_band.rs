@@ -521,3 +521,34 @@ fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
         pair.stop_and_compare();
     });
 }
+
+#[test]
+fn a_first_copy_does_not_delete_recovered_files() {
+    run_scenario("oob-fsck-first", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        write_labelled_files(&pair.dir_b, "recovered", &["lost+found/#12"]);
+        let recovered = Versions::read_from_tree(&pair.dir_b);
+        pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
+        pair.secondary().wait_ready();
+        pair.primary = Some(pair.mount_command().spawn());
+        pair.wait_in_sync();
+        recovered.assert_preserved(&pair.replica_path());
+        pair.stop_and_compare();
+    });
+}
+
+/// The secondary has crashed, so no scan for out-of-band modifications runs.
+#[test]
+fn a_resync_does_not_delete_recovered_files() {
+    run_scenario("oob-fsck-resync", LIMIT, |lab| {
+        let mut pair = Pair::prepare(lab);
+        start_and_write_files(&mut pair);
+        pair.lose_secondary();
+        write_labelled_files(&pair.mount_path(), "primary", &["another"]);
+        write_labelled_files(&pair.dir_b, "recovered", &["lost+found/#12"]);
+        let recovered = Versions::read_from_tree(&pair.dir_b);
+        pair.restart_secondary();
+        recovered.assert_preserved(&pair.replica_path());
+        pair.stop_and_compare();
+    });
+}

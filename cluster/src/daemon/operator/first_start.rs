@@ -153,9 +153,7 @@ fn summarize_directories<'a>(
                     break;
                 }
                 let path = dir.join(entry.file_name());
-                let is_internal = [".understudy", "lost+found"]
-                    .iter()
-                    .any(|name| path == Path::new(name));
+                let is_internal = path == Path::new(".understudy");
                 let Ok(found) = entry.metadata() else {
                     continue;
                 };
@@ -485,7 +483,7 @@ mod tests {
             ]
             .into_iter(),
         );
-        assert_eq!((found.files, found.bytes, found.complete), (2, 8, true));
+        assert_eq!((found.files, found.bytes, found.complete), (3, 12, true));
         assert_eq!(found.missing, [PathBuf::from("/nonexistent/x")]);
         assert!(found.newest.is_some() && found.free_bytes > 0);
     }

@@ -304,6 +304,7 @@ impl Secondary {
         };
         use std::os::unix::ffi::OsStrExt;
         has_data(names.iter().map(|entry| entry.name.as_bytes()))
+            || conflict_copy::has_recovered_files(&self.root)
     }
 
     /// Logs a rejected connection. Repetitions with the same address and reason are omitted, and

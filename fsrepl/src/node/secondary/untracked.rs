@@ -4,12 +4,16 @@
 use super::Secondary;
 use crate::activity_log::{Aspect, RegionKey};
 use crate::apply::Exclude;
-use crate::conflict_copy;
+use crate::conflict_copy::{self, LOST_FOUND};
 use crate::id::{ObjectId, Timestamp};
 use crate::node::exclusions;
 use crate::objects::Objects;
-use rustix::fs::Stat;
+use crate::objects::trees::{list_names, open_directory};
+use crate::sys::Sys;
+use rustix::fs::{AtFlags, Stat, statat};
+use std::ffi::OsStr;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -91,6 +95,29 @@ impl Secondary {
         }
         exclusions::record_patterns(&self.meta_dir, exclude.patterns());
         Ok(())
+    }
+
+    /// Saves a conflict copy of `lost+found` if it has an entry that is not known to come from the
+    /// primary. The ctime scan cannot find what fsck has recovered, and a resync would delete it.
+    pub(super) fn preserve_recovered_files(
+        &self,
+        objects: &Objects,
+        exclude: &Exclude,
+    ) -> Result<(), String> {
+        let has_unknown_entry = || -> Sys<bool> {
+            let dir = open_directory(&self.root, LOST_FOUND)?;
+            Ok(list_names(&dir)?.iter().any(|name| {
+                statat(&dir, name.as_c_str(), AtFlags::SYMLINK_NOFOLLOW)
+                    .is_ok_and(|stat| objects.table.find_by_inode(stat.st_ino).is_none())
+            }))
+        };
+        let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
+        if is_first_copy || has_unknown_entry() != Ok(true) {
+            return Ok(());
+        }
+        let lost_found = OsStr::from_bytes(LOST_FOUND.to_bytes());
+        let reason = "these files were in lost+found, and the primary may lack them";
+        self.preserve_selected(exclude, reason, |path, _| path.starts_with(lost_found))
     }
 
     fn preserve_selected(
