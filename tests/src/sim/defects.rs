@@ -48,7 +48,7 @@ pub fn promotes_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
         row.code == "asking" && row.when.description == "peer lost, this node may be promoted"
     }) {
         row.when = Guard {
-            words: "peer lost",
+            description: "peer lost",
             test: lost,
         };
     }
