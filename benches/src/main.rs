@@ -40,7 +40,9 @@ fn dispatch_subcommand() -> Result<u8> {
         // Subcommands for the simulated hosts of cluster benchmarks, implemented by the `tests`
         // library.
         Some("init" | "till") => {
-            tests::hand::run(&args[1..].iter().map(String::as_str).collect::<Vec<_>>());
+            tests::hand::run_helper_subcommand(
+                &args[1..].iter().map(String::as_str).collect::<Vec<_>>(),
+            );
             Ok(0)
         }
         Some(sandbox::INNER) => {
@@ -69,7 +71,7 @@ fn launch_sandbox(options: Options) -> Result<u8> {
                 .iter()
                 .any(|config| config.needs_engine() && options.includes_config(*config))
         });
-    let binary = binary_path(&options)?;
+    let binary = understudy_binary_path(&options)?;
     if needs_engine && !binary.exists() {
         bail!(
             "{} does not exist; run `cargo build --release`, or exclude its columns with --columns",
@@ -78,20 +80,20 @@ fn launch_sandbox(options: Options) -> Result<u8> {
     }
     let dir = match &options.dir {
         Some(dir) => dir.clone(),
-        None => relative_to_exe("../bench-data")?,
+        None => resolve_relative_to_exe("../bench-data")?,
     };
     sandbox::run_in_namespaces(&dir, &std::path::absolute(binary)?)
 }
 
 fn run_in_sandbox(data: &Path, mut options: Options) -> Result<u8> {
     options.json = options.json.map(std::path::absolute).transpose()?;
-    let binary = std::path::absolute(binary_path(&options)?)?;
+    let binary = std::path::absolute(understudy_binary_path(&options)?)?;
     let exe = std::env::current_exe()?;
     let mut needed = vec![binary.as_path(), exe.as_path()];
     needed.extend(options.json.as_deref());
-    let base = sandbox::init_inner_process(data, &needed)?;
+    let base = sandbox::init_sandboxed_process(data, &needed)?;
     let machine = report::Machine::new(); // Count the CPUs before the affinity is restricted.
-    let _regime_guard = sandbox::apply_cpu_regime(options.regime)?;
+    let _regime_guard = sandbox::apply_cpu_setting(options.regime)?;
     run_selected_benchmarks(
         &machine,
         &RunSettings {
@@ -161,15 +163,15 @@ fn list_benchmarks() -> Result<()> {
     })
 }
 
-fn binary_path(options: &Options) -> Result<PathBuf> {
+fn understudy_binary_path(options: &Options) -> Result<PathBuf> {
     options
         .binary
         .clone()
-        .map_or_else(|| relative_to_exe("understudy"), Ok)
+        .map_or_else(|| resolve_relative_to_exe("understudy"), Ok)
 }
 
 /// Resolves `path` relative to the directory of this executable.
-fn relative_to_exe(path: &str) -> Result<PathBuf> {
+fn resolve_relative_to_exe(path: &str) -> Result<PathBuf> {
     let exe = std::env::current_exe()?;
     Ok(exe
         .parent()

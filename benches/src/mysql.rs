@@ -60,7 +60,7 @@ pub struct Database {
 impl Database {
     /// Starts a server on a copy of the loaded tables, in the directory of the given configuration.
     pub fn start(rig: &Rig, config: BenchConfig) -> Result<Database> {
-        let seed = rig.path("mysql-seed");
+        let seed = rig.path_in_benchmark_dir("mysql-seed");
         if !seed.exists() {
             create_template_data_dir(rig, &seed)?;
         }
@@ -86,7 +86,12 @@ impl Database {
             });
         }
         let source = start_copy(a, config.name(), rig.working_dir(config), &SOURCE_OPTIONS)?;
-        let replica = start_copy(b, "replica", rig.path("peer-b"), &REPLICA_OPTIONS)?;
+        let replica = start_copy(
+            b,
+            "replica",
+            rig.path_in_benchmark_dir("peer-b"),
+            &REPLICA_OPTIONS,
+        )?;
         // The source and the replica start from equal copies without a binary log, so no start
         // position is needed.
         replica.run_sql(&format!(
@@ -228,7 +233,7 @@ impl Instance {
         extra_options: &[&str],
     ) -> Result<Instance> {
         let name = format!("mysqld-{name}");
-        let socket = rig.path(&format!("{name}.sock"));
+        let socket = rig.path_in_benchmark_dir(&format!("{name}.sock"));
         let mut command = mysqld_command(data)?;
         command
             .arg(format!("--socket={}", socket.display()))

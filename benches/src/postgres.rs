@@ -100,7 +100,7 @@ impl Database {
     pub fn start(rig: &mut Rig, config: BenchConfig) -> Result<Database> {
         let install = Installation::find()?;
         let data = rig.working_dir(config).join("pg");
-        let socket = rig.path(&format!("socket-{}", config.name()));
+        let socket = rig.path_in_benchmark_dir(&format!("socket-{}", config.name()));
         install.create_owned_directory(&data)?;
         install.create_owned_directory(&socket)?;
         run_and_capture_stdout(
@@ -233,19 +233,19 @@ impl Database {
     /// as fsync waits for both disks with `ack = memory`.
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
         let primary = rig.hosts().a.socket_addr(PORT);
-        rig.add_relay(PORT, primary)?;
-        let from = if rig.effective_port(PORT) == PORT {
+        rig.add_latency_relay(PORT, primary)?;
+        let from = if rig.relayed_or_direct_port(PORT) == PORT {
             primary
         } else {
-            rig.hosts().b.socket_addr(rig.effective_port(PORT))
+            rig.hosts().b.socket_addr(rig.relayed_or_direct_port(PORT))
         };
         let source = format!(
             "host={} port={} application_name=standby",
             from.ip(),
             from.port()
         );
-        let data = rig.path("peer-b").join("pg");
-        let socket = rig.path("socket-standby");
+        let data = rig.path_in_benchmark_dir("peer-b").join("pg");
+        let socket = rig.path_in_benchmark_dir("socket-standby");
         self.install.create_owned_directory(&data)?;
         self.install.create_owned_directory(&socket)?;
         let mut copy = self.install.build_command("pg_basebackup");

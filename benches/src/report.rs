@@ -57,7 +57,7 @@ impl Machine {
             self.kernel,
             self.cpus,
             if self.cpus == 1 { "" } else { "s" },
-            regime_name(settings),
+            cpu_setting_name(settings),
         )
     }
 
@@ -71,7 +71,7 @@ impl Machine {
     }
 }
 
-fn regime_name(settings: &RunSettings) -> String {
+fn cpu_setting_name(settings: &RunSettings) -> String {
     json!(settings.options.regime)
         .as_str()
         .unwrap_or_default()
@@ -97,9 +97,9 @@ pub fn format_table(
     for target in load
         .performance_targets()
         .iter()
-        .filter(|target| target.applies_to(settings.options.regime))
+        .filter(|target| target.applies_to_cpu_setting(settings.options.regime))
     {
-        let _ = writeln!(out, "  {}", format_target(target, series));
+        let _ = writeln!(out, "  {}", format_performance_target(target, series));
     }
     out
 }
@@ -144,7 +144,7 @@ fn format_metric_rows(metric: &Metric, series: &Series) -> String {
     out
 }
 
-fn format_target(target: &Target, series: &Series) -> String {
+fn format_performance_target(target: &Target, series: &Series) -> String {
     let subject = match target.reference {
         Reference::To(other) => format!("{} / {}", target.configuration.name(), other.name()),
         Reference::Itself => target.configuration.name().to_owned(),
@@ -224,7 +224,7 @@ pub fn benchmark_to_json(
     let targets: Vec<Value> = load
         .performance_targets()
         .iter()
-        .filter(|target| target.applies_to(settings.options.regime))
+        .filter(|target| target.applies_to_cpu_setting(settings.options.regime))
         .map(|target| target_to_json(target, series))
         .collect();
     json!({ "name": name, "about": load.description(), "rounds": series.len(), "metrics": metrics, "aims": targets })
@@ -316,7 +316,7 @@ fn run_rounds(
             rig.check_engines_healthy(config)?;
             round.insert(config, readings);
         }
-        if let Some(floor) = load.compute_lower_bound(&round) {
+        if let Some(floor) = load.compute_theoretical_best(&round) {
             round.insert(BenchConfig::Floor, floor);
         }
         series.push(round);

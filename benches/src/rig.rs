@@ -122,14 +122,14 @@ impl Rig {
                 rig.log_path("echo"),
                 &rig.root.join("raw-b").join("echoed"),
             )?);
-            rig.add_relay(echo::PORT, rig.hosts.b.socket_addr(echo::PORT))?;
+            rig.add_latency_relay(echo::PORT, rig.hosts.b.socket_addr(echo::PORT))?;
         }
         if configurations.contains(&BenchConfig::Fuse) {
             rig.fuse = Some(MountedEngine::start_passthrough(&rig)?);
         }
         for config in pairs {
             if configurations.contains(&config.configuration) && !needs.no_engines {
-                rig.add_relay(config.port, rig.hosts.b.socket_addr(config.port))?;
+                rig.add_latency_relay(config.port, rig.hosts.b.socket_addr(config.port))?;
                 let pair = Pair::start(&rig, config)?;
                 if config.configuration == BenchConfig::Ours {
                     rig.pair = Some(pair)
@@ -147,7 +147,7 @@ impl Rig {
     }
 
     /// Returns how long the `idle` benchmark keeps console pages open.
-    pub fn console_duration(&self) -> std::time::Duration {
+    pub fn console_polling_duration(&self) -> std::time::Duration {
         std::time::Duration::from_secs(
             self.settings
                 .options
@@ -167,7 +167,7 @@ impl Rig {
     }
 
     /// Returns the CPU setting of the run: unchanged, low latency, or pinned to one CPU.
-    pub fn regime(&self) -> Regime {
+    pub fn cpu_setting(&self) -> Regime {
         self.settings.options.regime
     }
 
@@ -177,7 +177,7 @@ impl Rig {
     }
 
     /// Returns the path of `name` in this benchmark's directory.
-    pub fn path(&self, name: &str) -> PathBuf {
+    pub fn path_in_benchmark_dir(&self, name: &str) -> PathBuf {
         self.root.join(name)
     }
 
@@ -196,16 +196,18 @@ impl Rig {
     }
 
     /// Opens a connection to the echo server.
-    pub fn connect_echo(&self) -> Result<EchoClient> {
+    pub fn connect_to_echo_server(&self) -> Result<EchoClient> {
         EchoClient::connect(
             &self.hosts.a,
-            self.hosts.b.socket_addr(self.effective_port(echo::PORT)),
+            self.hosts
+                .b
+                .socket_addr(self.relayed_or_direct_port(echo::PORT)),
         )
     }
 
     /// Returns the port to connect to on host B in order to reach `port`: the latency relay's port
     /// if this benchmark uses relays, and otherwise `port` itself.
-    pub fn effective_port(&self, port: u16) -> u16 {
+    pub fn relayed_or_direct_port(&self, port: u16) -> u16 {
         if self.needs.relay {
             port + RELAY_PORT_OFFSET
         } else {
@@ -215,7 +217,7 @@ impl Rig {
 
     /// Starts a relay to `to` on host B, at the relay port for `port`. Does nothing unless this
     /// benchmark uses relays.
-    pub fn add_relay(&mut self, port: u16, to: SocketAddr) -> Result<()> {
+    pub fn add_latency_relay(&mut self, port: u16, to: SocketAddr) -> Result<()> {
         if self.needs.relay {
             let b = &self.hosts.b;
             self.relays.push(Relay::start(
@@ -412,7 +414,7 @@ impl MountedEngine {
         };
         mounted
             .server()
-            .wait_for_line("`ready`", READY_TIMEOUT, is_ready)?;
+            .wait_for_line("`ready`", READY_TIMEOUT, is_ready_line)?;
         let kind = rustix::fs::statfs(&mounted.dir)
             .with_context(|| format!("{name}: statfs of its directory failed"))?
             .f_type;
@@ -456,7 +458,7 @@ impl Drop for MountedEngine {
 impl Pair {
     /// Starts both engines with an encrypted connection and waits until they are in sync.
     pub fn start(rig: &Rig, config: PairConfig) -> Result<Pair> {
-        let key = rig.path("key");
+        let key = rig.path_in_benchmark_dir("key");
         if !key.exists() {
             run_and_capture_stdout(
                 understudy_command(rig, config.nodes[0])
@@ -465,7 +467,7 @@ impl Pair {
             )?;
         }
         let secondary = start_secondary(rig, &key, config)?;
-        let replica = rig.path(config.replica);
+        let replica = rig.path_in_benchmark_dir(config.replica);
         let pair = Pair {
             primary: Pair::start_primary(rig, config)?,
             secondary: Some(secondary),
@@ -503,15 +505,15 @@ impl Pair {
         command.arg("mount").arg(&dir).arg("--to").arg(
             rig.hosts()
                 .b
-                .socket_addr(rig.effective_port(config.port))
+                .socket_addr(rig.relayed_or_direct_port(config.port))
                 .to_string(),
         );
         command
             .arg("--key")
-            .arg(rig.path("key"))
+            .arg(rig.path_in_benchmark_dir("key"))
             .args(["--name", "bench", "--ack", config.ack, "--json"])
             .args(config.transport_args());
-        if rig.regime() == Regime::LowLatency {
+        if rig.cpu_setting() == Regime::LowLatency {
             command.arg("--low-latency");
         }
         MountedEngine::start(rig, "the primary", command, config.nodes[0], dir)
@@ -521,12 +523,14 @@ impl Pair {
     /// pair must not be running.
     pub fn reset_replica(rig: &Rig) -> Result<()> {
         for name in [DEFAULT_PAIR.replica, "secondary-state"] {
-            let path = rig.path(name);
+            let path = rig.path_in_benchmark_dir(name);
             if path.exists() {
                 fs::remove_dir_all(&path)?;
             }
         }
-        Ok(fs::create_dir(rig.path(DEFAULT_PAIR.replica))?)
+        Ok(fs::create_dir(
+            rig.path_in_benchmark_dir(DEFAULT_PAIR.replica),
+        )?)
     }
 
     /// Returns the PID of the secondary's engine.
@@ -554,7 +558,9 @@ impl Pair {
             .kill()?;
         self.primary
             .server()
-            .wait_for_line("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
+            .wait_for_line("state ALONE", READY_TIMEOUT, |line| {
+                line_reports_state(line, "ALONE")
+            })
     }
 
     /// Stops the secondary cleanly and waits until the primary is degraded.
@@ -566,7 +572,9 @@ impl Pair {
         );
         self.primary
             .server()
-            .wait_for_line("state ALONE", READY_TIMEOUT, |line| is_state(line, "ALONE"))
+            .wait_for_line("state ALONE", READY_TIMEOUT, |line| {
+                line_reports_state(line, "ALONE")
+            })
     }
 
     /// Restarts the secondary. Returns the time from the connection until the pair is in sync.
@@ -579,7 +587,11 @@ impl Pair {
 
     /// Restarts the secondary and waits until the resync has started.
     pub fn start_resync(&mut self, rig: &Rig) -> Result<()> {
-        self.secondary = Some(start_secondary(rig, &rig.path("key"), self.config)?);
+        self.secondary = Some(start_secondary(
+            rig,
+            &rig.path_in_benchmark_dir("key"),
+            self.config,
+        )?);
         let server = self.primary.server();
         server.wait_for_line("resync", CONNECT_TIMEOUT, |line| {
             json_field(line, "reason_code").is_some_and(|code| code == "resync")
@@ -591,7 +603,7 @@ impl Pair {
         self.primary
             .server()
             .wait_for_line("state PRIM (in sync)", RESYNC_TIMEOUT, |line| {
-                is_state(line, "PRIM")
+                line_reports_state(line, "PRIM")
             })
     }
 
@@ -602,7 +614,7 @@ impl Pair {
             .server()
             .take_new_lines()
             .iter()
-            .any(|line| is_state(line, "PRIM"))
+            .any(|line| line_reports_state(line, "PRIM"))
     }
 
     /// Kills the degraded primary, calls `reboot`, and starts the secondary and then the primary.
@@ -628,7 +640,7 @@ impl Pair {
             .kill()?;
         drop(primary);
         reboot()?;
-        let secondary = start_secondary(rig, &rig.path("key"), config)?;
+        let secondary = start_secondary(rig, &rig.path_in_benchmark_dir("key"), config)?;
         let start = Instant::now();
         let primary = Pair::start_primary(rig, config)?;
         let pair = Pair {
@@ -643,7 +655,7 @@ impl Pair {
     }
 
     /// Waits until almost nothing is marked dirty, as in a pair that has been in sync for a while.
-    pub fn wait_until_idle(&self, rig: &Rig) -> Result<()> {
+    pub fn wait_until_few_dirty_regions(&self, rig: &Rig) -> Result<()> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {
             let output =
@@ -700,16 +712,16 @@ impl Pair {
             .server()
             .take_new_lines()
             .into_iter()
-            .find(|line| is_state(line, "ALONE"));
+            .find(|line| line_reports_state(line, "ALONE"));
         if let Some(line) = degraded_line {
             bail!("the pair lost sync during the measurement: {line}");
         }
-        self.check_replication()
+        self.check_write_reaches_secondary()
     }
 
     /// Checks that a completed write is on the secondary. A pair that does not replicate would
     /// produce misleadingly good results.
-    fn check_replication(&mut self) -> Result<()> {
+    fn check_write_reaches_secondary(&mut self) -> Result<()> {
         self.probes += 1;
         let text = self.probes.to_string();
         let mut file = fs::File::create(self.primary.dir.join(PROBE_FILE))?;
@@ -741,7 +753,7 @@ fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> 
     let mut command = understudy_command(rig, config.nodes[1]);
     command
         .arg("receive")
-        .arg(rig.path(config.replica))
+        .arg(rig.path_in_benchmark_dir(config.replica))
         .arg("--listen")
         .arg(rig.hosts().b.socket_addr(config.port).to_string());
     command
@@ -754,7 +766,7 @@ fn start_secondary(rig: &Rig, key: &Path, config: PairConfig) -> Result<Server> 
         .hosts()
         .b
         .run_in_namespace(|| Server::start("the secondary", &mut command, log, Signal::TERM))?;
-    server.wait_for_line("`ready`", READY_TIMEOUT, is_ready)?;
+    server.wait_for_line("`ready`", READY_TIMEOUT, is_ready_line)?;
     Ok(server)
 }
 
@@ -771,16 +783,16 @@ fn understudy_command(rig: &Rig, node: &str) -> Command {
     for option in ["config", "state", "run"] {
         command
             .arg(format!("--{option}"))
-            .arg(rig.path(&format!("{node}-{option}")));
+            .arg(rig.path_in_benchmark_dir(&format!("{node}-{option}")));
     }
     command
 }
 
-fn is_ready(line: &str) -> bool {
+fn is_ready_line(line: &str) -> bool {
     line == "ready" || json_field(line, "event").is_some_and(|event| event == "ready")
 }
 
-fn is_state(line: &str, state: &str) -> bool {
+fn line_reports_state(line: &str, state: &str) -> bool {
     json_field(line, "state").is_some_and(|value| value == state)
 }
 
@@ -809,10 +821,14 @@ mod tests {
         let state =
             r#"{"schema":1,"event":"state","state":"PRIM","data":"uptodate","reason":"in sync"}"#;
         assert!(
-            is_ready("ready")
-                && is_ready(r#"{"schema":1,"event":"ready","time":"x"}"#)
-                && !is_ready(state)
+            is_ready_line("ready")
+                && is_ready_line(r#"{"schema":1,"event":"ready","time":"x"}"#)
+                && !is_ready_line(state)
         );
-        assert!(is_state(state, "PRIM") && !is_state(state, "ALONE") && !is_state("noise", "PRIM"));
+        assert!(
+            line_reports_state(state, "PRIM")
+                && !line_reports_state(state, "ALONE")
+                && !line_reports_state("noise", "PRIM")
+        );
     }
 }

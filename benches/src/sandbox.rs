@@ -124,7 +124,7 @@ fn exit_code(status: ExitStatus, interrupted: bool) -> u8 {
 
 /// Initialises the inner process: ties its lifetime to the outer process, and mounts the data where
 /// every user can access it. Returns the mount point.
-pub fn init_inner_process(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
+pub fn init_sandboxed_process(data: &Path, needed: &[&Path]) -> Result<PathBuf> {
     std::thread::spawn(|| {
         // Nothing is ever written to the pipe. The read returns when the outer process closes it or
         // dies.
@@ -164,7 +164,7 @@ pub struct RegimeGuard {
 
 /// Applies the CPU setting of the run: unchanged, low latency, or pinned to one CPU. Call this
 /// before starting any thread or process that must inherit it.
-pub fn apply_cpu_regime(regime: Regime) -> Result<RegimeGuard> {
+pub fn apply_cpu_setting(regime: Regime) -> Result<RegimeGuard> {
     match regime {
         Regime::AsIs => Ok(RegimeGuard { _latency: None }),
         Regime::LowLatency => {

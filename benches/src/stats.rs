@@ -141,7 +141,7 @@ impl Target {
     }
 
     /// Returns true if the target applies under the CPU setting `regime`.
-    pub fn applies_to(&self, regime: Regime) -> bool {
+    pub fn applies_to_cpu_setting(&self, regime: Regime) -> bool {
         self.regimes.is_empty() || self.regimes.contains(&regime)
     }
 }

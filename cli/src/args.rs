@@ -25,7 +25,7 @@ use std::time::Duration;
     version,
     propagate_version = true,
     subcommand_required = true,
-    help_template = help::template()
+    help_template = help::top_level_help_template()
 )]
 #[command(after_help = "Try it on this machine: understudy demo")]
 pub struct Cli {

@@ -139,7 +139,7 @@ fn invalid_values_are_rejected_during_parsing() {
 }
 
 #[test]
-fn config_check_takes_files_or_a_node() {
+fn config_check_accepts_file_or_node_arguments() {
     let Command::Config(args) =
         parse_valid_args(&["config", "check", "a/cluster.toml", "b/module.toml"]).command
     else {

@@ -11,7 +11,7 @@ pub use fsrepl::node::{primary, receive};
 
 /// Loads the keys from the file `key`. Without a file, returns `Auth::Insecure`. Argument parsing
 /// has ensured that `--insecure` was given in that case.
-pub fn load_auth(key: Option<&Path>) -> Result<Auth, Failure> {
+pub fn load_auth_keys(key: Option<&Path>) -> Result<Auth, Failure> {
     let Some(file) = key else {
         return Ok(Auth::Insecure);
     };

@@ -16,16 +16,16 @@ use cluster::api::status as model;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    fsrepl::panics::install_exit_hook();
+    fsrepl::panics::install_exit_on_panic_hook();
     if let Some(code) = fsrepl::node::writeback::helper::run_if_requested() {
         return code;
     }
     let result = match args::Cli::try_parse() {
         Ok(cli) => {
             stream::init_logging();
-            commands::run(&cli)
+            commands::dispatch_command(&cli)
         }
-        Err(error) => output::handle_clap_error(&error).map(|()| ExitCode::SUCCESS),
+        Err(error) => output::print_help_or_return_usage_error(&error).map(|()| ExitCode::SUCCESS),
     };
     match result {
         Ok(code) => code,

@@ -25,12 +25,12 @@ pub fn call_daemon<A: DeserializeOwned>(
 ) -> Result<A, Failure> {
     let directory = cluster::daemon::socket_directory(&global.run);
     control::call_engine(&directory, cluster::daemon::SOCKET, request, timeout)
-        .map_err(|failure| reword_for_daemon(failure, global))
+        .map_err(|failure| reword_connection_error_for_daemon(failure, global))
 }
 
 /// Rewords a connection error for the daemon, because the control socket's own messages refer to
 /// engines.
-fn reword_for_daemon(failure: Failure, global: &Global) -> Failure {
+fn reword_connection_error_for_daemon(failure: Failure, global: &Global) -> Failure {
     if failure.cause != Cause::Unreachable {
         return failure;
     }
@@ -87,7 +87,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Enables and starts one of the product's units. Returns false if systemd does not manage it on
 /// this machine.
-pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
+pub fn start_systemd_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
     // The systemd units use the default directories, so they cannot be used if others were
     // specified.
     let known = || run_systemctl(&["cat", unit]).is_ok_and(|output| output.status.success());
@@ -107,14 +107,14 @@ pub fn start_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Like [`start_unit`], but without systemd starts a child process with `argv`. The child is ready
-/// when this returns.
-pub fn start_unit_or_child(
+/// Like [`start_systemd_unit`], but without systemd starts a child process with `argv`. The child
+/// is ready when this returns.
+pub fn start_systemd_unit_or_child(
     global: &Global,
     unit: &str,
     argv: &[&str],
 ) -> Result<Option<Child>, Failure> {
-    if start_unit(global, unit)? {
+    if start_systemd_unit(global, unit)? {
         return Ok(None);
     }
     let start = || {
@@ -162,7 +162,7 @@ fn unit_start_failure(unit: &str, cause: String) -> Failure {
 /// Ensures that the daemon is running with the current `cluster.toml`.
 pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
     if running_node_name(global)?.is_none() {
-        return Ok(if start_unit(global, "understudy.service")? {
+        return Ok(if start_systemd_unit(global, "understudy.service")? {
             DaemonStart::Started
         } else {
             DaemonStart::Manual

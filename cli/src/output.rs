@@ -53,9 +53,11 @@ pub fn create_event_reporter(json: bool) -> Reporter {
     Arc::new(move |event| {
         let mut printer = printer.lock().unwrap_or_else(PoisonError::into_inner);
         match printer.render(&event, SystemTime::now()) {
-            Some(rendered) => {
-                STATES.write(std::io::stdout(), format!("{rendered}\n").as_bytes(), || ())
-            }
+            Some(rendered) => STATES.write_or_drop_lines(
+                std::io::stdout(),
+                format!("{rendered}\n").as_bytes(),
+                || (),
+            ),
             None => {
                 if let EngineEvent::Notice(notice) = event {
                     tracing::info!("{notice}");
@@ -138,7 +140,7 @@ pub fn format_timestamp(at: SystemTime) -> String {
 // Conversion of clap's errors to the one-line error format.
 
 /// Prints help or version output and succeeds. Any other clap error is a usage error.
-pub fn handle_clap_error(error: &clap::Error) -> EngineResult {
+pub fn print_help_or_return_usage_error(error: &clap::Error) -> EngineResult {
     match error.kind() {
         ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
             print_text(&error.render().to_string());
@@ -160,7 +162,7 @@ fn usage_failure(error: &clap::Error) -> Failure {
         FailureKind::Usage,
         "invalid usage",
         cause,
-        format!("see `{} --help`", help_command(std::env::args())),
+        format!("see `{} --help`", help_command_for_args(std::env::args())),
     )
 }
 
@@ -190,7 +192,7 @@ fn summarize_clap_error(rendered: &str) -> String {
 
 /// Returns the command for the help hint, such as `understudy mount`, if `argv` contains a known
 /// subcommand.
-fn help_command(argv: impl Iterator<Item = String>) -> String {
+fn help_command_for_args(argv: impl Iterator<Item = String>) -> String {
     let known = crate::args::Cli::command();
     let typed = argv
         .skip(1)
@@ -289,7 +291,7 @@ mod tests {
 
     fn usage_error_line(argv: &[&str]) -> String {
         let error = crate::args::Cli::try_parse_from(argv).expect_err("invalid usage");
-        let failure = handle_clap_error(&error).expect_err("not help");
+        let failure = print_help_or_return_usage_error(&error).expect_err("not help");
         assert_eq!(failure.kind.exit_code(), 2);
         failure.to_string()
     }
@@ -322,7 +324,7 @@ mod tests {
 
     #[test]
     fn hint_names_the_help_of_the_subcommand() {
-        let typed = |argv: &str| help_command(argv.split(' ').map(str::to_owned));
+        let typed = |argv: &str| help_command_for_args(argv.split(' ').map(str::to_owned));
         assert_eq!(
             typed("/bin/understudy --json mount --peer-timeout 3"),
             "understudy mount"

@@ -63,7 +63,7 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
             "{} [{}], {}",
             status.reason,
             status.reason_code,
-            format_since(&status.since, now)
+            format_elapsed_since(&status.since, now)
         ),
     ));
     lines.push(format_row(
@@ -376,12 +376,12 @@ fn format_snapshot_summary(snapshot: &SnapshotStatus) -> String {
             "the secondary keeps a snapshot of its data from before the resync that began at {}; \
              the snapshot is {}",
             snapshot.since,
-            consistency_label(snapshot)
+            snapshot_consistency_label(snapshot)
         ),
     }
 }
 
-fn consistency_label(snapshot: &SnapshotStatus) -> &'static str {
+fn snapshot_consistency_label(snapshot: &SnapshotStatus) -> &'static str {
     if snapshot.crash_consistent {
         CRASH_CONSISTENT
     } else {
@@ -398,7 +398,7 @@ pub fn render_pre_resync_snapshot(name: &str, state: &SnapshotStatus) -> String 
     if let Some(reason) = &state.reason {
         lines.push(format_row("discarded", reason));
     } else {
-        lines.push(format_row("data", consistency_label(state)));
+        lines.push(format_row("data", snapshot_consistency_label(state)));
         let used = state
             .bytes
             .map(|used| format!("{} of ", format_bytes(used)))
@@ -426,7 +426,7 @@ fn format_row(label: &str, value: &str) -> String {
     format!("  {label:<LABEL_WIDTH$}{value}")
 }
 
-fn format_since(since: &str, now: SystemTime) -> String {
+fn format_elapsed_since(since: &str, now: SystemTime) -> String {
     let age = humantime::parse_rfc3339(since)
         .ok()
         .and_then(|since| now.duration_since(since).ok());
@@ -483,12 +483,12 @@ mod tests {
         serde_json::from_value(value.clone()).expect("a valid response")
     }
 
-    fn now() -> SystemTime {
+    fn fixed_test_time() -> SystemTime {
         humantime::parse_rfc3339("2026-11-23T21:00:00Z").expect("a time")
     }
 
     #[test]
-    fn a_block_shows_state_and_reason_first() {
+    fn replica_status_shows_state_and_reason_first() {
         let status = json!({
             "name": "data", "role": "primary", "directory": "/srv/data", "peer": "10.0.0.2:7400", "state": "ALONE",
             "data": "uptodate", "reason": "the secondary is being brought up to date", "reason_code": "resync",
@@ -498,7 +498,7 @@ mod tests {
             "counters": {"operations_sent": 12},
         });
         assert_eq!(
-            render_replica(&parse_response(&status), now()),
+            render_replica(&parse_response(&status), fixed_test_time()),
             "data  ALONE  uptodate  (primary)\n  reason     the secondary is being brought up to \
              date [resync], for 3m 19s\n  directory  /srv/data\n  peer       10.0.0.2:7400\n  \
              resync     copying data: 3 of 10 files, 1.0 GiB of 4.0 GiB (25 %), 50.0 MiB/s, 1m \
@@ -513,7 +513,7 @@ mod tests {
             &parse_response(
                 &json!({"name": "a\nb", "state": "WAIT", "peer": null, "resync": null}),
             ),
-            now(),
+            fixed_test_time(),
         );
         assert!(block.starts_with("a b  WAIT  inconsistent\n"), "{block}");
         assert!(block.contains("peer       none"));
@@ -525,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn a_verify_lists_paths_and_ranges() {
+    fn verify_report_lists_differing_paths_and_ranges() {
         let result = json!({
             "phase": "done", "running": false, "objects_done": 12, "bytes_done": 2048, "seconds": 1.25, "difference_count": 3,
             "differences": [
@@ -542,7 +542,7 @@ mod tests {
         );
         let status = json!({"name": "a", "state": "PRIM", "verify": result});
         assert!(
-            render_replica(&parse_response(&status), now())
+            render_replica(&parse_response(&status), fixed_test_time())
                 .contains("verify     done: 12 objects, 3 differences\n")
         );
     }

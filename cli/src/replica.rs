@@ -60,7 +60,7 @@ impl Replica {
         }
         // Contact a local primary directly, so that only the caller's timeout applies.
         let is_primary_here = module
-            .primary()
+            .primary_node()
             .is_some_and(|primary| primary.node == module.node);
         Ok(if is_primary_here && running.contains(&module.name) {
             Replica::Local(target.into())
@@ -77,7 +77,10 @@ impl Replica {
 
     /// Returns the engines of a module's other directories that a request to `self` does not reach.
     /// Without a daemon, the module's name addresses only the engine of its first directory.
-    pub fn list_sibling_replicas(&self, global: &Global) -> Result<Vec<Replica>, Failure> {
+    pub fn list_replicas_of_other_directories(
+        &self,
+        global: &Global,
+    ) -> Result<Vec<Replica>, Failure> {
         let Replica::Local(name) = self else {
             return Ok(Vec::new());
         };

@@ -50,7 +50,7 @@ impl LossyWriter {
 
     /// Writes whole lines to `out`, or drops them if it is not writable. `before` is called first,
     /// under the stream's lock.
-    pub fn write(&self, out: impl AsFd, lines: &[u8], before: impl FnOnce()) {
+    pub fn write_or_drop_lines(&self, out: impl AsFd, lines: &[u8], before: impl FnOnce()) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         before();
         state.write_lines(out.as_fd(), lines, self.reports_drops);
@@ -162,11 +162,11 @@ pub fn enable_log_rotation() {
 
 /// Writes a line to the log without a timestamp or level.
 pub fn write_log_line(text: &str) {
-    write(format!("{text}\n").as_bytes());
+    write_to_stderr_log(format!("{text}\n").as_bytes());
 }
 
-fn write(lines: &[u8]) {
-    LOG.write(io::stderr(), lines, || {
+fn write_to_stderr_log(lines: &[u8]) {
+    LOG.write_or_drop_lines(io::stderr(), lines, || {
         if ROTATES.load(Relaxed) {
             cluster::engine::rotate_stderr_log();
         }
@@ -178,7 +178,7 @@ struct LogWriter;
 
 impl Write for LogWriter {
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        write(event);
+        write_to_stderr_log(event);
         Ok(event.len())
     }
 
@@ -197,8 +197,8 @@ mod tests {
         stream.state.lock().expect("no panic").lost
     }
 
-    fn write(stream: &LossyWriter, out: impl AsFd, line: &str) {
-        stream.write(out, line.as_bytes(), || ());
+    fn write_test_line(stream: &LossyWriter, out: impl AsFd, line: &str) {
+        stream.write_or_drop_lines(out, line.as_bytes(), || ());
     }
 
     #[test]
@@ -208,14 +208,14 @@ mod tests {
             .write(true)
             .open("/dev/full")
             .expect("there");
-        write(&stream, &full, "one\n");
-        write(&stream, &full, "two\n");
+        write_test_line(&stream, &full, "one\n");
+        write_test_line(&stream, &full, "two\n");
         let (reader, writer) = std::io::pipe().expect("a pipe");
         drop(reader);
-        write(&stream, &writer, "three\n");
+        write_test_line(&stream, &writer, "three\n");
         assert_eq!(dropped_line_count(&stream), 3);
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
-        write(&stream, &writer, "four\n");
+        write_test_line(&stream, &writer, "four\n");
         drop(writer);
         let mut output = String::new();
         reader.read_to_string(&mut output).expect("read");
@@ -232,12 +232,12 @@ mod tests {
         let (mut reader, writer) = std::io::pipe().expect("a pipe");
         let line = "x".repeat(9999) + "\n";
         for _ in 0..100 {
-            write(&stream, &writer, &line);
+            write_test_line(&stream, &writer, &line);
         }
         assert!(dropped_line_count(&stream) > 50);
         let mut some = vec![0; 40_000];
         reader.read_exact(&mut some).expect("read");
-        write(&stream, &writer, "the last\n");
+        write_test_line(&stream, &writer, "the last\n");
         assert_eq!(dropped_line_count(&stream), 0);
         drop(writer);
         let mut output = String::new();

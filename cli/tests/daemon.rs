@@ -87,7 +87,7 @@ impl FakeDaemon {
             "engine" => {
                 Ok(json!({ "schema": 1, "node": "b", "answer": { "schema": 1, "nodes": 2 } }))
             }
-            _ => self.run_command(args),
+            _ => self.simulate_module_command(args),
         }
     }
 
@@ -99,7 +99,7 @@ impl FakeDaemon {
                  "reason": "it happens", "reason_code": "happens" }])
     }
 
-    fn run_command(&mut self, args: &Value) -> Result<Value, Failure> {
+    fn simulate_module_command(&mut self, args: &Value) -> Result<Value, Failure> {
         if args["dry_run"] != true {
             self.commanded = true;
             self.since += 1;
@@ -143,7 +143,7 @@ fn decode_output(bytes: &[u8]) -> String {
 
 /// Runs the binary, asserts its exit code and that its output contains `expected`, and returns
 /// stdout. A failure must print exactly one line to stderr.
-fn run_and_expect(daemon: &Shared, args: &[&str], code: i32, expected: &str) -> String {
+fn run_and_assert_output(daemon: &Shared, args: &[&str], code: i32, expected: &str) -> String {
     let run = tempfile::tempdir().expect("a directory");
     let _control = serve_fake_daemon(run.path(), daemon);
     let output = run_understudy(run.path(), args);
@@ -178,7 +178,7 @@ fn recorded_requests_for(daemon: &Shared, command_name: &str) -> Vec<Value> {
 
 #[test]
 fn start_waits_until_all_nodes_are_ready() {
-    let stdout = run_and_expect(
+    let stdout = run_and_assert_output(
         &make_fake_daemon(&STOPPED, &IN_SYNC),
         &["start", "db"],
         0,
@@ -194,7 +194,7 @@ fn start_waits_until_all_nodes_are_ready() {
 fn json_output_has_one_object_per_line() {
     let daemon = make_fake_daemon(&IN_SYNC, &SWAPPED);
     daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
-    let stdout = run_and_expect(&daemon, &["--json", "swap", "db"], 0, "");
+    let stdout = run_and_assert_output(&daemon, &["--json", "swap", "db"], 0, "");
     let lines: Vec<Value> = stdout
         .lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
@@ -212,8 +212,8 @@ fn refusal_exits_with_3_and_the_reason() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
     daemon.lock().expect("not poisoned").response =
         Err((FailureKind::Refused, "the secondary is not ready".into()));
-    run_and_expect(&daemon, &["swap", "db"], 3, "the secondary is not ready");
-    run_and_expect(
+    run_and_assert_output(&daemon, &["swap", "db"], 3, "the secondary is not ready");
+    run_and_assert_output(
         &daemon,
         &["swap", "db", "--dry-run"],
         3,
@@ -227,7 +227,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("WAIT", "not_ready", "looking"),
         ("WAIT", "not_ready", "looking"),
     ];
-    run_and_expect(
+    run_and_assert_output(
         &make_fake_daemon(&STOPPED, &looking),
         &["start", "db", "--timeout", "300ms"],
         4,
@@ -237,7 +237,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("WAIT", "not_ready", "first_start"),
         ("WAIT", "not_ready", "first_start"),
     ];
-    run_and_expect(
+    run_and_assert_output(
         &make_fake_daemon(&STOPPED, &first),
         &["start", "db"],
         3,
@@ -247,7 +247,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
         ("STOP", "not_ready", "exhausted"),
         ("STOP", "not_ready", "exhausted"),
     ];
-    run_and_expect(
+    run_and_assert_output(
         &make_fake_daemon(&STOPPED, &gave_up),
         &["start", "db"],
         1,
@@ -267,7 +267,7 @@ fn node_that_missed_the_command_is_named() {
     one.lock().expect("not poisoned").response = Ok(
         json!({ "nodes": [{ "node": "a" }], "failed": { "node": "b", "error": "cannot query b: not reachable", "verb": "start" } }),
     );
-    let stdout = run_and_expect(
+    let stdout = run_and_assert_output(
         &one,
         &["start", "db"],
         1,
@@ -279,20 +279,20 @@ fn node_that_missed_the_command_is_named() {
 #[test]
 fn no_wait_and_dry_run_return_immediately() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["stop", "db", "--no-wait"],
         0,
         "db: stop requested on a, b",
     );
     daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["stop", "db", "--dry-run"],
         0,
         "db on a: expected result: it stops",
     );
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["checks", "off", "db", "--dry-run"],
         0,
@@ -324,7 +324,7 @@ fn promotion_reports_the_accepted_data_loss() {
         &serves,
     );
     daemon.lock().expect("not poisoned").response = Ok(make_accepted_response(&["a"]));
-    let stdout = run_and_expect(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
+    let stdout = run_and_assert_output(&daemon, &["promote", "db", "--accept", "outdated"], 0, "");
     assert!(
         stdout.starts_with("accepted as lost: everything that b wrote"),
         "{stdout}"
@@ -344,7 +344,7 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
     let daemon = make_fake_daemon(&waits, &waits);
     let promote = |options: &[&str], code, expected| {
         let args = [&["promote", "db", "--accept", "outdated"], options].concat();
-        let stdout = run_and_expect(&daemon, &args, code, expected);
+        let stdout = run_and_assert_output(&daemon, &args, code, expected);
         assert!(!stdout.contains("accepted as lost"), "{stdout}");
     };
     let pending = "lost if the promotion succeeds: everything that b wrote";
@@ -359,54 +359,58 @@ fn a_loss_is_not_reported_as_accepted_before_the_promotion_has_succeeded() {
 #[test]
 fn failover_off_and_reset_return_without_waiting() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["failover", "off", "db"],
         0,
         "db on a, b: automatic failover is off",
     );
     assert_eq!(recorded_requests_for(&daemon, "failover")[0]["on"], false);
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["drain", "db"],
         2,
         "only farm servers can be drained",
     );
-    run_and_expect(&daemon, &["reset", "db"], 0, "the failure count is reset");
+    run_and_assert_output(&daemon, &["reset", "db"], 0, "the failure count is reset");
 }
 
 #[test]
-fn status_reflects_the_daemon() {
+fn status_shows_state_reported_by_daemon() {
     let healthy = make_fake_daemon(&IN_SYNC, &IN_SYNC);
-    let status: ClusterStatus =
-        serde_json::from_str(&run_and_expect(&healthy, &["status", "--json"], 0, ""))
-            .expect("JSON");
+    let status: ClusterStatus = serde_json::from_str(&run_and_assert_output(
+        &healthy,
+        &["status", "--json"],
+        0,
+        "",
+    ))
+    .expect("JSON");
     assert_eq!(
         status,
         serde_json::from_value(healthy.lock().expect("not poisoned").build_status_json())
             .expect("a status")
     );
-    run_and_expect(
+    run_and_assert_output(
         &healthy,
         &["status", "db"],
         0,
         "db is running on a. b is in sync and takes over if a fails.",
     );
-    run_and_expect(&healthy, &["status", "nothing"], 2, "specify one of: db");
-    run_and_expect(
+    run_and_assert_output(&healthy, &["status", "nothing"], 2, "specify one of: db");
+    run_and_assert_output(
         &healthy,
         &["status", "--check"],
         0,
         "UNDERSTUDY OK - db: PRIM on a, SECOND on b |",
     );
-    run_and_expect(
+    run_and_assert_output(
         &make_fake_daemon(&STOPPED, &STOPPED),
         &["status", "--check"],
         1,
         "UNDERSTUDY WARNING",
     );
     let waits = [("WAIT", "not_ready", "outdated"); 2];
-    run_and_expect(
+    run_and_assert_output(
         &make_fake_daemon(&waits, &waits),
         &["status", "--check", "db"],
         2,
@@ -417,20 +421,20 @@ fn status_reflects_the_daemon() {
 #[test]
 fn wait_command_defaults_to_the_local_node() {
     let daemon = make_fake_daemon(&IN_SYNC, &IN_SYNC);
-    run_and_expect(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
-    run_and_expect(
+    run_and_assert_output(&daemon, &["wait", "db", "--state", "PRIM"], 0, "");
+    run_and_assert_output(
         &daemon,
         &["wait", "db", "--state", "SECOND", "--node", "b"],
         0,
         "",
     );
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["wait", "db", "--state", "SECOND", "--timeout", "300ms"],
         4,
         "db did not reach the state SECOND on a",
     );
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["wait", "db", "--state", "PRIM", "--node", "z"],
         2,
@@ -441,14 +445,14 @@ fn wait_command_defaults_to_the_local_node() {
 #[test]
 fn engine_requests_go_to_the_primary() {
     let daemon = make_fake_daemon(&SWAPPED, &SWAPPED);
-    run_and_expect(
+    run_and_assert_output(
         &daemon,
         &["sync", "db"],
         0,
         "db is flushed to disk on both nodes",
     );
     assert_eq!(recorded_requests_for(&daemon, "engine")[0]["verb"], "sync");
-    run_and_expect(&daemon, &["sync", "nothing"], 2, "specify one of: db");
+    run_and_assert_output(&daemon, &["sync", "nothing"], 2, "specify one of: db");
 }
 
 #[test]

@@ -110,7 +110,7 @@ fn a_key_file_is_private_and_never_overwritten() {
 }
 
 #[test]
-fn config_errors_are_listed_with_one_failure() {
+fn config_check_lists_all_errors_and_fails_once() {
     let tmp = tempfile::tempdir().expect("a directory");
     let dir = tmp.path().to_str().expect("a name");
     std::fs::write(

@@ -197,7 +197,7 @@ impl ClusterArbiter {
             profile,
         } = settings;
         let client = |address| {
-            Arc::new(Client::with_serials(
+            Arc::new(Client::with_replaced_server_check(
                 local.clone(),
                 Some(peer),
                 vec![address],
@@ -251,7 +251,7 @@ impl ClusterArbiter {
         let mut request =
             LeadRequest::new(self.kind, self.profile, query, Duration::ZERO, loss.is_late);
         if let Some(fencer) = &self.fencer {
-            request = request.with_fencing(fencer.delay(), loss.since_contact);
+            request = request.with_fencing(fencer.delay_before_fencing(), loss.since_contact);
         }
         let tick = (self.profile.peer_timeout / 4).clamp(POLL_INTERVAL.0, POLL_INTERVAL.1);
         let stall_threshold = self
@@ -341,7 +341,7 @@ impl<'a> Round<'a> {
                 });
                 for (network, peer) in self.arbiter.peers.iter().enumerate() {
                     let (peer, message) = (peer.clone(), message.clone());
-                    self.spawn_request(network, move || {
+                    self.spawn_request_unless_in_flight(network, move || {
                         request_peer_consent(&peer, &message, timeout)
                     });
                 }
@@ -359,7 +359,7 @@ impl<'a> Round<'a> {
             }
             (ArbitrationMessage::Witness(request), QuorumHandle::Witness(witness)) => {
                 let witness = witness.clone();
-                self.spawn_request(quorum, move || {
+                self.spawn_request_unless_in_flight(quorum, move || {
                     match witness.send_request(set, &request, timeout) {
                         Ok(reply) => Some(ArbitrationEvent::Witness(reply)),
                         Err(error) => {
@@ -371,7 +371,7 @@ impl<'a> Round<'a> {
             }
             (ArbitrationMessage::Ping, QuorumHandle::Tiebreaker(address)) => {
                 let address = *address;
-                self.spawn_request(quorum, move || match ping(address, timeout) {
+                self.spawn_request_unless_in_flight(quorum, move || match ping(address, timeout) {
                     Ok(responded) => responded.then_some(ArbitrationEvent::Pong),
                     Err(error) => {
                         tracing::warn!(%error, %address, "failed to ping the tiebreaker");
@@ -390,7 +390,7 @@ impl<'a> Round<'a> {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {
             let (peer, timeout) = (peer.clone(), self.timeout);
-            self.spawn_request(peers.len() + 1 + network, move || {
+            self.spawn_request_unless_in_flight(peers.len() + 1 + network, move || {
                 peer.ping(timeout)
                     .is_ok()
                     .then_some(ArbitrationEvent::PeerHeartbeat)
@@ -398,7 +398,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    fn spawn_request(
+    fn spawn_request_unless_in_flight(
         &self,
         slot: usize,
         work: impl FnOnce() -> Option<ArbitrationEvent> + Send + 'static,
@@ -430,7 +430,7 @@ fn request_peer_consent(
     message: &Message,
     timeout: Duration,
 ) -> Option<ArbitrationEvent> {
-    match peer.request(message, timeout) {
+    match peer.send_request(message, timeout) {
         Ok(Message::ConsentResponse {
             next,
             answer: response,

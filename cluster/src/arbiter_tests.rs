@@ -18,7 +18,7 @@ fn test_keys(number: u8) -> SharedKeys {
 }
 
 fn node_identity(number: u16) -> NodeIdentity {
-    NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
+    NodeIdentity::for_cluster_node("demo", NodeId(number), format!("node{number}"))
 }
 
 fn numbered_generation(number: u128) -> Generation {
@@ -30,7 +30,7 @@ fn primary_candidate() -> Candidate {
     let mut replica = Replica::first_primary(numbered_generation(1));
     replica.begin_mirroring();
     replica.lease_holder = LeaseHolder::Quorum;
-    replica.record_intent(numbered_generation(2));
+    replica.record_intended_generation(numbered_generation(2));
     Candidate {
         node: NodeId(1),
         replica,
@@ -59,7 +59,7 @@ fn arbiter_settings(peer_addresses: Vec<SocketAddr>, quorum: QuorumClient) -> Ar
 /// Starts a peer daemon that responds with `respond`.
 fn start_peer(respond: impl Fn(&ConsentRequest) -> Message + Send + Sync + 'static) -> Server {
     let handler = move |_: &_, request: Vec<u8>| {
-        Message::respond(&request, |message| match message {
+        Message::respond_to_encoded_request(&request, |message| match message {
             Message::ConsentRequest {
                 module,
                 request: query,
@@ -84,8 +84,8 @@ fn bind_unresponsive_listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-fn arbitrate_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
-    arbitrate_for_candidate(
+fn request_generation_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
+    request_generation_for_candidate(
         &ClusterArbiter::new(settings),
         primary_candidate(),
         numbered_generation(2),
@@ -93,7 +93,7 @@ fn arbitrate_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
 }
 
 /// Requests generation `next` from the arbiter and waits for the decision, without ever cancelling.
-fn arbitrate_for_candidate(
+fn request_generation_for_candidate(
     arbiter: &ClusterArbiter,
     candidate: Candidate,
     next: Generation,
@@ -117,7 +117,7 @@ fn peer_consent_over_any_working_network_suffices() {
         },
     });
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = arbitrate_as_primary(arbiter_settings(
+    let decision = request_generation_as_primary(arbiter_settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -133,13 +133,13 @@ fn peer_consent_over_any_working_network_suffices() {
 }
 
 #[test]
-fn peer_with_newer_data_refuses() {
+fn peer_with_newer_data_refuses_consent() {
     let server = start_peer(|query| Message::ConsentResponse {
         next: query.next,
         answer: ConsentResponse::No(LeadRefusal::Newer),
     });
     // The tiebreaker is unreachable, so only the peer can decide, however late it responds.
-    let decision = arbitrate_as_primary(arbiter_settings(
+    let decision = request_generation_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -163,7 +163,7 @@ fn request_is_retried_until_a_matching_response() {
             answer: ConsentResponse::Yes { abandoned: vec![] },
         },
     });
-    let decision = arbitrate_as_primary(arbiter_settings(
+    let decision = request_generation_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -224,7 +224,8 @@ fn witness_decides_when_the_peer_is_unreachable() {
         in_sync,
     };
     witness.send_request(SET, &register, LONG).unwrap();
-    let decision = arbitrate_for_candidate(&arbiter, primary_candidate(), numbered_generation(2));
+    let decision =
+        request_generation_for_candidate(&arbiter, primary_candidate(), numbered_generation(2));
     assert_eq!(
         decision,
         ArbiterDecision::Granted {
@@ -236,7 +237,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
     // superseded.
     let mut rival = primary_candidate();
     rival.node = NodeId(2);
-    let decision = arbitrate_for_candidate(&arbiter, rival, numbered_generation(3));
+    let decision = request_generation_for_candidate(&arbiter, rival, numbered_generation(3));
     assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
 }
 
@@ -244,7 +245,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
 fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
     testbed::require_root();
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = arbitrate_as_primary(arbiter_settings(
+    let decision = request_generation_as_primary(arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "127.0.0.1".parse().unwrap(),
@@ -264,14 +265,17 @@ fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
         },
     );
     short.profile.suspend_timeout = Duration::from_millis(300);
-    assert_eq!(arbitrate_as_primary(short), ArbiterDecision::SuspendTimeout);
+    assert_eq!(
+        request_generation_as_primary(short),
+        ArbiterDecision::SuspendTimeout
+    );
 }
 
 #[test]
-fn unreachable_peer_without_quorum_is_granted_locally() {
+fn request_is_granted_locally_without_peer_or_quorum() {
     let (_silent, dead) = bind_unresponsive_listener();
     assert_eq!(
-        arbitrate_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
+        request_generation_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
         ArbiterDecision::Granted {
             by: Granter::NoQuorum,
             superseded: vec![]
@@ -281,7 +285,7 @@ fn unreachable_peer_without_quorum_is_granted_locally() {
     lease_holder.replica.lease_holder = LeaseHolder::Here;
     let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], QuorumClient::None));
     assert_eq!(
-        arbitrate_for_candidate(&arbiter, lease_holder, numbered_generation(2)),
+        request_generation_for_candidate(&arbiter, lease_holder, numbered_generation(2)),
         ArbiterDecision::Granted {
             by: Granter::LocalLease,
             superseded: vec![]

@@ -32,7 +32,7 @@ pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
 /// The previous content is kept in a spare file, which the next call overwrites. That needs no free
 /// space, provided that the content needs no additional blocks and the file system is not
 /// copy-on-write (as btrfs is).
-pub fn replace_using_spare(path: &Path, content: &[u8]) -> io::Result<()> {
+pub fn replace_file_using_spare_file(path: &Path, content: &[u8]) -> io::Result<()> {
     let spare = temp_path(path);
     let write = || {
         let mut file = OpenOptions::new()
@@ -84,10 +84,10 @@ mod tests {
             all.sort_unstable();
             all
         };
-        replace_using_spare(&path, b"first").unwrap();
+        replace_file_using_spare_file(&path, b"first").unwrap();
         let before = inodes();
         for text in ["the second, which is longer", "3rd", ""] {
-            replace_using_spare(&path, text.as_bytes()).unwrap();
+            replace_file_using_spare_file(&path, text.as_bytes()).unwrap();
             assert_eq!(fs::read_to_string(&path).unwrap(), text);
         }
         assert_eq!((before.len(), inodes()), (2, before));

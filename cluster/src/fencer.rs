@@ -107,7 +107,7 @@ impl Fencer {
     }
 
     /// Returns how long this node waits before it runs the fence agent.
-    pub fn delay(&self) -> Duration {
+    pub fn delay_before_fencing(&self) -> Duration {
         fence::local_fence_delay(self.local, self.peer, self.config.delay)
     }
 
@@ -132,12 +132,15 @@ impl Fencer {
             now,
         );
         if step == FenceStep::Run {
-            let (fencer, started) = (self.clone(), self.begin_attempt());
+            let (fencer, started) = (self.clone(), self.record_attempt_start());
             let spawned = std::thread::Builder::new()
                 .name("fence".into())
                 .spawn(move || drop(fencer.run_attempt(started)));
             if let Err(err) = spawned {
-                self.end_attempt(started, Some(format!("failed to start a thread: {err}")));
+                self.record_attempt_result(
+                    started,
+                    Some(format!("failed to start a thread: {err}")),
+                );
             }
         }
         // Unlock explicitly: a child that is being forked shares the descriptor, so closing it
@@ -152,11 +155,11 @@ impl Fencer {
         if self.is_power_off_confirmed(since_contact, monotonic_now()) {
             return Ok(());
         }
-        self.run_attempt(self.begin_attempt())
+        self.run_attempt(self.record_attempt_start())
     }
 
     /// Returns the result of fencing within the last `since_contact`, if there is one.
-    pub fn status(&self, since_contact: Duration) -> Option<FenceStatus> {
+    pub fn recent_fence_status(&self, since_contact: Duration) -> Option<FenceStatus> {
         let now = monotonic_now();
         if self.is_power_off_confirmed(since_contact, now) {
             return Some(FenceStatus::Fenced);
@@ -207,7 +210,7 @@ impl Fencer {
         *self.latest.lock() = Some(record);
     }
 
-    fn begin_attempt(&self) -> Moment {
+    fn record_attempt_start(&self) -> Moment {
         let started = monotonic_now();
         let state = AttemptState::Running {
             deadline: started + self.config.timeout,
@@ -227,12 +230,12 @@ impl Fencer {
 
     fn run_attempt(&self, started: Moment) -> Result<(), String> {
         tracing::warn!(peer = self.peer_name, "fencing the peer");
-        let result = run_agent(&self.config, &self.module, &self.peer_name);
-        self.end_attempt(started, result.clone().err());
+        let result = run_fence_agent(&self.config, &self.module, &self.peer_name);
+        self.record_attempt_result(started, result.clone().err());
         result
     }
 
-    fn end_attempt(&self, started: Moment, error: Option<String>) {
+    fn record_attempt_result(&self, started: Moment, error: Option<String>) {
         let state = if let Some(err) = &error {
             tracing::error!(peer = self.peer_name, err, "failed to fence the peer");
             AttemptState::Failed {
@@ -248,7 +251,7 @@ impl Fencer {
 
 /// Records the operator's statement that `peer` is powered off. It counts like a successful run
 /// of the agent until the next contact with the peer.
-pub fn confirm_peer_powered_off(run: &Path, peer: NodeId) -> io::Result<()> {
+pub fn record_manual_power_off_confirmation(run: &Path, peer: NodeId) -> io::Result<()> {
     let attempt = Attempt {
         started: monotonic_now(),
         state: AttemptState::Succeeded,
@@ -257,7 +260,7 @@ pub fn confirm_peer_powered_off(run: &Path, peer: NodeId) -> io::Result<()> {
 }
 
 /// Runs the agent against `node` and waits for it. An error means that the node may still be on.
-pub fn run_agent(config: &Fence, module: &str, node: &str) -> Result<(), String> {
+pub fn run_fence_agent(config: &Fence, module: &str, node: &str) -> Result<(), String> {
     let plan = CommandSpec {
         command: config.command.iter().map(Into::into).collect(),
         environment: vec![
@@ -266,7 +269,7 @@ pub fn run_agent(config: &Fence, module: &str, node: &str) -> Result<(), String>
         ],
         working_dir: "/".into(),
     };
-    plan.run_checked(&plan.program_name(), config.timeout)
+    plan.run_and_require_success(&plan.program_name(), config.timeout)
 }
 
 fn state_file_path(run: &Path, peer: NodeId, extension: &str) -> PathBuf {

@@ -256,7 +256,7 @@ pub struct Authenticator {
 
 impl Authenticator {
     /// Creates a token that logs one browser in as an administrator.
-    pub fn create_link_token(&self, now: Moment) -> String {
+    pub fn create_login_link_token(&self, now: Moment) -> String {
         let token =
             uuid::Uuid::new_v4().simple().to_string() + &uuid::Uuid::new_v4().simple().to_string();
         let mut links = self.links.lock();
@@ -269,7 +269,7 @@ impl Authenticator {
     }
 
     /// Redeems a link token. Each token works only once.
-    pub fn redeem_link_token(&self, token: &str, now: Moment) -> Option<AuthenticatedUser> {
+    pub fn redeem_login_link_token(&self, token: &str, now: Moment) -> Option<AuthenticatedUser> {
         let (digest, mut links) = (blake3::hash(token.as_bytes()), self.links.lock());
         let index = links
             .iter()
@@ -353,7 +353,10 @@ pub fn create_session(
         unix_seconds(until)
     );
     let mac = compute_session_mac(
-        &keys.ring().first().derive_secret(MAC_CONTEXT),
+        &keys
+            .key_ring()
+            .key_for_new_connections()
+            .derive_secret(MAC_CONTEXT),
         &text,
         users.find_user(&principal.name),
     );
@@ -385,7 +388,7 @@ pub fn verify_session(
     // Accept a MAC made with any key of the key ring, because the cluster key may be rotated while
     // users are logged in.
     let is_valid = keys
-        .ring()
+        .key_ring()
         .iter()
         .any(|key| compute_session_mac(&key.derive_secret(MAC_CONTEXT), text, user) == given);
     if !known || !is_valid || until <= unix_seconds(now) {
@@ -408,7 +411,7 @@ mod tests {
         KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into()
     }
 
-    fn users() -> Users {
+    fn sample_users() -> Users {
         let mut users = Users::default();
         users
             .add_or_update("anna", Some(Role::Operator), Some("correct horse"))
@@ -418,7 +421,7 @@ mod tests {
 
     #[test]
     fn only_the_correct_password_authenticates() {
-        let users = users();
+        let users = sample_users();
         assert_eq!(
             Authenticator::verify_password(&users, "anna", "correct horse"),
             Some(AuthenticatedUser {
@@ -437,7 +440,7 @@ mod tests {
 
     #[test]
     fn session_ends_on_expiry_removal_or_password_change() {
-        let (keys, mut users, now) = (generate_keys(), users(), SystemTime::now());
+        let (keys, mut users, now) = (generate_keys(), sample_users(), SystemTime::now());
         let anna = AuthenticatedUser {
             name: "anna".into(),
             role: Role::Operator,
@@ -475,18 +478,30 @@ mod tests {
     }
 
     #[test]
-    fn link_is_single_use_and_expires() {
+    fn login_link_is_single_use_and_expires() {
         let login = Authenticator::default();
-        let token = login.create_link_token(Moment::ZERO);
-        assert!(login.redeem_link_token("guessed", Moment::ZERO).is_none());
+        let token = login.create_login_link_token(Moment::ZERO);
         assert!(
             login
-                .redeem_link_token(&token, Moment::ZERO)
+                .redeem_login_link_token("guessed", Moment::ZERO)
+                .is_none()
+        );
+        assert!(
+            login
+                .redeem_login_link_token(&token, Moment::ZERO)
                 .is_some_and(|principal| principal.role == Role::Admin)
         );
-        assert!(login.redeem_link_token(&token, Moment::ZERO).is_none());
-        let late = login.create_link_token(Moment::ZERO);
-        assert!(login.redeem_link_token(&late, LINK_LIFETIME).is_none());
+        assert!(
+            login
+                .redeem_login_link_token(&token, Moment::ZERO)
+                .is_none()
+        );
+        let late = login.create_login_link_token(Moment::ZERO);
+        assert!(
+            login
+                .redeem_login_link_token(&late, LINK_LIFETIME)
+                .is_none()
+        );
     }
 
     #[test]
@@ -514,7 +529,7 @@ mod tests {
     fn users_file_round_trips_with_mode_0600() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(Users::load(dir.path()).unwrap(), Users::default());
-        users().store(dir.path()).unwrap();
+        sample_users().store(dir.path()).unwrap();
         assert_eq!(Users::load(dir.path()).unwrap().user[0].name, "anna");
         let mode = std::os::unix::fs::PermissionsExt::mode(
             &std::fs::metadata(dir.path().join(USERS_FILE))

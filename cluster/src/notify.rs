@@ -38,7 +38,7 @@ pub struct Notification {
 impl Notification {
     /// Returns the named values that a command receives as environment variables and a webhook
     /// template uses as `{name}`. `text` is last, because it may itself contain braces.
-    fn named_values(&self) -> [(&'static str, String); 9] {
+    fn template_variables(&self) -> [(&'static str, String); 9] {
         let action = if self.health.level == crate::health::Level::Ok {
             "resolve"
         } else {
@@ -68,7 +68,7 @@ impl Notification {
 
     fn to_json(&self, time: &str) -> String {
         let mut body = json!({ "schema": 1, "time": time, "verdict": self.health });
-        self.named_values()
+        self.template_variables()
             .into_iter()
             .for_each(|(name, value)| body[name] = json!(value));
         body.to_string()
@@ -314,7 +314,7 @@ fn run_notify_command(
     notification: &Notification,
 ) -> Result<(), String> {
     let mut environment: Vec<(String, String)> = notification
-        .named_values()
+        .template_variables()
         .into_iter()
         .map(|(name, value)| (format!("UNDERSTUDY_{}", name.to_uppercase()), value))
         .collect();
@@ -381,10 +381,9 @@ fn post_webhook(
 
 /// Replaces each `{name}` in `template` with its value. Values are escaped if the template is JSON.
 fn fill_template(template: &str, is_json: bool, notification: &Notification) -> String {
-    notification
-        .named_values()
-        .into_iter()
-        .fold(template.to_owned(), |text, (name, value)| {
+    notification.template_variables().into_iter().fold(
+        template.to_owned(),
+        |text, (name, value)| {
             let quoted = json!(value).to_string();
             let value = if is_json {
                 &quoted[1..quoted.len() - 1]
@@ -392,7 +391,8 @@ fn fill_template(template: &str, is_json: bool, notification: &Notification) -> 
                 &value
             };
             text.replace(&format!("{{{name}}}"), value)
-        })
+        },
+    )
 }
 
 fn send_mail(mail: &config::Smtp, notification: &Notification) -> Result<(), String> {
@@ -406,7 +406,7 @@ fn send_mail(mail: &config::Smtp, notification: &Notification) -> Result<(), Str
     for to in &mail.to {
         message = message.to(mailbox(to)?);
     }
-    let [.., (_, title), (_, text)] = notification.named_values();
+    let [.., (_, title), (_, text)] = notification.template_variables();
     let text = format!(
         "{text}\n\n-- \nSent by {} in cluster {}. Run `understudy status` for details.\n",
         notification.node, notification.cluster

@@ -8,7 +8,7 @@
 )]
 
 use cluster::daemon::http::metrics::Metrics;
-use cluster::daemon::http::{ConnectionSlots, HttpServer, ResponseSource, serve};
+use cluster::daemon::http::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -58,7 +58,7 @@ impl Server {
             .run_in_namespace(|| (bind(HEALTH_PORT), bind(SERVICE_PORT)))
             .unwrap();
         let health_source = Arc::new(FakeHealth::default());
-        let http = serve(
+        let http = serve_plain_and_tls(
             vec![health],
             None,
             health_source.clone(),

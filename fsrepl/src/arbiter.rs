@@ -37,20 +37,20 @@ pub enum ArbiterDecision {
 pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// Returns true if the peer or the quorum must consent to degraded mode. Otherwise the intent
     /// to start a new generation does not have to be recorded first.
-    fn requires_consent(&self) -> bool {
+    fn requires_consent_to_degrade(&self) -> bool {
         true
     }
 
     /// Returns true if this replica requests a new generation itself, instead of joining that of
     /// another directory of the module. The intent to start it must then be durable before the
     /// request.
-    fn must_record_generation_intent(&self) -> bool {
-        self.requires_consent()
+    fn requests_own_generation(&self) -> bool {
+        self.requires_consent_to_degrade()
     }
 
     /// Returns true if the module's leading replica (the directory that requests generations for
     /// all of them) has moved past the generation of `identity`.
-    fn has_leading_replica_advanced(&self, _identity: &Identity) -> bool {
+    fn is_module_generation_ahead(&self, _identity: &Identity) -> bool {
         false
     }
 
@@ -77,7 +77,7 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
 pub struct AlwaysConsents;
 
 impl Arbiter for AlwaysConsents {
-    fn requires_consent(&self) -> bool {
+    fn requires_consent_to_degrade(&self) -> bool {
         false
     }
 

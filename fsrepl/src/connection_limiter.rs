@@ -63,7 +63,7 @@ impl EvictionPolicy {
     }
 
     /// Returns the source against which a connection from `ip` is counted.
-    fn resolve_source(&self, ip: IpAddr) -> IpAddr {
+    fn rate_limit_key_for(&self, ip: IpAddr) -> IpAddr {
         let ip = ip.to_canonical();
         if self.trusted.contains_key(&ip) {
             ip
@@ -76,7 +76,7 @@ impl EvictionPolicy {
     ///
     /// Returns `None` if all slots are reserved for trusted addresses.
     fn admit(&mut self, ip: IpAddr, now: Instant) -> Option<(u64, Option<u64>)> {
-        let source = self.resolve_source(ip);
+        let source = self.rate_limit_key_for(ip);
         if let Some(seen) = self.trusted.get_mut(&source) {
             *seen = now;
         }
@@ -256,11 +256,11 @@ pub struct LogRateLimiter(Mutex<Option<(Instant, u64)>>);
 impl LogRateLimiter {
     /// Returns the number of lines suppressed since the last one if a line may be logged now,
     /// otherwise `None`.
-    pub fn try_log(&self) -> Option<u64> {
-        self.try_log_at(Instant::now())
+    pub fn try_acquire_permit(&self) -> Option<u64> {
+        self.try_acquire_permit_at(Instant::now())
     }
 
-    fn try_log_at(&self, now: Instant) -> Option<u64> {
+    fn try_acquire_permit_at(&self, now: Instant) -> Option<u64> {
         let mut last = self.0.lock();
         match &mut *last {
             Some((at, suppressed))
@@ -339,7 +339,7 @@ mod tests {
         }
         assert!(policy.open.len() == 3 && policy.open.contains_key(&known));
         assert_eq!(
-            policy.resolve_source(parse_ip("::ffff:10.0.0.1")),
+            policy.rate_limit_key_for(parse_ip("::ffff:10.0.0.1")),
             parse_ip("10.0.0.1")
         );
     }
@@ -405,11 +405,17 @@ mod tests {
     #[test]
     fn log_rate_limiter_counts_suppressed_lines() {
         let (limiter, start) = (LogRateLimiter::default(), Instant::now());
-        assert_eq!(limiter.try_log_at(start), Some(0));
+        assert_eq!(limiter.try_acquire_permit_at(start), Some(0));
         assert_eq!(
-            (limiter.try_log_at(start), limiter.try_log_at(start)),
+            (
+                limiter.try_acquire_permit_at(start),
+                limiter.try_acquire_permit_at(start)
+            ),
             (None, None)
         );
-        assert_eq!(limiter.try_log_at(start + LOG_RATE_LIMIT_INTERVAL), Some(2));
+        assert_eq!(
+            limiter.try_acquire_permit_at(start + LOG_RATE_LIMIT_INTERVAL),
+            Some(2)
+        );
     }
 }

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// - `UNDERSTUDY_TEST_FAIL=NAME:COUNT` aborts the process, like `kill -9`.
 /// - `UNDERSTUDY_TEST_PANIC=NAME:COUNT` panics the thread.
 /// - `UNDERSTUDY_TEST_HANG=NAME:COUNT` blocks the thread, like a call to an unresponsive disk.
-pub fn point(name: &str) {
+pub fn inject_at(name: &str) {
     if !cfg!(debug_assertions) {
         return;
     }
@@ -62,7 +62,7 @@ pub fn point(name: &str) {
 /// # Errors
 /// The injected error. Release builds never fail.
 #[inline]
-pub fn step(name: &str) -> Result<(), Errno> {
+pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
     if !cfg!(debug_assertions) {
         return Ok(());
     }
@@ -136,7 +136,7 @@ pub fn delay_flush() {
 }
 
 /// Sleeps for the duration in the environment variable `variable`, such as `3s`, if it is set.
-pub fn delay(variable: &str) {
+pub fn sleep_if_env_set(variable: &str) {
     if let Some(delay) =
         read_test_variable(variable).and_then(|text| humantime::parse_duration(&text).ok())
     {

@@ -24,7 +24,7 @@ impl ObjectId {
 
     /// Validates an ID read from disk or received from a peer. Returns `None` if it exceeds
     /// [`MAX_OBJECT_ID`].
-    pub fn checked(number: u64) -> Option<ObjectId> {
+    pub fn try_from_raw(number: u64) -> Option<ObjectId> {
         (number <= MAX_OBJECT_ID).then_some(ObjectId(number))
     }
 }
@@ -33,7 +33,7 @@ impl TryFrom<u64> for ObjectId {
     type Error = String;
 
     fn try_from(number: u64) -> Result<ObjectId, String> {
-        ObjectId::checked(number).ok_or_else(|| format!("{number} is not a valid object ID"))
+        ObjectId::try_from_raw(number).ok_or_else(|| format!("{number} is not a valid object ID"))
     }
 }
 
@@ -76,14 +76,14 @@ pub struct IdSet {
     words: FxHashMap<u64, u64>,
 }
 
-fn locate_bit(id: ObjectId) -> (u64, u64) {
+fn bitmap_word_and_mask(id: ObjectId) -> (u64, u64) {
     (id.0 >> 6, 1 << (id.0 & 63))
 }
 
 impl IdSet {
     /// Adds `id`. Returns false if it was already present.
     pub fn insert(&mut self, id: ObjectId) -> bool {
-        let (word, bit) = locate_bit(id);
+        let (word, bit) = bitmap_word_and_mask(id);
         let word = self.words.entry(word).or_default();
         let new = *word & bit == 0;
         *word |= bit;
@@ -92,7 +92,7 @@ impl IdSet {
 
     /// Removes `id`. Returns false if it was not present.
     pub fn remove(&mut self, id: ObjectId) -> bool {
-        let (number, bit) = locate_bit(id);
+        let (number, bit) = bitmap_word_and_mask(id);
         let Some(word) = self.words.get_mut(&number) else {
             return false;
         };
@@ -106,7 +106,7 @@ impl IdSet {
 
     /// Returns true if the set contains `id`.
     pub fn contains(&self, id: ObjectId) -> bool {
-        let (word, bit) = locate_bit(id);
+        let (word, bit) = bitmap_word_and_mask(id);
         self.words.get(&word).is_some_and(|word| word & bit != 0)
     }
 
@@ -135,7 +135,7 @@ impl IdSet {
     }
 
     /// Removes up to `max_runs` runs of consecutive IDs and returns the first and last ID of each.
-    pub fn take_runs(&mut self, max_runs: usize) -> Vec<(ObjectId, ObjectId)> {
+    pub fn take_consecutive_ranges(&mut self, max_runs: usize) -> Vec<(ObjectId, ObjectId)> {
         let mut runs: Vec<(ObjectId, ObjectId)> = Vec::new();
         for id in self.to_sorted_vec() {
             let full = runs.len() == max_runs;
@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_taken_in_order_and_bounded() {
+    fn id_ranges_are_taken_in_order_up_to_limit() {
         let mut set = IdSet::default();
         for id in [1, 2, 3, 63, 64, 65, 900] {
             assert!(set.insert(ObjectId(id)) && !set.insert(ObjectId(id)));
@@ -166,8 +166,11 @@ mod tests {
                 .map(|(first, last)| (first.0, last.0))
                 .collect::<Vec<_>>()
         };
-        assert_eq!(runs(set.take_runs(3)), [(1, 1), (3, 3), (63, 65)]);
-        assert_eq!(runs(set.take_runs(3)), [(900, 900)]);
+        assert_eq!(
+            runs(set.take_consecutive_ranges(3)),
+            [(1, 1), (3, 3), (63, 65)]
+        );
+        assert_eq!(runs(set.take_consecutive_ranges(3)), [(900, 900)]);
         assert!(set.is_empty());
     }
 }

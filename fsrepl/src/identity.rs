@@ -110,7 +110,7 @@ pub struct Identity {
 
 impl Identity {
     /// Creates the first replica of a new set.
-    pub fn create(name: &str) -> Identity {
+    pub fn for_new_replica_set(name: &str) -> Identity {
         Identity {
             set: Uuid::new_v4(),
             name: name.to_owned(),
@@ -138,7 +138,7 @@ impl Identity {
     ///
     /// It belongs to the same set but has its own node ID. Its generation is nil until the copy is
     /// complete ([`Identity::adopt_history`]).
-    pub fn join(sender: &Identity, name: &str, boot: &str) -> Identity {
+    pub fn for_joining_replica(sender: &Identity, name: &str, boot: &str) -> Identity {
         Identity {
             set: sender.set,
             name: name.to_owned(),
@@ -146,7 +146,7 @@ impl Identity {
             state: ReplicaState::Inconsistent(Cache::Intact),
             boot_id: boot.to_owned(),
             lease_holder: LeaseHolder::Peer,
-            ..Identity::create(name)
+            ..Identity::for_new_replica_set(name)
         }
     }
 
@@ -164,26 +164,26 @@ impl Identity {
 
     /// Returns the replica's state given the current boot ID `boot`. If the host has rebooted since
     /// the state was recorded, the page cache counts as lost.
-    pub fn state_in_boot(&self, boot: &str) -> ReplicaState {
+    pub fn state_given_boot_id(&self, boot: &str) -> ReplicaState {
         if self.boot_id == boot {
             self.state
         } else {
-            self.state.lose_cache()
+            self.state.mark_page_cache_lost()
         }
     }
 
     /// Returns true if this replica lost its page cache while the pair was in sync, so that writes
     /// acknowledged from memory may be missing. `boot` is the current boot ID.
-    pub fn has_lost_cache(&self, boot: &str) -> bool {
+    pub fn has_lost_page_cache(&self, boot: &str) -> bool {
         matches!(
-            self.state_in_boot(boot).activity(),
+            self.state_given_boot_id(boot).last_activity(),
             Some(Activity::Mirrored(side, Cache::Lost)) if side != Side::DiskPrimary
         )
     }
 
     /// Records a clean close. Call it only after the session has ended and a flush has succeeded.
-    pub fn close_after_flush(&mut self) {
-        self.state = self.state.close_after_flush();
+    pub fn record_clean_close(&mut self) {
+        self.state = self.state.mark_cleanly_closed();
     }
 
     /// Records that a flush of the file system of `root` has failed.
@@ -191,10 +191,10 @@ impl Identity {
     /// The change applies in memory and to later loads even if it cannot be written, which is
     /// likely on a failing disk.
     pub fn record_failed_flush(&mut self, root: impl AsFd) {
-        if self.state.cache_state() != Some(Cache::Intact) {
+        if self.state.page_cache_state() != Some(Cache::Intact) {
             return;
         }
-        self.state = self.state.lose_cache();
+        self.state = self.state.mark_page_cache_lost();
         if let Err(err) = self.store(root) {
             tracing::warn!(
                 %err,
@@ -230,12 +230,12 @@ impl Identity {
 
     /// Records the intent to start generation `next` and returns the intent in effect. An existing
     /// intent is kept, because it may already have been granted.
-    pub fn record_intent(&mut self, next: Uuid) -> Uuid {
+    pub fn record_generation_intent(&mut self, next: Uuid) -> Uuid {
         *self.intent.get_or_insert(next)
     }
 
     /// Abandons the pending request for a new generation, so that a late grant has no effect.
-    pub fn abandon_intent(&mut self) {
+    pub fn abandon_generation_intent(&mut self) {
         if let Some(intent) = self.intent.take() {
             self.abandoned_intents.push(intent);
             let surplus = self
@@ -247,7 +247,7 @@ impl Identity {
     }
 
     /// Records that the peer continues in generation `next` without this node.
-    pub fn yield_to(&mut self, next: Uuid) {
+    pub fn yield_to_peer_generation(&mut self, next: Uuid) {
         self.mark_superseded();
         self.yielded_to = Some(next);
     }
@@ -255,9 +255,9 @@ impl Identity {
     /// Marks the data as outdated because the quorum or the peer reports that another history has
     /// won.
     pub fn mark_superseded(&mut self) {
-        self.abandon_intent();
+        self.abandon_generation_intent();
         self.lease_holder = LeaseHolder::Peer;
-        self.state = self.state.outdate();
+        self.state = self.state.mark_outdated();
     }
 
     /// Starts generation `next` in boot `boot`, without the peer.
@@ -302,8 +302,8 @@ impl Identity {
 
     /// Records that an operator chose this replica's data with `--accept`. Call it after
     /// [`Identity::begin_generation`].
-    pub fn mark_forced(&mut self) {
-        self.state = self.state.mark_forced();
+    pub fn mark_force_promoted(&mut self) {
+        self.state = self.state.mark_force_promoted();
     }
 
     /// Adds `generations` of a competing history to the local history, because an operator chose
@@ -317,7 +317,7 @@ impl Identity {
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
         self.prune_primary_generations();
-        self.mark_forced();
+        self.mark_force_promoted();
     }
 
     /// Records on the primary that the pair is becoming in sync. This must be durable before the
@@ -341,7 +341,7 @@ impl Identity {
         if self.state.role() == Role::Primary && !self.current.is_nil() {
             self.primary_generations.push(self.current);
         }
-        self.state = self.state_in_boot(&boot).begin_receiving();
+        self.state = self.state_given_boot_id(&boot).begin_receiving();
         self.conflict_copy = ConflictCopy::NotRequired;
         self.boot_id = boot;
     }
@@ -369,7 +369,7 @@ impl Identity {
 
     /// Records that the peer has a new disk. Its old disk is rejected from now on, and the tracked
     /// changes do not apply to the new one.
-    pub fn replace_peer(&mut self) {
+    pub fn record_peer_disk_replaced(&mut self) {
         let previous = std::mem::take(&mut self.peer);
         self.base = Uuid::nil();
         if !previous.is_nil() {
@@ -422,11 +422,11 @@ impl Identity {
         match read_identity_file(root.as_fd()) {
             Ok(bytes) => {
                 let (mut identity, schema) = decode(&bytes)?;
-                identity.state = identity.state_in_boot(&boot_id().unwrap_or_default());
+                identity.state = identity.state_given_boot_id(&boot_id().unwrap_or_default());
                 // A missing in-memory marker (see `cache_marker`) means that the page cache was
                 // lost, except with the previous schema, whose versions did not set the marker.
                 if schema != FLAGS_SCHEMA && cache_marker::is_missing(root.as_fd()) {
-                    identity.state = identity.state.lose_cache();
+                    identity.state = identity.state.mark_page_cache_lost();
                 }
                 Ok(Some(identity))
             }
@@ -448,7 +448,7 @@ impl Identity {
         // If the write fails, the previous identity file stays in effect. The marker that shows an
         // intact page cache (see `cache_marker`) is therefore cleared before the write and set only
         // after it.
-        let cache = self.state.cache_state();
+        let cache = self.state.page_cache_state();
         if cache == Some(Cache::Lost) {
             cache_marker::set(root.as_fd(), false);
         }
@@ -515,10 +515,10 @@ fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
 /// not prevent a node from recording that it continues degraded.
 fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let meta_dir = create_meta_dir(root)?;
-    crate::faults::step("identity-write")?;
+    crate::faults::inject_at_disk_step("identity-write")?;
     write_spare_file(&meta_dir, bytes)?;
-    crate::faults::point("identity");
-    crate::faults::step("identity-rename")?;
+    crate::faults::inject_at("identity");
+    crate::faults::inject_at_disk_step("identity-rename")?;
     match renameat_with(
         &meta_dir,
         SPARE_FILE,
@@ -535,7 +535,7 @@ fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         }
         Err(err) => return Err(err.into()),
     }
-    crate::faults::step("identity-flush")?;
+    crate::faults::inject_at_disk_step("identity-flush")?;
     Ok(fsync(&meta_dir)?)
 }
 
@@ -654,7 +654,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let root = open_root(&temp);
         assert_eq!(Identity::load(&root).unwrap(), None);
-        let mut identity = Identity::create("data of \u{e9}\n");
+        let mut identity = Identity::for_new_replica_set("data of \u{e9}\n");
         identity.last_sync = Some("2026-01-02T03:04:05.6Z".into());
         identity.store(&root).unwrap();
         assert_eq!(Identity::load(&root).unwrap().as_ref(), Some(&identity));
@@ -671,7 +671,7 @@ mod tests {
 
     #[test]
     fn corruption_and_truncation_are_detected() {
-        let encoded = encode(&Identity::create("n"));
+        let encoded = encode(&Identity::for_new_replica_set("n"));
         for at in 0..encoded.len() - 1 {
             let mut bytes = encoded.clone();
             bytes[at] ^= 1;
@@ -685,7 +685,7 @@ mod tests {
     #[test]
     fn newer_schema_is_refused_and_unknown_keys_are_ignored() {
         let with_checksum = |schema: u64| {
-            let mut value = serde_json::to_value(Identity::create("n")).unwrap();
+            let mut value = serde_json::to_value(Identity::for_new_replica_set("n")).unwrap();
             value["schema"] = schema.into();
             value["later"] = true.into();
             let line = format!("{value}\n");
@@ -744,20 +744,20 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let (root, boot) = (open_root(&temp), boot_id().unwrap());
         let load = || Identity::load(&root).unwrap().unwrap();
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         identity.begin_mirroring(Side::Primary, boot.clone());
         identity.store(&root).unwrap();
-        assert!(!load().has_lost_cache(&boot));
+        assert!(!load().has_lost_page_cache(&boot));
         cache_marker::set(root.as_fd(), false);
-        assert!(load().has_lost_cache(&boot));
+        assert!(load().has_lost_page_cache(&boot));
         load().store(&root).unwrap();
         cache_marker::set(root.as_fd(), true);
-        assert!(load().has_lost_cache(&boot));
+        assert!(load().has_lost_page_cache(&boot));
     }
 
     #[test]
     fn a_replica_stays_complete_until_its_conflict_copy_is_made_or_waived() {
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         identity.require_conflict_copy(ConflictScope::Everything);
         identity.require_conflict_copy(ConflictScope::Changes);
         identity.begin_receiving("boot".into());
@@ -782,13 +782,17 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let elsewhere = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(META_DIR)).unwrap();
-        assert!(Identity::create("n").store(open_root(&temp)).is_err());
+        assert!(
+            Identity::for_new_replica_set("n")
+                .store(open_root(&temp))
+                .is_err()
+        );
         assert_eq!(std::fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
 
     #[test]
     fn history_is_bounded_and_newest_first() {
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         let mut last = identity.current;
         for _ in 0..IDENTITY_HISTORY + 5 {
             last = identity.current;
@@ -800,22 +804,22 @@ mod tests {
 
     #[test]
     fn replaced_peer_stays_banned_on_later_replicas() {
-        let mut survivor = Identity::create("a");
-        let old = Identity::join(&survivor, "b", "boot");
+        let mut survivor = Identity::for_new_replica_set("a");
+        let old = Identity::for_joining_replica(&survivor, "b", "boot");
         survivor.peer = old.node;
         survivor.base = survivor.current;
-        survivor.replace_peer();
+        survivor.record_peer_disk_replaced();
         assert_eq!(
             (survivor.peer, survivor.base, survivor.replaced.as_slice()),
             (Uuid::nil(), Uuid::nil(), &[old.node][..])
         );
-        survivor.replace_peer();
+        survivor.record_peer_disk_replaced();
         assert_eq!(
             survivor.replaced,
             [old.node],
             "replacing the peer is idempotent"
         );
-        let mut new = Identity::join(&survivor, "b", "boot");
+        let mut new = Identity::for_joining_replica(&survivor, "b", "boot");
         assert!(new.replaced.is_empty());
         new.adopt_history(&survivor);
         assert_eq!(
@@ -825,15 +829,15 @@ mod tests {
         );
         for _ in 0..IDENTITY_REPLACED + 3 {
             survivor.peer = Uuid::new_v4();
-            survivor.replace_peer();
+            survivor.record_peer_disk_replaced();
         }
         assert_eq!(survivor.replaced.len(), IDENTITY_REPLACED);
     }
 
     #[test]
-    fn a_joining_replica_has_its_own_node_and_the_senders_set() {
-        let sender = Identity::create("a");
-        let mut local = Identity::join(&sender, "b", "boot");
+    fn joining_replica_gets_new_id_in_senders_set() {
+        let sender = Identity::for_new_replica_set("a");
+        let mut local = Identity::for_joining_replica(&sender, "b", "boot");
         assert_eq!(local.set, sender.set);
         assert_ne!(local.node, sender.node);
         assert_ne!(local.current, sender.current);

@@ -111,13 +111,13 @@ impl<'a> Op<'a> {
     }
 
     /// Sets the body.
-    pub fn body<T: Serialize>(mut self, body: &T) -> Op<'a> {
+    pub fn with_body<T: Serialize>(mut self, body: &T) -> Op<'a> {
         self.body = encode(body);
         self
     }
 
     /// Sets the resulting modification time.
-    pub fn mtime(mut self, mtime: Timestamp) -> Op<'a> {
+    pub fn with_mtime(mut self, mtime: Timestamp) -> Op<'a> {
         self.mtime = mtime;
         self
     }

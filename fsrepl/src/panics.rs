@@ -25,9 +25,9 @@ thread_local! {
 
 /// Installs a hook that makes a panic on any thread print one line to standard error and exit the
 /// process with code 1, unless the panic is contained.
-pub fn install_exit_hook() {
+pub fn install_exit_on_panic_hook() {
     std::panic::set_hook(Box::new(|panic| {
-        let contained = are_panics_contained();
+        let contained = are_thread_panics_nonfatal();
         write_message(format_message(
             panic,
             std::thread::current().name(),
@@ -53,12 +53,12 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
 
 /// Marks all panics on this thread as contained. The caller must catch them, as an executor does
 /// for each task.
-pub fn contain_panics_on_thread() {
+pub fn make_thread_panics_nonfatal() {
     CONTAINED.set(true);
 }
 
 /// Returns whether a panic on this thread would be contained instead of terminating the process.
-pub fn are_panics_contained() -> bool {
+pub fn are_thread_panics_nonfatal() -> bool {
     CONTAINED.get()
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contained_panic_does_not_propagate() {
+    fn caught_panic_does_not_exit_process() {
         assert_eq!(catch_panic(|| 7), Some(7));
         assert!(catch_panic(|| panic!("contained, on purpose")).is_none_or(|()| false));
         assert!(!CONTAINED.get(), "containment must end with the closure");

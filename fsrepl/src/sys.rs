@@ -22,15 +22,15 @@ fn last_errno() -> Errno {
     )
 }
 
-fn check_int_result(ret: libc::c_int) -> Sys<libc::c_int> {
+fn int_result_or_errno(ret: libc::c_int) -> Sys<libc::c_int> {
     if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
-fn check_long_result(ret: libc::c_long) -> Sys<libc::c_long> {
+fn long_result_or_errno(ret: libc::c_long) -> Sys<libc::c_long> {
     if ret < 0 { Err(last_errno()) } else { Ok(ret) }
 }
 
-fn check_size_result(ret: libc::ssize_t) -> Sys<usize> {
+fn size_result_or_errno(ret: libc::ssize_t) -> Sys<usize> {
     usize::try_from(ret).map_err(|_| last_errno())
 }
 
@@ -134,7 +134,7 @@ pub fn name_to_handle(dir: BorrowedFd<'_>, name: &CStr) -> Sys<Handle> {
             flags,
         )
     };
-    check_long_result(ret)?;
+    long_result_or_errno(ret)?;
     Ok(Handle::from_raw(&raw))
 }
 
@@ -171,7 +171,7 @@ fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_in
             flags | libc::O_CLOEXEC,
         )
     };
-    let fd = check_long_result(fd)?;
+    let fd = long_result_or_errno(fd)?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(fd as libc::c_int) })
 }
@@ -182,11 +182,13 @@ fn open_by_handle_once(mount: BorrowedFd<'_>, handle: &Handle, flags: libc::c_in
 /// The child becomes a session leader, so it has no terminal and its descendants can be found by
 /// session ID. It gets default limits and priorities, and inherits no descriptors except the three
 /// standard streams. An attribute that the kernel refuses to change keeps its inherited value.
-pub fn configure_as_service(command: &mut std::process::Command) -> &mut std::process::Command {
+pub fn configure_clean_child_process(
+    command: &mut std::process::Command,
+) -> &mut std::process::Command {
     use std::os::unix::process::CommandExt;
     let pre_exec = || {
         rustix::process::setsid()?;
-        reset_inherited_attributes();
+        reset_inherited_process_attributes();
         Ok(())
     };
     // SAFETY: between fork and exec, the closure only makes system calls on stack memory. It does
@@ -218,7 +220,7 @@ const SERVICE_LIMITS: [(libc::__rlimit_resource_t, libc::rlim_t, libc::rlim_t); 
 
 /// Resets inherited signal dispositions, umask, limits and priorities, and sets close-on-exec on
 /// all descriptors above 2. Call this only between fork and exec.
-fn reset_inherited_attributes() {
+fn reset_inherited_process_attributes() {
     const SIGNALS: libc::c_int = 64;
     // SAFETY: these calls only change attributes of the calling process. Their arguments are
     // integers or structures in this stack frame that outlive the call. The process has no other
@@ -279,7 +281,7 @@ fn reset_inherited_attributes() {
 /// Gives the calling thread a private umask and working directory.
 pub fn unshare_fs_attributes() -> Sys<()> {
     // SAFETY: unsharing the file system attributes does not access this process's memory.
-    check_int_result(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
+    int_result_or_errno(unsafe { libc::unshare(libc::CLONE_FS) }).map(drop)
 }
 
 /// Sets the umask of the calling thread (see [`unshare_fs_attributes`]).
@@ -303,8 +305,10 @@ pub fn set_fs_ids(uid: u32, gid: u32) {
 /// all threads.
 pub fn set_thread_groups(groups: &[u32]) -> Sys<()> {
     // SAFETY: `groups` is a valid array of `groups.len()` values of `gid_t` during the call.
-    check_long_result(unsafe { libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()) })
-        .map(drop)
+    long_result_or_errno(unsafe {
+        libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr())
+    })
+    .map(drop)
 }
 
 /// Returns the `/proc/self/fd` path of `fd`, which makes an `O_PATH` descriptor usable in
@@ -321,7 +325,7 @@ fn format_proc_fd_path(fd: BorrowedFd<'_>) -> [u8; 32] {
 pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is writable for its length.
-    check_size_result(unsafe {
+    size_result_or_errno(unsafe {
         libc::getxattr(
             path.as_ptr().cast(),
             name.as_ptr(),
@@ -334,7 +338,7 @@ pub fn get_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &mut [u8]) -> Sys<usize
 /// Lists the extended attributes of an object of any file type.
 pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     // SAFETY: `names` is writable for its length.
-    match check_size_result(unsafe {
+    match size_result_or_errno(unsafe {
         libc::flistxattr(fd.as_raw_fd(), names.as_mut_ptr().cast(), names.len())
     }) {
         // `fd` is an `O_PATH` descriptor. Fall back to the slower path-based call.
@@ -343,7 +347,7 @@ pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
     }
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated, `names` is writable for its length.
-    check_size_result(unsafe {
+    size_result_or_errno(unsafe {
         libc::listxattr(path.as_ptr().cast(), names.as_mut_ptr().cast(), names.len())
     })
 }
@@ -352,7 +356,7 @@ pub fn list_xattr(fd: BorrowedFd<'_>, names: &mut [u8]) -> Sys<usize> {
 pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> Sys<()> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated, `value` is readable for its length.
-    check_int_result(unsafe {
+    int_result_or_errno(unsafe {
         libc::setxattr(
             path.as_ptr().cast(),
             name.as_ptr(),
@@ -368,14 +372,14 @@ pub fn set_xattr(fd: BorrowedFd<'_>, name: &CStr, value: &[u8], flags: i32) -> S
 pub fn remove_xattr(fd: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` and `name` are NUL-terminated.
-    check_int_result(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)
+    int_result_or_errno(unsafe { libc::removexattr(path.as_ptr().cast(), name.as_ptr()) }).map(drop)
 }
 
 /// Changes the mode of any object except a symbolic link. Works for `O_PATH` descriptors.
 pub fn chmod(fd: BorrowedFd<'_>, mode: u32) -> Sys<()> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.
-    check_int_result(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
+    int_result_or_errno(unsafe { libc::chmod(path.as_ptr().cast(), mode) }).map(drop)
 }
 
 /// Reopens the object behind an `O_PATH` descriptor with different flags.
@@ -383,7 +387,7 @@ pub fn reopen(fd: BorrowedFd<'_>, flags: libc::c_int) -> Sys<OwnedFd> {
     let path = format_proc_fd_path(fd);
     // SAFETY: `path` is NUL-terminated.
     let new =
-        check_int_result(unsafe { libc::open(path.as_ptr().cast(), flags | libc::O_CLOEXEC) })?;
+        int_result_or_errno(unsafe { libc::open(path.as_ptr().cast(), flags | libc::O_CLOEXEC) })?;
     // SAFETY: the kernel has just returned this descriptor, so it has no other owner.
     Ok(unsafe { OwnedFd::from_raw_fd(new) })
 }
@@ -409,7 +413,7 @@ pub fn inode_flags_ioctl(fd: BorrowedFd<'_>, request: u32, data: &mut [u8]) -> S
         return Err(Errno::INVAL);
     }
     // SAFETY: each of the four calls reads or writes at most `needed` bytes at the pointer.
-    check_int_result(unsafe {
+    int_result_or_errno(unsafe {
         libc::ioctl(
             fd.as_raw_fd(),
             libc::Ioctl::from(request),
@@ -421,7 +425,7 @@ pub fn inode_flags_ioctl(fd: BorrowedFd<'_>, request: u32, data: &mut [u8]) -> S
 
 /// Calls lseek(2) for `SEEK_DATA` or `SEEK_HOLE`. The descriptor may be shared, because this crate
 /// never relies on its file offset.
-pub fn seek(fd: BorrowedFd<'_>, offset: i64, whence: i32) -> Sys<i64> {
+pub fn seek_data_or_hole(fd: BorrowedFd<'_>, offset: i64, whence: i32) -> Sys<i64> {
     // SAFETY: touches no memory.
     let position = unsafe { libc::lseek(fd.as_raw_fd(), offset, whence) };
     if position < 0 {
@@ -447,7 +451,7 @@ pub fn read_fully(fd: BorrowedFd<'_>, offset: u64, buf: &mut [u8]) -> Sys<usize>
 
 /// Returns the offset of the first data at or after `offset`, or `None` if only a hole follows.
 pub fn find_next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
-    match seek(fd.as_fd(), offset as i64, libc::SEEK_DATA) {
+    match seek_data_or_hole(fd.as_fd(), offset as i64, libc::SEEK_DATA) {
         Ok(data) => Ok(Some(data as u64)),
         Err(Errno::NXIO) => Ok(None),
         // The file system does not support holes.
@@ -458,7 +462,7 @@ pub fn find_next_data(fd: impl AsFd, offset: u64) -> Sys<Option<u64>> {
 
 /// Returns the end of the data at `offset`, or `u64::MAX` if no later hole is reported.
 pub fn find_next_hole(fd: impl AsFd, offset: u64) -> Sys<u64> {
-    match seek(fd.as_fd(), offset as i64, libc::SEEK_HOLE) {
+    match seek_data_or_hole(fd.as_fd(), offset as i64, libc::SEEK_HOLE) {
         Ok(hole) if hole as u64 > offset => Ok(hole as u64),
         // The offset is past the end of the file, or the file system does not support holes.
         Ok(_) | Err(Errno::INVAL | Errno::NXIO) => Ok(u64::MAX),
@@ -473,14 +477,14 @@ pub fn fallocate(fd: BorrowedFd<'_>, mode: i32, offset: u64, length: u64) -> Sys
         i64::try_from(length).map_err(|_| Errno::FBIG)?,
     );
     // SAFETY: touches no memory.
-    check_int_result(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
+    int_result_or_errno(unsafe { libc::fallocate(fd.as_raw_fd(), mode, offset, length) }).map(drop)
 }
 
 /// Flushes the entire file system that contains `fd`.
 pub fn syncfs(fd: impl AsFd) -> Sys<()> {
-    crate::faults::step("syncfs")?;
+    crate::faults::inject_at_disk_step("syncfs")?;
     // SAFETY: touches no memory.
-    check_int_result(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
+    int_result_or_errno(unsafe { libc::syncfs(fd.as_fd().as_raw_fd()) }).map(drop)
 }
 
 /// `F_GET_RW_HINT` and `F_SET_RW_HINT` from `linux/fcntl.h`.
@@ -491,14 +495,14 @@ const SET_WRITE_HINT: libc::c_int = 1036;
 pub fn get_write_hint(fd: BorrowedFd<'_>) -> Sys<u64> {
     let mut hint = 0u64;
     // SAFETY: the kernel writes one `u64` through the pointer, which is valid during the call.
-    check_int_result(unsafe { libc::fcntl(fd.as_raw_fd(), GET_WRITE_HINT, &raw mut hint) })?;
+    int_result_or_errno(unsafe { libc::fcntl(fd.as_raw_fd(), GET_WRITE_HINT, &raw mut hint) })?;
     Ok(hint)
 }
 
 /// Sets the write lifetime hint of an inode, which the kernel keeps in memory only.
 pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
     // SAFETY: the kernel reads one `u64` through the pointer, which is valid during the call.
-    check_int_result(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) })
+    int_result_or_errno(unsafe { libc::fcntl(fd.as_raw_fd(), SET_WRITE_HINT, &raw const hint) })
         .map(drop)
 }
 
@@ -506,7 +510,7 @@ pub fn set_write_hint(fd: BorrowedFd<'_>, hint: u64) -> Sys<()> {
 /// durability, and does not consume an error that a later flush would report.
 pub fn start_writeback(fd: impl AsFd, length: u64) -> Sys<()> {
     // SAFETY: touches no memory.
-    check_int_result(unsafe {
+    int_result_or_errno(unsafe {
         libc::sync_file_range(
             fd.as_fd().as_raw_fd(),
             0,
@@ -523,14 +527,14 @@ pub fn write_back_and_wait(fd: impl AsFd) -> Sys<()> {
         | libc::SYNC_FILE_RANGE_WRITE
         | libc::SYNC_FILE_RANGE_WAIT_AFTER;
     // SAFETY: touches no memory.
-    check_int_result(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) })
+    int_result_or_errno(unsafe { libc::sync_file_range(fd.as_fd().as_raw_fd(), 0, 0, flags) })
         .map(drop)
 }
 
 /// Closes `fd` and returns the error that dropping it would discard.
 pub fn close(fd: OwnedFd) -> Sys<()> {
     // SAFETY: the descriptor is owned and is not used again; Linux releases it even on an error.
-    check_int_result(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
+    int_result_or_errno(unsafe { libc::close(rustix::fd::IntoRawFd::into_raw_fd(fd)) }).map(drop)
 }
 
 /// The attributes that [`set_mount_attributes`] applies to a mount.
@@ -611,7 +615,7 @@ pub fn read_tcp_send_stats(stream: &std::net::TcpStream) -> Sys<TcpSendStats> {
             &raw mut len,
         )
     };
-    check_int_result(ret)?;
+    int_result_or_errno(ret)?;
     if len as usize != info.len() {
         return Err(Errno::NOSYS);
     }
@@ -760,7 +764,7 @@ mod tests {
 
     /// The engines rely on opening files for writing by handle while another mount covers them.
     #[test]
-    fn handles_open_through_a_private_tree() {
+    fn file_handles_open_files_hidden_by_another_mount() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join("file"), "content").unwrap();
         run_in_private_mount_namespace(|| {

@@ -98,7 +98,7 @@ impl Disk {
 
     /// Takes an image of what a power cut would leave now. Writes acknowledged after this are not
     /// included.
-    pub fn snapshot(&mut self, host: &Host) -> Image {
+    pub fn take_power_cut_image(&mut self, host: &Host) -> Image {
         let copy = self.image_store.join(format!("{}.img", self.image_count));
         self.image_count += 1;
         run_on_host(host, args!["cp", "--reflink=always", &self.current, &copy]);

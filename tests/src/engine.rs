@@ -128,7 +128,7 @@ impl EngineBuilder {
     }
 
     /// Prepares `understudy VERB ... --json` on `host`.
-    pub fn without_dir(host: &Host, verb: &str) -> EngineBuilder {
+    pub fn for_subcommand_without_dir(host: &Host, verb: &str) -> EngineBuilder {
         let mut command = wrapped_understudy_command(host, &[]);
         command.arg(verb).arg("--json");
         let name = format!("{}-{verb}", host.name);
@@ -209,7 +209,7 @@ impl EngineBuilder {
             output.clone(),
             format!("{}.said.log", self.log.display()),
         );
-        let pid = wait_for(DEFAULT_TIMEOUT, || {
+        let pid = poll_until_some(DEFAULT_TIMEOUT, || {
             find_only_child_pid(child.id()).or_else(|| placeholder_pid_if_exited(&mut child))
         });
         let pid = pid.expect("nsenter forks");
@@ -385,7 +385,7 @@ impl Engine {
             })
         };
         assert!(
-            wait_for(DEFAULT_TIMEOUT, stopped).is_some(),
+            poll_until_some(DEFAULT_TIMEOUT, stopped).is_some(),
             "{}: the process did not stop on SIGSTOP",
             self.name
         );
@@ -410,7 +410,7 @@ impl Engine {
     pub fn kill(&mut self) {
         send_signal(self.pid, Signal::KILL);
         // `nsenter` may stop itself just after any single SIGCONT, so keep sending it.
-        let status = wait_for(DEFAULT_TIMEOUT, || {
+        let status = poll_until_some(DEFAULT_TIMEOUT, || {
             send_signal(self.child.id() as i32, Signal::CONT);
             self.child.try_wait().ok().flatten()
         });
@@ -434,7 +434,7 @@ impl Engine {
 
     /// Waits for the process to exit on its own.
     pub fn wait_exit(&mut self, timeout: Duration) -> ExitStatus {
-        let status = wait_for(timeout, || self.child.try_wait().expect("wait for a child"));
+        let status = poll_until_some(timeout, || self.child.try_wait().expect("wait for a child"));
         let threads = if status.is_some() {
             String::new()
         } else {
@@ -489,7 +489,7 @@ impl Engine {
                 .iter()
                 .any(|keyword| text.to_lowercase().contains(&keyword.to_lowercase()))
         };
-        let explained = wait_for(DEFAULT_TIMEOUT, || {
+        let explained = poll_until_some(DEFAULT_TIMEOUT, || {
             let events = self.events_since(0);
             let reason = events.iter().any(
                 |events| matches!(events, OutputEvent::State { reason, .. } if has_keyword(reason)),
@@ -549,7 +549,7 @@ fn describe_threads(pid: i32) -> String {
 }
 
 /// Calls `poll` until it returns `Some`. Returns `None` on timeout.
-pub fn wait_for<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
+pub fn poll_until_some<T>(timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
     let deadline = Instant::now() + timeout;
     loop {
         if let Some(value) = poll() {

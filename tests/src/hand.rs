@@ -6,13 +6,13 @@
 //! - `machine`: the init process of a virtual machine (see `machines`)
 
 /// Runs the mode that `args` selects. Returns false if the arguments are invalid.
-pub fn run(args: &[&str]) -> bool {
+pub fn run_helper_subcommand(args: &[&str]) -> bool {
     match *args {
         ["init", name] => {
             testbed::host::run_init(name, false).expect("run the host's init process")
         }
         ["till", address, ref roots @ ..] if !roots.is_empty() => {
-            crate::cluster::ledger_server::serve(roots, address)
+            crate::cluster::ledger_server::serve_ledger_clients(roots, address)
         }
         ["records", address, ref roots @ ..] if !roots.is_empty() => {
             crate::fault_injection::server::serve_clients(roots, address)

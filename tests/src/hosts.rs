@@ -43,7 +43,7 @@ impl Lab {
         fs::create_dir_all(&dir).expect("create the host's directory");
         let log = fs::File::create(self.dir.join(format!("{name}-host.log")))
             .expect("create the host's log");
-        let host_name = format!("us-{}-{name}", shorten_lab_id(&self.id));
+        let host_name = format!("us-{}-{name}", shorten_id_for_hostname(&self.id));
         let inner = testbed::host::Host::start(|first| {
             first
                 .arg(helper_binary())
@@ -164,7 +164,7 @@ impl Host {
 
     /// Returns the path through which the test process reaches `path` in this host. It is valid
     /// while the host is up.
-    pub fn external_path(&self, path: &Path) -> PathBuf {
+    pub fn path_from_test_process(&self, path: &Path) -> PathBuf {
         let relative = path.strip_prefix("/").expect("paths on hosts are absolute");
         Path::new("/proc")
             .join(self.inner.pid().to_string())
@@ -258,7 +258,7 @@ impl Host {
             mount_point.as_os_str(),
         ]);
         // The new file system must be empty.
-        let _ = fs::remove_dir(self.external_path(&mount_point).join("lost+found"));
+        let _ = fs::remove_dir(self.path_from_test_process(&mount_point).join("lost+found"));
         mount_point
     }
 }
@@ -294,6 +294,6 @@ pub fn interface_name(number: u8) -> String {
 }
 
 /// Returns the `PID-N` prefix of a lab ID, because host names are limited to 64 bytes.
-fn shorten_lab_id(id: &str) -> String {
+fn shorten_id_for_hostname(id: &str) -> String {
     id.splitn(3, '-').take(2).collect::<Vec<_>>().join("-")
 }

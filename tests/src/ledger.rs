@@ -14,8 +14,8 @@ mod work;
 mod controls;
 
 pub use check::{
-    CheckResult, Flushed, check_changing_tree, check_final_state, check_flushed_operations_present,
-    check_state_after_early_acks,
+    CheckResult, Flushed, check_final_state, check_flushed_operations_present,
+    check_state_allowing_write_behind_loss, check_tree_read_during_writes,
 };
 pub use state::{Observed, read_all_registers, read_register};
 pub use work::{OpHistory, OpObserver, Workload};

@@ -3,7 +3,7 @@
 //! Closing any descriptor of a FUSE file writes its dirty pages back. A test must therefore not
 //! open the files on the mount while it relies on their pages being dirty.
 
-use crate::engine::{DEFAULT_TIMEOUT, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::hosts::Host;
 use std::fs::{self, File};
 use std::io::Write;
@@ -29,21 +29,21 @@ pub struct MappedWriter {
 impl MappedWriter {
     /// Creates sparse files in `dir`, as `host` names it, and maps them in a process on that host.
     pub fn start(host: &Host, dir: &Path) -> MappedWriter {
-        Self::start_with(host.command("xfs_io"), host, dir)
+        Self::start_with_command(host.command("xfs_io"), host, dir)
     }
 
     /// Like [`MappedWriter::start`], but with a private copy of the mount, as in a container.
     pub fn start_in_container(host: &Host, dir: &Path) -> MappedWriter {
         let mut command = host.command("unshare");
         command.args(["--mount", "--propagation", "private", "xfs_io"]);
-        Self::start_with(command, host, dir)
+        Self::start_with_command(command, host, dir)
     }
 
-    fn start_with(mut command: Command, host: &Host, dir: &Path) -> MappedWriter {
+    fn start_with_command(mut command: Command, host: &Host, dir: &Path) -> MappedWriter {
         let size = RECORDS_PER_FILE * STRIDE;
         let mut script = String::new();
         for path in mapped_file_paths(dir) {
-            let file = File::create(host.external_path(&path)).expect("create a file");
+            let file = File::create(host.path_from_test_process(&path)).expect("create a file");
             file.set_len(size as u64).expect("extend the file");
             script += &format!("open {}\nmmap -w 0 {size}\nclose\n", path.display());
         }
@@ -77,7 +77,7 @@ impl MappedWriter {
     fn execute_script(&mut self, script: &str) {
         let stdin = self.child.stdin.as_mut().expect("the input is a pipe");
         writeln!(stdin, "{script}open -f {}\nclose", self.marker.display()).expect("send commands");
-        wait_for(3 * DEFAULT_TIMEOUT, || fs::remove_file(&self.marker).ok())
+        poll_until_some(3 * DEFAULT_TIMEOUT, || fs::remove_file(&self.marker).ok())
             .expect("xfs_io executes its commands");
     }
 }
@@ -105,6 +105,6 @@ pub fn wait_for_writeback_helpers(host: &Host, count: usize) -> Vec<i32> {
         processes.retain(|(_, line)| line.contains(" writeback periodic"));
         (processes.len() == count).then(|| processes.iter().map(|(pid, _)| *pid).collect())
     };
-    wait_for(DEFAULT_TIMEOUT, helpers)
+    poll_until_some(DEFAULT_TIMEOUT, helpers)
         .unwrap_or_else(|| panic!("expected {count} writeback helpers"))
 }

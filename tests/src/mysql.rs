@@ -92,7 +92,7 @@ pub fn is_supported_mysql(version: &str) -> bool {
 }
 
 /// The server that a test runs. Methods of `Mysql` panic if MySQL is not installed, so tests obtain
-/// that value through [`with_mysql`].
+/// that value through [`run_if_mysql_installed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flavor {
     /// MariaDB from the distribution's packages.
@@ -102,7 +102,7 @@ pub enum Flavor {
 }
 
 /// Runs `test` with [`Flavor::Mysql`], or records a skip if MySQL is not installed.
-pub fn with_mysql(test: impl FnOnce(Flavor)) {
+pub fn run_if_mysql_installed(test: impl FnOnce(Flavor)) {
     testbed::require_root();
     match Installation::find() {
         Some(_) => test(Flavor::Mysql),
@@ -224,7 +224,7 @@ impl Flavor {
     pub fn initialise_data_dir(self, host: &Host, data: &Path) {
         host.run([Path::new("chown"), Path::new("mysql:"), data]);
         let script = format!("{TMPDIR}/init.sql");
-        fs::write(host.external_path(Path::new(&script)), INIT_SQL)
+        fs::write(host.path_from_test_process(Path::new(&script)), INIT_SQL)
             .expect("write the initial statements");
         host.run(["chown", "mysql", &script]);
         let command = match self {

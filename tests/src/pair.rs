@@ -31,15 +31,21 @@ pub struct Pair {
 
 impl Pair {
     /// Creates the hosts, link, key and empty directories, without starting an engine.
-    pub fn prepare(lab: &Arc<Lab>) -> Pair {
+    pub fn create_without_starting(lab: &Arc<Lab>) -> Pair {
         let a = lab.start_host("a");
         let b = lab.start_host("b");
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("data"));
-        Pair::on_hosts(lab, a, b, dir_a, dir_b)
+        Pair::create_on_hosts(lab, a, b, dir_a, dir_b)
     }
 
-    /// Like [`Pair::prepare`], for existing hosts and given directories.
-    pub fn on_hosts(lab: &Arc<Lab>, a: Host, b: Host, dir_a: PathBuf, dir_b: PathBuf) -> Pair {
+    /// Like [`Pair::create_without_starting`], for existing hosts and given directories.
+    pub fn create_on_hosts(
+        lab: &Arc<Lab>,
+        a: Host,
+        b: Host,
+        dir_a: PathBuf,
+        dir_b: PathBuf,
+    ) -> Pair {
         let link = lab.link_hosts(&a, &b);
         for (host, dir) in [(&a, &dir_a), (&b, &dir_b)] {
             host.run([Path::new("mkdir"), Path::new("-p"), dir]);
@@ -60,27 +66,27 @@ impl Pair {
 
     /// Returns an in-sync pair with default options.
     pub fn start_in_sync(lab: &Arc<Lab>) -> Pair {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.start();
         pair
     }
 
     /// Starts both engines and waits until they are in sync.
     pub fn start(&mut self) {
-        self.start_with(&[]);
+        self.start_with_mount_options(&[]);
     }
 
     /// Like [`Pair::start`], with additional options for `mount`.
-    pub fn start_with(&mut self, options: &[&str]) {
-        self.secondary = Some(self.receive_command().spawn());
+    pub fn start_with_mount_options(&mut self, options: &[&str]) {
+        self.secondary = Some(self.secondary_engine_command().spawn());
         self.secondary().wait_ready();
-        self.primary = Some(self.mount_command().args(options).spawn());
+        self.primary = Some(self.primary_engine_command().args(options).spawn());
         self.primary().wait_ready();
         self.wait_in_sync();
     }
 
     /// Returns the standard `understudy mount` command. Add options before calling `spawn`.
-    pub fn mount_command(&self) -> EngineBuilder {
+    pub fn primary_engine_command(&self) -> EngineBuilder {
         let to = self.link.second_host_socket_addr(PORT).to_string();
         let start = EngineBuilder::with_wrapper(&self.a, &self.wrapper, "mount", &self.dir_a)
             .args(["--to", &to, "--name", "pair"]);
@@ -88,7 +94,7 @@ impl Pair {
     }
 
     /// Returns the standard `understudy receive` command.
-    pub fn receive_command(&self) -> EngineBuilder {
+    pub fn secondary_engine_command(&self) -> EngineBuilder {
         let listen = self.link.second_host_socket_addr(PORT).to_string();
         let start = EngineBuilder::with_wrapper(&self.b, &self.wrapper, "receive", &self.dir_b)
             .args(["--listen", &listen, "--name", "pair"]);
@@ -116,18 +122,18 @@ impl Pair {
 
     /// Returns the path of the mount as seen by the test process.
     pub fn mount_path(&self) -> PathBuf {
-        self.a.external_path(&self.dir_a)
+        self.a.path_from_test_process(&self.dir_a)
     }
 
     /// Returns the path of the secondary's tree as seen by the test process. It is read-only while
     /// the secondary runs.
     pub fn replica_path(&self) -> PathBuf {
-        self.b.external_path(&self.dir_b)
+        self.b.path_from_test_process(&self.dir_b)
     }
 
     /// Runs `understudy sync`, which flushes everything to both disks, including lazily written
     /// times.
-    pub fn sync(&self) {
+    pub fn flush_both_nodes(&self) {
         let mut sync = understudy_command(&self.a);
         let output = sync
             .args(["sync", "pair", "--timeout", "60s"])
@@ -147,7 +153,7 @@ impl Pair {
 
     /// Like [`Pair::assert_equal`], but omits `ignore` from the comparison.
     pub fn assert_equal_ignoring(&self, ignore: &Ignore) {
-        self.sync();
+        self.flush_both_nodes();
         let found = list_tree_differences(&self.mount_path(), &self.replica_path(), ignore);
         assert!(
             found.is_empty(),
@@ -170,8 +176,8 @@ impl Pair {
             .expect("the secondary is running")
             .stop();
         let found = list_tree_differences(
-            &self.a.external_path(&self.dir_a),
-            &self.b.external_path(&self.dir_b),
+            &self.a.path_from_test_process(&self.dir_a),
+            &self.b.path_from_test_process(&self.dir_b),
             ignore,
         );
         assert!(
@@ -182,17 +188,17 @@ impl Pair {
     }
 
     /// Kills the secondary and waits until the primary is degraded.
-    pub fn lose_secondary(&mut self) {
+    pub fn kill_secondary_and_wait_degraded(&mut self) {
         let mark = self.primary().event_count();
         self.secondary
             .take()
             .expect("the secondary is running")
             .kill();
-        self.wait_alone_since(mark);
+        self.wait_degraded_since(mark);
     }
 
     /// Waits until the primary reports ALONE after position `mark` in its event output.
-    pub fn wait_alone_since(&self, mark: usize) {
+    pub fn wait_degraded_since(&self, mark: usize) {
         self.primary()
             .wait_for_event_since(mark, "ALONE", DEFAULT_TIMEOUT, |line| {
                 line.is_state("ALONE")
@@ -201,7 +207,7 @@ impl Pair {
 
     /// Starts or restarts the secondary and waits until both are in sync.
     pub fn restart_secondary(&mut self) {
-        self.secondary = Some(self.receive_command().spawn());
+        self.secondary = Some(self.secondary_engine_command().spawn());
         self.secondary().wait_ready();
         self.wait_in_sync();
     }

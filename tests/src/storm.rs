@@ -7,7 +7,7 @@
 mod act;
 mod generate;
 
-pub use act::{Actor, is_mount_error};
+pub use act::{Actor, is_broken_mount_error};
 pub use generate::{generate_divergent_tree, generate_tree};
 
 use crate::rng::Rng;

@@ -48,7 +48,7 @@ impl Versions {
 
     /// Panics unless every version is in the replica `root` or in one of its conflict copies.
     #[track_caller]
-    pub fn assert_preserved(&self, root: &Path) {
+    pub fn assert_in_replica_or_conflict_copy(&self, root: &Path) {
         let mut trees = list_conflict_copies(root);
         trees.push(root.to_owned());
         let missing = self.find_missing_from(&trees);
@@ -73,7 +73,7 @@ pub fn list_conflict_copies(root: &Path) -> Vec<PathBuf> {
 }
 
 /// Writes each file below `root`, with content that is unique to its path and `label`.
-pub fn write_labelled_files(root: &Path, label: &str, paths: &[&str]) {
+pub fn write_files_with_unique_content(root: &Path, label: &str, paths: &[&str]) {
     for path in paths {
         let file = root.join(path);
         fs::create_dir_all(file.parent().expect("a parent")).expect("create a directory");
@@ -89,19 +89,19 @@ mod tests {
     fn a_lost_or_altered_or_unlisted_version_is_detected() {
         let lab = crate::lab::Lab::new("survivors");
         let root = lab.dir.as_path();
-        write_labelled_files(root, "old", &["a", "d/b", "d/c"]);
+        write_files_with_unique_content(root, "old", &["a", "d/b", "d/c"]);
         let versions = Versions::read_from_tree(root);
         versions.assert_all_in_tree(root);
         fs::remove_file(root.join("a")).expect("remove");
-        write_labelled_files(root, "new", &["d/b"]);
+        write_files_with_unique_content(root, "new", &["d/b"]);
         let mut missing = versions.find_missing_from(&[root.to_owned()]);
         missing.sort();
         assert_eq!(missing, [Path::new("a"), Path::new("d/b")]);
 
         let copy = root.join(".understudy/kept/1");
-        write_labelled_files(&copy.join("tree"), "old", &["a", "d/b"]);
+        write_files_with_unique_content(&copy.join("tree"), "old", &["a", "d/b"]);
         assert!(list_conflict_copies(root).is_empty());
         fs::write(copy.join("manifest.json"), "{}").expect("write");
-        versions.assert_preserved(root);
+        versions.assert_in_replica_or_conflict_copy(root);
     }
 }

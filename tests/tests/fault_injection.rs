@@ -35,7 +35,8 @@ fn assert_survives_faults(ack: AckMode) {
             return testbed::skip("mode not selected by UNDERSTUDY_FAULT_ACK");
         }
     }
-    let faults = read_env_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::cases_for_tier(FAULTS));
+    let faults =
+        read_env_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::scale_case_count_to_tier(FAULTS));
     let options = Options {
         // Each mode starts at another round, so that one seed gives four different schedules.
         first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
@@ -54,21 +55,21 @@ fn assert_survives_faults(ack: AckMode) {
 }
 
 #[test]
-fn ack_fsync() {
+fn fsync_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Fsync);
 }
 
 #[test]
-fn ack_memory() {
+fn memory_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Memory);
 }
 
 #[test]
-fn ack_disk() {
+fn disk_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Disk);
 }
 
 #[test]
-fn ack_async() {
+fn async_ack_mode_survives_faults() {
     assert_survives_faults(AckMode::Async);
 }

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::{Host, find_only_child_pid, send_signal};
 use tests::lab::run_scenario;
 
@@ -61,7 +61,7 @@ fn links_carry_traffic_until_cut() {
         a.set_link_up(link.first.0, false);
         assert!(!can_connect(&b, link.first_host_socket_addr(9000)));
         a.set_link_up(link.first.0, true);
-        let reconnected = wait_for(Duration::from_secs(10), || {
+        let reconnected = poll_until_some(Duration::from_secs(10), || {
             can_connect(&b, link.first_host_socket_addr(9000)).then_some(())
         });
         assert!(reconnected.is_some());
@@ -110,8 +110,10 @@ fn hosts_have_private_names_mounts_and_processes() {
             Path::new("x"),
             &a.dir,
         ]);
-        std::fs::write(a.external_path(&a.dir).join("here"), "").unwrap();
-        assert!(!a.dir.join("here").exists() && !b.external_path(&a.dir).join("here").exists());
+        std::fs::write(a.path_from_test_process(&a.dir).join("here"), "").unwrap();
+        assert!(
+            !a.dir.join("here").exists() && !b.path_from_test_process(&a.dir).join("here").exists()
+        );
         assert!(
             b.run(["ps", "-e"]).lines().count() < 5,
             "b can see the processes of other hosts"
@@ -128,7 +130,7 @@ fn power_off_kills_every_process() {
             .args(["-c", "trap '' TERM; setsid sleep 1000 & sleep 1000"])
             .spawn()
             .unwrap();
-        let inner_pid = wait_for(LIMIT, || find_only_child_pid(stubborn.id())).unwrap();
+        let inner_pid = poll_until_some(LIMIT, || find_only_child_pid(stubborn.id())).unwrap();
         a.power_off();
         assert!(!a.is_up());
         let _ = stubborn.wait();
@@ -159,7 +161,7 @@ fn host_exits_when_test_is_killed() {
         .map(|pid| pid.parse().unwrap())
         .collect();
     send_signal(children[0], Signal::KILL);
-    let exit_status = wait_for(LIMIT, || test.try_wait().unwrap());
+    let exit_status = poll_until_some(LIMIT, || test.try_wait().unwrap());
     assert!(exit_status.is_some(), "the host outlived the pipe");
 }
 
@@ -169,7 +171,7 @@ fn small_disks_fill_up() {
         let a = lab.start_host("a");
         for kind in ["ext4", "xfs"] {
             let disk = a.create_small_disk(kind, kind, if kind == "xfs" { 320 } else { 16 });
-            let file = a.external_path(&disk).join("big");
+            let file = a.path_from_test_process(&disk).join("big");
             let error = std::fs::write(file, vec![1; 400 << 20]).unwrap_err();
             assert_eq!(error.kind(), std::io::ErrorKind::StorageFull);
         }
@@ -178,7 +180,7 @@ fn small_disks_fill_up() {
 
 #[test]
 #[should_panic(expected = "timed out after")]
-fn stuck_scenario_hits_deadline() {
+fn stuck_scenario_fails_at_deadline() {
     run_scenario("stuck", Duration::from_secs(2), |lab| {
         let a = lab.start_host("a");
         a.run(["sleep", "1000"]);

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tests::engine::{Engine, EngineBuilder, wait_for};
+use tests::engine::{Engine, EngineBuilder, poll_until_some};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario, tool_path};
 
@@ -158,7 +158,7 @@ fn fsx_passes() {
 }
 
 #[test]
-fn owners_groups_and_acls_match() {
+fn owners_groups_and_acls_match_plain_directory() {
     with_dir_pair("owners", |dirs| {
         dirs.assert_same_in_both_dirs(&format!(
             "mkdir d g; chown 0:77 g; chmod 2775 g; chmod 777 d; umask 027\n\
@@ -173,7 +173,7 @@ fn owners_groups_and_acls_match() {
 }
 
 #[test]
-fn set_id_bit_clearing_matches() {
+fn set_id_bit_clearing_matches_plain_directory() {
     with_dir_pair("set-id", |dirs| {
         for change in [
             "echo x >> f",
@@ -203,7 +203,7 @@ fn set_id_bit_clearing_matches() {
 }
 
 #[test]
-fn xattrs_and_their_permissions_match() {
+fn xattrs_and_their_permissions_match_plain_directory() {
     with_dir_pair("xattr", |dirs| {
         dirs.assert_same_in_both_dirs(&format!(
             "echo > f; chmod 666 f; for n in user.a trusted.b security.c system.d bad; do \
@@ -265,7 +265,7 @@ fn engine_closes_removed_files() {
                 .flatten()
                 .filter_map(|fd| fs::read_link(fd.path()).ok())
         };
-        let all_closed = wait_for(LIMIT, || {
+        let all_closed = poll_until_some(LIMIT, || {
             deleted()
                 .all(|path| !path.to_string_lossy().contains("(deleted)"))
                 .then_some(())
@@ -288,7 +288,7 @@ fn times_are_exact_and_never_run_backwards() {
 }
 
 #[test]
-fn unusual_names_match() {
+fn unusual_file_names_behave_as_in_plain_directory() {
     with_dir_pair("names", |dirs| {
         dirs.assert_same_in_both_dirs(
             "for n in $(printf %0255d 0) $(printf %0256d 0) $(printf %05000d 0) $'a b' $'a\\nb' \
@@ -313,7 +313,7 @@ fn metadata_directory_is_inaccessible() {
             .args(["--passthrough", "--insecure"])
             .spawn();
         engine.wait_ready();
-        let mounted = host.external_path(&dir);
+        let mounted = host.path_from_test_process(&dir);
         assert_eq!(fs::read_dir(&mounted).unwrap().count(), 0);
         assert_eq!(fs::metadata(&mounted).unwrap().nlink(), 2);
         let meta_dir = mounted.join(".understudy");

@@ -14,7 +14,7 @@ const DEFAULT_CUTS: usize = 10;
 const SETUP_TIMEOUT: Duration = Duration::from_secs(300);
 const TIMEOUT_PER_CUT: Duration = Duration::from_secs(90);
 
-fn cut_count() -> usize {
+fn power_cut_count() -> usize {
     let number = |text: String| text.parse().expect("UNDERSTUDY_POWER_CUTS is a number");
     std::env::var("UNDERSTUDY_POWER_CUTS").map_or(DEFAULT_CUTS, number)
 }
@@ -24,7 +24,7 @@ fn flushed_data_and_dirty_regions_survive_power_cuts() {
     if !GUESTS.should_run() {
         return;
     }
-    let cuts = cut_count();
+    let cuts = power_cut_count();
     run_scenario(
         "power",
         SETUP_TIMEOUT + TIMEOUT_PER_CUT * cuts as u32,
@@ -34,7 +34,7 @@ fn flushed_data_and_dirty_regions_survive_power_cuts() {
             let mut pair = PowerCutPair::start(lab, seed);
             for (n, kind) in kinds.into_iter().enumerate() {
                 eprintln!("cut {} of {cuts}", n + 1);
-                pair.run_cycle(kind);
+                pair.run_power_cut_cycle(kind);
             }
             pair.stop_and_compare_disks();
         },

@@ -136,7 +136,7 @@ fn under_ci_only_missing_prerequisites_become_failures() {
 }
 
 #[test]
-fn failures_and_crashes_are_named_and_other_tests_still_run() {
+fn failures_and_crashes_are_reported_and_other_tests_still_run() {
     Workspace::new()
         .run_test_runner(&["--quick", "bad_", "good_passes"], &[])
         .assert_result(1, "1 passed, 4 failed, 0 skipped")
@@ -148,7 +148,7 @@ fn failures_and_crashes_are_named_and_other_tests_still_run() {
 }
 
 #[test]
-fn a_hanging_test_is_named() {
+fn report_names_hanging_test() {
     Workspace::new()
         .run_test_runner(&["--quick", "hangs"], &[("UNDERSTUDY_TEST_TIMEOUT", "1")])
         .assert_result(1, "0 passed, 1 failed, 0 skipped")
@@ -156,7 +156,7 @@ fn a_hanging_test_is_named() {
 }
 
 #[test]
-fn a_program_that_crashes_at_startup_is_named() {
+fn report_names_test_program_that_crashes_at_startup() {
     let workspace = Workspace::new();
     workspace.write_executable(
         "tests/startup.rs",
@@ -170,7 +170,7 @@ fn a_program_that_crashes_at_startup_is_named() {
 }
 
 #[test]
-fn a_program_that_does_not_compile_is_named() {
+fn report_names_test_program_that_does_not_compile() {
     let workspace = Workspace::new();
     workspace.write_executable("tests/broken.rs", "not Rust");
     workspace

@@ -20,7 +20,7 @@ fn no_history_violates_a_guarantee_in_simulation() {
         .unwrap_or(1);
     let simulator = Simulator::new(Defects::default());
     let started_at = Instant::now();
-    let histories = testbed::cases_for_tier(HISTORIES) * soak;
+    let histories = testbed::scale_case_count_to_tier(HISTORIES) * soak;
     let (mut slowest, mut acknowledged) = (0, 0);
     for n in 0..histories {
         let plan = Plan::from_seed(first.wrapping_add(n));
@@ -47,7 +47,7 @@ const FENCING_HISTORIES: u64 = 6_000;
 fn fencing_without_a_quorum_loses_no_acknowledged_write() {
     let first = rng::choose_and_print_seed("fencing");
     let simulator = Simulator::new(Defects::default());
-    for n in 0..testbed::cases_for_tier(FENCING_HISTORIES) {
+    for n in 0..testbed::scale_case_count_to_tier(FENCING_HISTORIES) {
         let plan = Plan::with_fencing(first.wrapping_add(n));
         if let Some(failure) = &simulator.run_plan(&plan, Verbosity::Off).failure {
             panic!("{}", simulator.explain_failure(&plan, failure));
@@ -67,7 +67,7 @@ fn faulty_fencing_is_caught() {
             ..Defects::default()
         },
         Defects {
-            table: Some(defects::starts_after_being_fenced),
+            table: Some(defects::inject_start_after_fencing),
             ..Defects::default()
         },
     ];
@@ -139,7 +139,7 @@ fn exit_without_draining_is_caught() {
 }
 
 #[test]
-fn unrecorded_consent_is_caught() {
+fn unpersisted_consent_to_degrade_is_caught() {
     assert_defect_caught(
         "consent is not recorded",
         Defects {
@@ -183,7 +183,7 @@ fn secondary_forgetting_the_failover_lease_is_caught() {
 }
 
 #[test]
-fn forgetful_witness_is_caught() {
+fn witness_that_loses_records_is_caught() {
     assert_defect_caught(
         "witness forgets its records",
         Defects {
@@ -202,20 +202,24 @@ fn faulty_failover_tables_are_caught() {
     };
     assert_defect_caught(
         "promotes with any data",
-        with(defects::promotes_with_any_data),
+        with(defects::inject_promotion_with_any_data),
         DATA_LOSS_RULES,
     );
     assert_defect_caught(
         "promotes without a grant",
-        with(defects::promotes_without_grant),
+        with(defects::inject_promotion_without_grant),
         DATA_LOSS_RULES,
     );
     assert_defect_caught(
         "never requests promotion",
-        with(defects::never_requests_promotion),
+        with(defects::inject_never_requesting_promotion),
         &[Rule::NotReady],
     );
-    assert_defect_caught("ignores refusals", with(defects::ignores_refusals), &[]);
+    assert_defect_caught(
+        "ignores refusals",
+        with(defects::inject_serving_after_refusal),
+        &[],
+    );
 }
 
 #[test]
@@ -236,7 +240,7 @@ fn same_seed_gives_same_history() {
 /// A development aid: prints how many histories violate each rule, and a minimised example of each.
 #[test]
 #[ignore = "a measurement, not a test"]
-fn survey_rule_violations() {
+fn print_rule_violation_statistics() {
     let first = rng::choose_and_print_seed("survey");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()

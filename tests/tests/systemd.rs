@@ -28,7 +28,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use testbed::SlowSuite;
 use tests::cluster::client::enter_namespace;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::{Host, find_only_child_pid, interface_name};
 use tests::lab::{Lab, run_scenario, understudy_binary};
 
@@ -53,7 +53,7 @@ fn quick_start_survives_upgrade_and_reboots() {
 }
 
 #[test]
-fn console_takes_over_a_running_postgresql() {
+fn console_setup_converts_running_postgresql_to_module() {
     if SLOW.should_run() {
         run_with_image("systemd-console", "base", run_console_setup);
     }
@@ -73,7 +73,11 @@ fn migrates_from_a_unit_keepalived_and_pacemaker() {
 #[test]
 fn redis_started_on_the_secondary_never_serves_stale_data() {
     if SLOW.should_run() {
-        run_with_image("systemd-stale-redis", "redis", stale_redis::run_scenario);
+        run_with_image(
+            "systemd-stale-redis",
+            "redis",
+            stale_redis::run_stale_redis_scenario,
+        );
     }
 }
 
@@ -88,7 +92,7 @@ fn test_setup_does_not_enable_or_restart_services() {
 fn run_with_image(name: &str, variant: &str, body: fn(&Arc<Lab>, &Path)) {
     testbed::require_root();
     // The tests share `target/packages`, and two machines are enough load for two cores.
-    let _lock = testbed::serialize_tests();
+    let _lock = testbed::acquire_serial_test_lock();
     match prepare_image(variant) {
         Ok(image) => run_scenario(
             name,
@@ -152,14 +156,15 @@ fn reboot_count() -> u32 {
 fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     let mut pair = Pair::set_up(lab, image, |_| true);
     pair.wait_in_sync(0);
-    pair.nodes[0].run("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
+    pair.nodes[0]
+        .run_shell_command("psql -h 10.0.0.100 -U postgres -c 'CREATE TABLE numbers (n INT)'");
     let client = Client::start(&pair.hub);
     client.wait_for_more_acks();
 
     // The package upgrade restarts the daemons under load. The client must not notice.
     pair.nodes
         .iter()
-        .for_each(|node| drop(node.run("dpkg -i /understudy_*.deb")));
+        .for_each(|node| drop(node.run_shell_command("dpkg -i /understudy_*.deb")));
     pair.wait_in_sync(0);
     client.wait_for_more_acks();
     assert_eq!(
@@ -167,14 +172,14 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
         0,
         "the client lost its connection"
     );
-    let status = pair.nodes[0].run("understudy status pg");
+    let status = pair.nodes[0].run_shell_command("understudy status pg");
     assert!(
         status.contains("run `understudy swap pg` to complete the upgrade"),
         "{status}"
     );
-    pair.nodes[0].run("understudy swap pg");
+    pair.nodes[0].run_shell_command("understudy swap pg");
     pair.wait_in_sync(1);
-    let status = pair.nodes[0].run("understudy status pg");
+    let status = pair.nodes[0].run_shell_command("understudy status pg");
     assert!(!status.contains("upgrade"), "{status}");
 
     let mut primary = 1;
@@ -195,7 +200,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     );
 
     // The primary is shut down cleanly and returns later.
-    pair.nodes[primary].run("systemctl poweroff");
+    pair.nodes[primary].run_shell_command("systemctl poweroff");
     pair.nodes[primary].wait_until_powered_off();
     client.wait_for_more_acks();
     pair.nodes[primary].power_on();
@@ -204,7 +209,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
     // Both servers are shut down at once, as when a rack is moved.
     pair.nodes
         .iter()
-        .for_each(|node| drop(node.run("systemctl poweroff")));
+        .for_each(|node| drop(node.run_shell_command("systemctl poweroff")));
     pair.nodes
         .iter_mut()
         .for_each(Machine::wait_until_powered_off);
@@ -217,21 +222,21 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 
     // Uninstall as the manual describes. The database then runs on plain files again.
     let last = &pair.nodes[primary];
-    last.run("understudy stop pg");
+    last.run_shell_command("understudy stop pg");
     // The node that joined holds a conflict copy of its original, empty database.
-    last.run("systemctl stop understudy; understudy release --accept kept");
-    last.run("apt remove -y understudy");
-    last.run("systemctl enable --now postgresql");
+    last.run_shell_command("systemctl stop understudy; understudy release --accept kept");
+    last.run_shell_command("apt remove -y understudy");
+    last.run_shell_command("systemctl enable --now postgresql");
     let ready = || {
-        last.try_run("pg_isready")
+        last.try_run_shell_command("pg_isready")
             .is_some_and(|output| output.status.success())
             .then_some(())
     };
     assert!(
-        wait_for(REACTION_TIMEOUT, ready).is_some(),
+        poll_until_some(REACTION_TIMEOUT, ready).is_some(),
         "the database does not start without understudy"
     );
-    let found = last.run("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
+    let found = last.run_shell_command("su postgres -c \"psql -Atc 'SELECT n FROM numbers'\"");
     let found: BTreeSet<u32> = found
         .lines()
         .map(|line| line.parse().expect("a number"))
@@ -248,7 +253,7 @@ fn run_quick_start(lab: &Arc<Lab>, image: &Path) {
 fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::set_up_without_module(lab, image);
     let [first, second] = &pair.nodes;
-    let group = second.run(
+    let group = second.run_shell_command(
         "systemctl stop postgresql postgresql@15-main; id -g postgres; groupmod -g 4242 postgres",
     );
     let post = |path: &str, token: &Value, body: &Value| {
@@ -276,8 +281,12 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         .unwrap_or_default()
     };
     let log_in = || {
-        let link: Value =
-            serde_json::from_slice(&first.try_run("understudy console --json")?.stdout).ok()?;
+        let link: Value = serde_json::from_slice(
+            &first
+                .try_run_shell_command("understudy console --json")?
+                .stdout,
+        )
+        .ok()?;
         post(
             "login",
             &Value::Null,
@@ -286,13 +295,14 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
         .get("token")
         .cloned()
     };
-    let token = wait_for(REACTION_TIMEOUT, log_in).expect("a login");
+    let token = poll_until_some(REACTION_TIMEOUT, log_in).expect("a login");
     let mut new = json!({ "name": "pg", "template": "postgresql", "values": { "address": "10.0.0.100/24", "clients": "10.0.0.0/24" }, "dry_run": true });
-    let checked = wait_for(REACTION_TIMEOUT, || {
+    let checked = poll_until_some(REACTION_TIMEOUT, || {
         Some(post("modules", &token, &new)).filter(|checked| checked["services"].is_array())
     })
     .expect("both nodes respond");
-    let status: Value = serde_json::from_str(&first.run("understudy status --json")).expect("JSON");
+    let status: Value =
+        serde_json::from_str(&first.run_shell_command("understudy status --json")).expect("JSON");
     assert_eq!(
         checked["services"],
         json!([{ "node": status["node"], "unit": "postgresql@15-main.service" }]),
@@ -304,17 +314,17 @@ fn run_console_setup(lab: &Arc<Lab>, image: &Path) {
     );
     (new["dry_run"], new["stop"]) = (json!(false), checked["services"].clone());
     assert_eq!(post("modules", &token, &new)["cure"], "nothing was changed");
-    first.run("pg_isready");
-    second.run(&format!("groupmod -g {} postgres", group.trim()));
+    first.run_shell_command("pg_isready");
+    second.run_shell_command(&format!("groupmod -g {} postgres", group.trim()));
     let created = post("modules", &token, &new);
     assert!(
         created["why"].is_null() && created["schema"] == 1,
         "{created}"
     );
-    pair.nodes
-        .iter()
-        .for_each(|node| drop(node.run("! pg_isready && ! systemctl is-enabled postgresql")));
-    first.run("understudy promote pg --accept first");
+    pair.nodes.iter().for_each(|node| {
+        drop(node.run_shell_command("! pg_isready && ! systemctl is-enabled postgresql"))
+    });
+    first.run_shell_command("understudy promote pg --accept first");
     pair.wait_in_sync(0);
 }
 
@@ -419,7 +429,7 @@ impl Pair {
         for node in &pair.nodes {
             node.wait_until_booted();
             // The test client does not support passwords.
-            node.run(
+            node.run_shell_command(
                 "sed -i '1i host all all 10.0.0.0/24 trust' /etc/postgresql/15/main/pg_hba.conf",
             );
         }
@@ -438,13 +448,13 @@ impl Pair {
                     fs::copy(
                         &*PACKAGE,
                         node.host
-                            .external_path(&node.host.dir.join("root").join(name)),
+                            .path_from_test_process(&node.host.dir.join("root").join(name)),
                     )
                     .expect("copy the package");
                 }
                 match line.as_str() {
                     "understudy invite" => code = node.start_invitation(),
-                    _ => drop(node.run(&line.replace("CODE", &code))),
+                    _ => drop(node.run_shell_command(&line.replace("CODE", &code))),
                 }
                 if line.starts_with("understudy join ") {
                     pair.nodes[0].wait_for_invite_exit();
@@ -459,19 +469,20 @@ impl Pair {
         let node = &self.nodes[primary];
         let in_sync = || node.is_in_sync_primary().then_some(());
         assert!(
-            wait_for(REACTION_TIMEOUT, in_sync).is_some(),
+            poll_until_some(REACTION_TIMEOUT, in_sync).is_some(),
             "{} is not an in-sync primary:\n{}",
             node.name,
-            node.run("understudy status; journalctl -n 60 -u understudy")
+            node.run_shell_command("understudy status; journalctl -n 60 -u understudy")
         );
     }
 
     fn wait_for_in_sync_primary(&self) -> usize {
         let find_primary = || self.nodes.iter().position(Machine::is_in_sync_primary);
-        wait_for(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
+        poll_until_some(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
             panic!(
                 "no node is an in-sync primary:\n{}",
-                self.nodes[0].run("understudy status; journalctl -n 60 -u understudy")
+                self.nodes[0]
+                    .run_shell_command("understudy status; journalctl -n 60 -u understudy")
             )
         })
     }
@@ -506,12 +517,12 @@ impl Machine {
 
     fn wait_until_booted(&self) {
         let up = || {
-            self.try_run("systemctl is-system-running")
+            self.try_run_shell_command("systemctl is-system-running")
                 .is_some_and(|output| output.status.success())
                 .then_some(())
         };
         assert!(
-            wait_for(REACTION_TIMEOUT, up).is_some(),
+            poll_until_some(REACTION_TIMEOUT, up).is_some(),
             "{} did not boot",
             self.name
         );
@@ -519,7 +530,7 @@ impl Machine {
 
     fn wait_until_powered_off(&mut self) {
         let mut container = self.container.take().expect("the machine is powered on");
-        let off = wait_for(REACTION_TIMEOUT, || {
+        let off = poll_until_some(REACTION_TIMEOUT, || {
             container.try_wait().expect("wait for the machine")
         });
         assert!(
@@ -531,10 +542,10 @@ impl Machine {
 
     fn reboot(&self) {
         let before = self.init_pid();
-        self.run("systemctl reboot");
+        self.run_shell_command("systemctl reboot");
         let new_init = || self.init_pid().filter(|first| Some(*first) != before);
         assert!(
-            wait_for(REACTION_TIMEOUT, new_init).is_some(),
+            poll_until_some(REACTION_TIMEOUT, new_init).is_some(),
             "{} did not reboot",
             self.name
         );
@@ -552,7 +563,7 @@ impl Machine {
     }
 
     /// Runs a shell command in the machine. Returns `None` if the machine is off.
-    fn try_run(&self, line: &str) -> Option<Output> {
+    fn try_run_shell_command(&self, line: &str) -> Option<Output> {
         let mut command = Command::new("nsenter");
         command.args([
             "-t",
@@ -582,9 +593,9 @@ impl Machine {
         )
     }
 
-    fn run(&self, line: &str) -> String {
+    fn run_shell_command(&self, line: &str) -> String {
         let output = self
-            .try_run(line)
+            .try_run_shell_command(line)
             .unwrap_or_else(|| panic!("{} is off", self.name));
         let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(
@@ -599,26 +610,30 @@ impl Machine {
 
     /// Starts an invitation and returns its code.
     fn start_invitation(&self) -> String {
-        self.run(": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &");
+        self.run_shell_command(
+            ": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &",
+        );
         let code = || {
-            self.run("cat /run/invite").lines().find_map(|line| {
-                Some(
-                    line.trim()
-                        .strip_prefix("understudy join 10.0.0.1 ")?
-                        .to_owned(),
-                )
-            })
+            self.run_shell_command("cat /run/invite")
+                .lines()
+                .find_map(|line| {
+                    Some(
+                        line.trim()
+                            .strip_prefix("understudy join 10.0.0.1 ")?
+                            .to_owned(),
+                    )
+                })
         };
-        wait_for(REACTION_TIMEOUT, code)
-            .unwrap_or_else(|| panic!("no code: {}", self.run("cat /run/invite")))
+        poll_until_some(REACTION_TIMEOUT, code)
+            .unwrap_or_else(|| panic!("no code: {}", self.run_shell_command("cat /run/invite")))
     }
 
     /// Waits for `invite` to exit, as an operator would. It starts the daemon only after the other
     /// machine has joined.
     fn wait_for_invite_exit(&self) {
-        let output = || self.run("cat /run/invite");
+        let output = || self.run_shell_command("cat /run/invite");
         assert!(
-            wait_for(REACTION_TIMEOUT, || output()
+            poll_until_some(REACTION_TIMEOUT, || output()
                 .contains("ended with 0")
                 .then_some(()))
             .is_some(),
@@ -629,7 +644,7 @@ impl Machine {
 
     fn is_in_sync_primary(&self) -> bool {
         let status = self
-            .try_run("understudy status --json")
+            .try_run_shell_command("understudy status --json")
             .filter(|output| output.status.success());
         let status = status
             .and_then(|output| serde_json::from_slice::<Value>(&output.stdout).ok())
@@ -655,12 +670,13 @@ impl Machine {
         .join("|");
         // The daemon's requests may time out while its peer reboots. A timeout in any other program
         // fails the test.
-        let journal = self.run(&format!(
+        let journal = self.run_shell_command(&format!(
             "journalctl --no-pager | grep -E '{bad}' || :; journalctl --no-pager | grep -v \
              understudy | grep 'timed out' || :"
         ));
-        let database =
-            self.run("grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :");
+        let database = self.run_shell_command(
+            "grep -E 'interrupted|not properly shut down' /var/log/postgresql/*.log || :",
+        );
         assert!(
             journal.is_empty() && database.is_empty(),
             "{}:\n{journal}{database}",
@@ -713,7 +729,7 @@ impl Client {
         let before = self.stats().acknowledged.len();
         let more = || (self.stats().acknowledged.len() > before + 20).then_some(());
         assert!(
-            wait_for(REACTION_TIMEOUT, more).is_some(),
+            poll_until_some(REACTION_TIMEOUT, more).is_some(),
             "no writes are being acknowledged"
         );
     }
@@ -783,16 +799,16 @@ impl Database {
         stream.set_read_timeout(Some(RESPONSE_TIMEOUT))?;
         let mut database = Database(stream);
         let startup = b"\0\x03\0\0user\0postgres\0database\0postgres\0\0";
-        database.round_trip(&[], startup)?;
+        database.send_message_and_read_responses(&[], startup)?;
         Ok(database)
     }
 
     fn execute(&mut self, statement: &str) -> io::Result<()> {
-        self.round_trip(b"Q", format!("{statement}\0").as_bytes())
+        self.send_message_and_read_responses(b"Q", format!("{statement}\0").as_bytes())
     }
 
     /// Sends one message and reads responses until ReadyForQuery.
-    fn round_trip(&mut self, kind: &[u8], body: &[u8]) -> io::Result<()> {
+    fn send_message_and_read_responses(&mut self, kind: &[u8], body: &[u8]) -> io::Result<()> {
         let length = (body.len() as u32 + 4).to_be_bytes();
         self.0.write_all(&[kind, &length, body].concat())?;
         loop {

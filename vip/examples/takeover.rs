@@ -68,7 +68,7 @@ fn measure_takeovers() -> ExitCode {
         return ExitCode::from(2);
     };
     let net = Net::new(2);
-    let _answering: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+    let _answering: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
     let mut out = std::io::stdout().lock();
     let mut missed = false;
     let _ = writeln!(

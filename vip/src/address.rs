@@ -105,7 +105,7 @@ impl Address {
             Errno::ADDRNOTAVAIL,
             netlink.handle.address().del(message).execute().await,
         )?;
-        for lost in self.dependent_secondaries(&before, index) {
+        for lost in self.find_dependent_secondary_addresses(&before, index) {
             restore_address(netlink, lost).await?;
         }
         Ok(())
@@ -116,7 +116,7 @@ impl Address {
     /// Removing the primary IPv4 address of a subnet also removes its secondaries, unless
     /// `promote_secondaries` is set. A virtual address becomes the primary one if the host's own
     /// address is removed and added again.
-    fn dependent_secondaries<'a>(
+    fn find_dependent_secondary_addresses<'a>(
         &self,
         before: &'a Snapshot,
         index: u32,
@@ -200,21 +200,21 @@ mod tests {
 
     /// Re-executes itself in a new network namespace.
     #[test]
-    fn addresses_come_and_go() {
+    fn addresses_are_added_and_removed() {
         testbed::require_root();
         if std::env::var_os(INSIDE).is_some() {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .unwrap();
-            return runtime.block_on(run_in_namespace());
+            return runtime.block_on(check_address_changes_in_namespace());
         }
         let this = std::env::current_exe().unwrap();
         let mut command = Command::new("unshare");
         command
             .arg("--net")
             .arg(this)
-            .args(["--exact", "address::tests::addresses_come_and_go"])
+            .args(["--exact", "address::tests::addresses_are_added_and_removed"])
             .env(INSIDE, "1");
         let output = command.output().unwrap();
         assert!(
@@ -225,7 +225,7 @@ mod tests {
         );
     }
 
-    async fn run_in_namespace() {
+    async fn check_address_changes_in_namespace() {
         let netlink = Netlink::open().unwrap();
         create_veth_pair(&netlink).await;
         for (ip, prefix) in [("10.0.0.100", 24), ("fd00::64", 64)] {

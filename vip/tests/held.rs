@@ -23,7 +23,7 @@ fn ipv4_and_ipv6_addresses() -> Vec<DesiredAddress> {
     ]
 }
 
-fn expect_conflict(node: &mut Node, ip: &str, from: &Host) -> bool {
+fn expect_conflict_event(node: &mut Node, ip: &str, from: &Host) -> bool {
     let (ip, from): (IpAddr, _) = (ip.parse().unwrap(), from.mac());
     node.wait_event(|event| match event {
         Event::ConflictDetected {
@@ -40,7 +40,7 @@ fn expect_conflict(node: &mut Node, ip: &str, from: &Host) -> bool {
     })
 }
 
-fn expect_lost(node: &mut Node, ip: &str, reason: LossReason) {
+fn expect_address_lost_event(node: &mut Node, ip: &str, reason: LossReason) {
     let ip: IpAddr = ip.parse().unwrap();
     node.wait_event(|event| {
         matches!(event, Event::Lost(held) if held.ip == ip && held.lost == Some(reason))
@@ -48,7 +48,7 @@ fn expect_lost(node: &mut Node, ip: &str, reason: LossReason) {
     });
 }
 
-fn expect_restored(node: &mut Node, ip: &str) {
+fn expect_address_restored_event(node: &mut Node, ip: &str) {
     let ip: IpAddr = ip.parse().unwrap();
     node.wait_event(|event| {
         matches!(event, Event::Restored(held) if held.ip == ip && held.lost.is_none()).then_some(())
@@ -64,7 +64,7 @@ fn conflict_before_takeover_is_reported() {
             let [dead, node] = &net.nodes[..] else {
                 unreachable!()
             };
-            let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+            let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
             let address = if ip == V4 {
                 parse_desired_address("10.0.0.100/24")
             } else {
@@ -79,7 +79,7 @@ fn conflict_before_takeover_is_reported() {
                 1,
                 "a conflict is reported but does not prevent the takeover"
             );
-            expect_conflict(&mut manager, ip, dead);
+            expect_conflict_event(&mut manager, ip, dead);
             net.client
                 .wait_reachable(ip, "node2", std::time::Instant::now());
             drop(manager);
@@ -100,7 +100,7 @@ fn conflict_while_held_is_reported_and_defended() {
         let [node, other] = &net.nodes[..] else {
             unreachable!()
         };
-        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
         let mut manager = node.start_manager();
         manager
             .manager
@@ -118,7 +118,7 @@ fn conflict_while_held_is_reported_and_defended() {
                 socket.send(&frame).unwrap();
             }
             assert!(
-                expect_conflict(&mut manager, ip, other),
+                expect_conflict_event(&mut manager, ip, other),
                 "the address was held at the time of the conflict"
             );
             wait_until("the client has the correct MAC address again", || {
@@ -132,8 +132,8 @@ fn conflict_while_held_is_reported_and_defended() {
 
 /// When two nodes hold the same address, each detects the other.
 #[test]
-fn two_holders_detect_each_other() {
-    in_private_network("two_holders_detect_each_other", || {
+fn two_hosts_with_same_address_detect_each_other() {
+    in_private_network("two_hosts_with_same_address_detect_each_other", || {
         let net = Net::new(2);
         let mut managers: Vec<Node> = net.nodes.iter().map(Host::start_manager).collect();
         for node in &managers {
@@ -180,17 +180,17 @@ fn deleted_address_is_restored_or_reported() {
         manager.manager.acquire_addresses("pg", &all).unwrap();
         for (address, ip) in [("10.0.0.100/24", V4), ("fd00::64/64", V6)] {
             node.run_ip(&format!("address del {address} dev eth0"));
-            expect_lost(&mut manager, ip, LossReason::Deleted);
-            expect_restored(&mut manager, ip);
+            expect_address_lost_event(&mut manager, ip, LossReason::Deleted);
+            expect_address_restored_event(&mut manager, ip);
             assert!(node.has_address(ip));
         }
         node.run_ip("address del 10.0.0.101/24 dev eth0");
-        expect_lost(&mut manager, "10.0.0.101", LossReason::Deleted);
+        expect_address_lost_event(&mut manager, "10.0.0.101", LossReason::Deleted);
         // Lose and restore another address. That proves that the manager has checked 10.0.0.101
         // again too, and did not restore it.
         node.run_ip("address del 10.0.0.100/24 dev eth0");
-        expect_lost(&mut manager, V4, LossReason::Deleted);
-        expect_restored(&mut manager, V4);
+        expect_address_lost_event(&mut manager, V4, LossReason::Deleted);
+        expect_address_restored_event(&mut manager, V4);
         assert!(!node.has_address("10.0.0.101"));
         let held = manager.manager.held_addresses().unwrap();
         assert_eq!(
@@ -200,7 +200,11 @@ fn deleted_address_is_restored_or_reported() {
             1
         );
         manager.manager.release_addresses("pg").unwrap();
-        assert!(!node.has_address(V4) && !node.has_address(V6) && !node.record_path().exists());
+        assert!(
+            !node.has_address(V4)
+                && !node.has_address(V6)
+                && !node.held_addresses_file_path().exists()
+        );
     });
 }
 
@@ -209,7 +213,7 @@ fn address_is_restored_when_interface_returns() {
     in_private_network("address_is_restored_when_interface_returns", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
-        let _responders = node.start_responder();
+        let _responders = node.start_udp_responder();
         let mut manager = node.start_manager();
         manager
             .manager
@@ -230,26 +234,26 @@ fn address_is_restored_when_interface_returns() {
             .unwrap();
 
         node.run_ip("link set eth0 down");
-        expect_lost(&mut manager, V4, LossReason::InterfaceDown);
-        expect_lost(&mut manager, "10.0.0.101", LossReason::InterfaceDown);
-        expect_lost(&mut manager, V6, LossReason::InterfaceDown);
+        expect_address_lost_event(&mut manager, V4, LossReason::InterfaceDown);
+        expect_address_lost_event(&mut manager, "10.0.0.101", LossReason::InterfaceDown);
+        expect_address_lost_event(&mut manager, V6, LossReason::InterfaceDown);
         node.run_ip("link set eth0 up");
-        expect_restored(&mut manager, V4);
-        expect_restored(&mut manager, V6);
+        expect_address_restored_event(&mut manager, V4);
+        expect_address_restored_event(&mut manager, V6);
         net.client
             .wait_reachable(V6, "node1", std::time::Instant::now());
 
         support::run_command(&["ip", "link", "set", "node1", "down"]); // Take down the node's port on the switch.
-        expect_lost(&mut manager, V4, LossReason::NoCarrier);
+        expect_address_lost_event(&mut manager, V4, LossReason::NoCarrier);
         support::run_command(&["ip", "link", "set", "node1", "up"]);
-        expect_restored(&mut manager, V4);
+        expect_address_restored_event(&mut manager, V4);
         net.client
             .wait_reachable(V4, "node1", std::time::Instant::now());
 
         node.run_ip("link set eth0 name other0"); // Equivalent to removing the interface.
-        expect_lost(&mut manager, V4, LossReason::InterfaceGone);
+        expect_address_lost_event(&mut manager, V4, LossReason::InterfaceGone);
         node.run_ip("link set other0 name eth0");
-        expect_restored(&mut manager, V4);
+        expect_address_restored_event(&mut manager, V4);
         manager.manager.release_addresses("pg").unwrap();
         manager.manager.release_addresses("web").unwrap();
         assert!(!node.has_address(V4) && !node.has_address("10.0.0.101") && !node.has_address(V6));
@@ -279,9 +283,9 @@ fn address_is_restored_on_recreated_interface() {
             .acquire_addresses("pg", &[spare("192.0.2.7/24"), spare("2001:db8::7/64")])
             .unwrap();
         node.run_ip("link del spare");
-        expect_lost(&mut manager, "192.0.2.7", LossReason::InterfaceGone);
+        expect_address_lost_event(&mut manager, "192.0.2.7", LossReason::InterfaceGone);
         create_interface();
-        expect_restored(&mut manager, "192.0.2.7");
+        expect_address_restored_event(&mut manager, "192.0.2.7");
         wait_until("the IPv6 address is restored too", || {
             node.has_address("2001:db8::7")
         });
@@ -319,7 +323,7 @@ fn addresses_of_dead_daemon_are_removed() {
                     "addresses_of_dead_daemon_are_removed",
                     "--nocapture",
                 ])
-                .env(DAEMON, node.record_path());
+                .env(DAEMON, node.held_addresses_file_path());
             command
                 .stderr(Stdio::piped())
                 .stdout(Stdio::null())
@@ -337,13 +341,19 @@ fn addresses_of_dead_daemon_are_removed() {
         }
         node.run_ip("address del 10.0.0.102/32 dev eth0"); // This address is already gone at cleanup.
         let mut removed: Vec<String> = node
-            .run_in_namespace(|| Manager::clean_stale_addresses(&node.record_path()).unwrap())
+            .run_in_namespace(|| {
+                Manager::clean_stale_addresses(&node.held_addresses_file_path()).unwrap()
+            })
             .iter()
             .map(|address| address.ip.to_string())
             .collect();
         removed.sort();
         assert_eq!(removed, [V4, V6]);
-        assert!(!node.has_address(V4) && !node.has_address(V6) && !node.record_path().exists());
+        assert!(
+            !node.has_address(V4)
+                && !node.has_address(V6)
+                && !node.held_addresses_file_path().exists()
+        );
         assert!(
             node.has_address("10.0.0.200")
                 && node.has_address("10.0.0.11")
@@ -351,11 +361,14 @@ fn addresses_of_dead_daemon_are_removed() {
             "unrelated addresses must remain"
         );
         assert_eq!(
-            node.run_in_namespace(|| Manager::clean_stale_addresses(&node.record_path()).unwrap()),
+            node.run_in_namespace(|| Manager::clean_stale_addresses(
+                &node.held_addresses_file_path()
+            )
+            .unwrap()),
             []
         );
-        std::fs::write(node.record_path(), "{\"version\": 9}").unwrap();
-        let error = Manager::clean_stale_addresses(&node.record_path())
+        std::fs::write(node.held_addresses_file_path(), "{\"version\": 9}").unwrap();
+        let error = Manager::clean_stale_addresses(&node.held_addresses_file_path())
             .unwrap_err()
             .to_string();
         assert!(
@@ -367,8 +380,8 @@ fn addresses_of_dead_daemon_are_removed() {
 
 /// Releasing an address resets its connections, so that waiting clients notice immediately.
 #[test]
-fn connections_are_reset() {
-    in_private_network("connections_are_reset", || {
+fn connections_to_released_address_are_reset() {
+    in_private_network("connections_to_released_address_are_reset", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let mut manager = node.start_manager();
@@ -481,7 +494,7 @@ fn rejected_acquire_leaves_nothing_behind() {
             "{error}"
         );
         assert_eq!(manager.manager.held_addresses().unwrap(), []);
-        assert!(!node.record_path().exists());
+        assert!(!node.held_addresses_file_path().exists());
         assert!(
             !node.has_address(V4),
             "the first address was not rolled back"
@@ -510,7 +523,7 @@ fn rejected_acquire_leaves_nothing_behind() {
             .to_string();
         assert!(error.contains("belongs to module pg"), "{error}");
         assert_eq!(manager.manager.held_addresses().unwrap().len(), 2);
-        let recorded = std::fs::read_to_string(node.record_path()).unwrap();
+        let recorded = std::fs::read_to_string(node.held_addresses_file_path()).unwrap();
         assert!(
             recorded.contains("\"version\": 1") && recorded.contains("10.0.7.9"),
             "{recorded}"
@@ -529,7 +542,7 @@ fn address_is_acquired_despite_unwritable_record() {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let manager = node.start_manager();
-        std::fs::remove_dir_all(node.record_path().parent().unwrap()).unwrap();
+        std::fs::remove_dir_all(node.held_addresses_file_path().parent().unwrap()).unwrap();
         manager
             .manager
             .acquire_addresses("pg", &ipv4_and_ipv6_addresses())
@@ -542,14 +555,14 @@ fn address_is_acquired_despite_unwritable_record() {
 
 /// An event listener may call the manager, and a slow listener does not delay a takeover.
 #[test]
-fn listener_may_call_the_manager() {
+fn event_listener_may_call_the_manager() {
     fn assert_send_sync<T: Send + Sync>(_: &T) {}
-    in_private_network("listener_may_call_the_manager", || {
+    in_private_network("event_listener_may_call_the_manager", || {
         let net = Net::new(1);
         let node = &net.nodes[0];
         let manager_cell: Arc<OnceLock<Manager>> = Arc::default();
         let (inner, (sender, counts)) = (manager_cell.clone(), std::sync::mpsc::channel());
-        let record = node.record_path();
+        let record = node.held_addresses_file_path();
         let manager = node.run_in_namespace(|| {
             Manager::new(&record, move |_| {
                 sender

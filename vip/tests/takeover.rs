@@ -116,7 +116,7 @@ fn takeover_sends_probes_and_announcements() {
 fn clients_switch_to_new_holder() {
     in_private_network("clients_switch_to_new_holder", || {
         let net = Net::new(2);
-        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
         let managers = [net.nodes[0].start_manager(), net.nodes[1].start_manager()];
         let both = [
             parse_desired_address("10.0.0.100/24"),
@@ -156,10 +156,10 @@ fn clients_switch_to_new_holder() {
 
 /// The previous holder is disconnected while it still has the address.
 #[test]
-fn takeover_from_disconnected_holder() {
-    in_private_network("takeover_from_disconnected_holder", || {
+fn address_is_taken_over_from_disconnected_host() {
+    in_private_network("address_is_taken_over_from_disconnected_host", || {
         let net = Net::new(2);
-        let _responders: Vec<_> = net.nodes.iter().map(Host::start_responder).collect();
+        let _responders: Vec<_> = net.nodes.iter().map(Host::start_udp_responder).collect();
         let both = [
             parse_desired_address("10.0.0.100/24"),
             parse_desired_address("fd00::64/64"),
@@ -243,7 +243,7 @@ fn announcements_override_recent_neighbour_entries() {
         let sum = u32::from(u16::from_be_bytes([wrong[56], wrong[57]])) + 0x2000;
         wrong[56..58].copy_from_slice(&((sum & 0xffff) as u16 + (sum >> 16) as u16).to_be_bytes());
         assert!(
-            vip::announce::conflict::parse_claim(&wrong).is_some(),
+            vip::announce::conflict::parse_address_claim(&wrong).is_some(),
             "the frame must be valid apart from the flag"
         );
         neighbors.send(&wrong).unwrap();
@@ -275,7 +275,7 @@ fn announcements_override_recent_neighbour_entries() {
 fn mac_address_change_is_announced() {
     in_private_network("mac_address_change_is_announced", || {
         let net = Net::new(1);
-        let _responders = net.nodes[0].start_responder();
+        let _responders = net.nodes[0].start_udp_responder();
         let node = net.nodes[0].start_manager();
         node.manager
             .acquire_addresses(

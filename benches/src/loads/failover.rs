@@ -66,7 +66,7 @@ const fn metric_in_seconds(name: &'static str) -> Metric {
     Metric { name, unit: "s" }
 }
 
-const fn target_at_most(event: usize, max_seconds: f64) -> Target {
+const fn max_interruption_target(event: usize, max_seconds: f64) -> Target {
     Target::for_default_configuration(
         EVENTS[event].0,
         Reference::Itself,
@@ -101,15 +101,15 @@ impl Load for Failover {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                target_at_most(0, 0.7),
-                target_at_most(1, 0.7),
-                target_at_most(2, 0.7),
-                target_at_most(3, 0.5),
-                target_at_most(4, 1.2),
-                target_at_most(5, 0.1),
-                target_at_most(6, 1.5),
-                target_at_most(7, 2.0),
-                target_at_most(8, 2.0),
+                max_interruption_target(0, 0.7),
+                max_interruption_target(1, 0.7),
+                max_interruption_target(2, 0.7),
+                max_interruption_target(3, 0.5),
+                max_interruption_target(4, 1.2),
+                max_interruption_target(5, 0.1),
+                max_interruption_target(6, 1.5),
+                max_interruption_target(7, 2.0),
+                max_interruption_target(8, 2.0),
                 Target::for_95th_percentile(HOST_GONE, Bound::AtMost(2.5)),
                 Target::for_default_configuration(
                     HOST_GONE_FAST,
@@ -141,7 +141,7 @@ impl Load for Failover {
     fn run_workload(&mut self, _: &mut Rig, _: BenchConfig) -> Result<Readings> {
         let mut readings = Readings::new();
         let lan = self.lan.as_mut().context("prepare was not called")?;
-        lan.run_round(|cluster, clients| {
+        lan.run_round_and_check_writes(|cluster, clients| {
             for (name, event) in EVENTS {
                 readings.insert(
                     name,
@@ -155,7 +155,7 @@ impl Load for Failover {
             }
         })?;
         let fast = self.fast.as_mut().context("prepare was not called")?;
-        fast.run_round(|cluster, clients| {
+        fast.run_round_and_check_writes(|cluster, clients| {
             readings.insert(
                 HOST_GONE_FAST,
                 cluster
@@ -219,7 +219,10 @@ impl TestCluster {
     }
 
     /// Runs one round under load, and then checks the ledger.
-    pub fn run_round(&mut self, work: impl FnOnce(&mut TestCluster, &Clients)) -> Result<()> {
+    pub fn run_round_and_check_writes(
+        &mut self,
+        work: impl FnOnce(&mut TestCluster, &Clients),
+    ) -> Result<()> {
         let lab = self.lab.clone();
         catch_panic(&lab, || {
             let address = SocketAddr::from((self.site.virtual_address(), PORT));
@@ -264,7 +267,7 @@ fn client_thread_of_register(register: Register) -> usize {
 pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
     let lab = Lab::new(name);
     let site = catch_panic(&lab, || {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             &lab,
             Setup {
                 modules,
@@ -272,7 +275,7 @@ pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result
                 ..Setup::default()
             },
         );
-        site.first_start_all_modules(limit);
+        site.perform_first_start_of_all_modules(limit);
         site
     })?;
     Ok((lab, site))
@@ -338,7 +341,7 @@ impl TestCluster {
                 .iter()
                 .for_each(|node| drop(node.send_local_module_request("reset")));
         }
-        self.site.wait_roles(self.primary);
+        self.site.wait_in_sync_with_primary(self.primary);
         eprintln!("  {event:?}: {:.3} s", elapsed.as_secs_f64());
         elapsed
     }
@@ -350,7 +353,7 @@ impl TestCluster {
     /// Waits for a random time, and then starts measuring the gaps between acknowledged writes.
     fn start_measuring_gaps(&mut self, clients: &Clients) {
         self.sleep_random();
-        clients.reset_timing();
+        clients.reset_ack_timing_stats();
         clients.wait_for_acks(3, LIMIT);
     }
 
@@ -385,7 +388,7 @@ impl TestCluster {
 
     /// Waits until the primary acknowledges writes again, and returns the longest gap since
     /// `start_measuring_gaps`. Asserts that the secondary acknowledged nothing.
-    fn measure_stall(&self, clients: &Clients) -> Duration {
+    fn measure_write_stall(&self, clients: &Clients) -> Duration {
         clients.wait_for_acks_from(self.node_name(self.primary), ACKS_AFTER_STALL, LIMIT);
         let stats = clients.stats();
         assert!(
@@ -398,7 +401,7 @@ impl TestCluster {
     fn measure_application_restart(&mut self, clients: &Clients) -> Duration {
         self.start_measuring_gaps(clients);
         self.kill_primary_process("application");
-        self.measure_stall(clients)
+        self.measure_write_stall(clients)
     }
 
     fn measure_switchover(&mut self, clients: &Clients) -> Duration {
@@ -408,7 +411,7 @@ impl TestCluster {
         clients.wait_for_acks_from(self.node_name(next), ACKS_AFTER_STALL, LIMIT);
         let gap = clients.stats().longest_gap;
         self.primary = next;
-        self.site.wait_roles(next);
+        self.site.wait_in_sync_with_primary(next);
         self.rearm_time = started.elapsed();
         gap
     }
@@ -418,7 +421,7 @@ impl TestCluster {
         self.start_measuring_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
-        let gap = self.measure_stall(clients);
+        let gap = self.measure_write_stall(clients);
         self.site.power_on(secondary);
         gap
     }
@@ -429,7 +432,7 @@ impl TestCluster {
         self.site.nodes[secondary].send_local_module_request("stop");
         self.site.nodes[secondary].wait_state("STOP", LIMIT);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
-        let gap = self.measure_stall(clients);
+        let gap = self.measure_write_stall(clients);
         self.site.nodes[secondary].send_local_module_request("start");
         gap
     }
@@ -438,7 +441,7 @@ impl TestCluster {
         self.start_measuring_gaps(clients);
         self.site.set_network_cut(0, true);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
-        let gap = self.measure_stall(clients);
+        let gap = self.measure_write_stall(clients);
         self.site.set_network_cut(0, false);
         gap
     }
@@ -456,7 +459,7 @@ impl TestCluster {
         self.start_measuring_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
-        let gap = self.measure_stall(clients);
+        let gap = self.measure_write_stall(clients);
         self.site.start_witness();
         self.site.power_on(secondary);
         gap
@@ -553,7 +556,7 @@ impl Load for Together {
                 .for_each(|clients| clients.wait_for_acks_from("a", 20, TOGETHER_LIMIT));
             clients
                 .iter()
-                .for_each(tests::cluster::Clients::reset_timing);
+                .for_each(tests::cluster::Clients::reset_ack_timing_stats);
             let started = Instant::now();
             site.power_off(0);
             clients
@@ -567,7 +570,7 @@ impl Load for Together {
             });
             let returned = Instant::now();
             site.power_on(0);
-            site.wait_all_primary_on(1);
+            site.wait_until_primary_of_all_modules(1);
             let rearm_seconds = returned.elapsed().as_secs_f64();
             for (number, clients) in clients.into_iter().enumerate() {
                 site.assert_module_has_acked_writes(1, number, &clients.stop());

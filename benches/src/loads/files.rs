@@ -121,7 +121,7 @@ pub fn write_blocks_to_echo_server(
     rng: &mut XorShift,
 ) -> Result<Latencies> {
     let data = rng.generate_bytes(BLOCK);
-    let mut wire = rig.connect_echo()?;
+    let mut wire = rig.connect_to_echo_server()?;
     let mut latencies = Latencies::new()?;
     for _ in 0..count {
         let offset = rng.next_below(size / BLOCK as u64) * BLOCK as u64;

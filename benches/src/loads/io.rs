@@ -93,7 +93,7 @@ impl Load for Write4k {
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let path = if config == BenchConfig::Raw {
-            rig.path("raw-b/echoed")
+            rig.path_in_benchmark_dir("raw-b/echoed")
         } else {
             rig.working_dir(config).join("file")
         };
@@ -119,7 +119,7 @@ impl Load for Write4k {
         ]))
     }
 
-    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+    fn compute_theoretical_best(&self, round: &Round) -> Option<Readings> {
         let (fuse, raw) = (
             round.get(&BenchConfig::Fuse)?,
             round.get(&BenchConfig::Raw)?,
@@ -377,7 +377,7 @@ impl Load for Fdatasync {
         ]))
     }
 
-    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+    fn compute_theoretical_best(&self, round: &Round) -> Option<Readings> {
         let (fuse, raw) = (
             round.get(&BenchConfig::Fuse)?,
             round.get(&BenchConfig::Raw)?,
@@ -395,7 +395,10 @@ impl Load for Fdatasync {
 fn job_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
     match config {
-        BenchConfig::Raw => vec![rig.path("raw-a").join(&name), rig.path("raw-b").join(&name)],
+        BenchConfig::Raw => vec![
+            rig.path_in_benchmark_dir("raw-a").join(&name),
+            rig.path_in_benchmark_dir("raw-b").join(&name),
+        ],
         _ => vec![rig.working_dir(config).join(name)],
     }
 }
@@ -486,11 +489,24 @@ impl Load for Rtt {
     }
 
     fn metrics(&self) -> &'static [Metric] {
-        &const { [rtt_metric(0), rtt_metric(1), rtt_metric(2), rtt_metric(3)] }
+        &const {
+            [
+                metric_for_round_trip(0),
+                metric_for_round_trip(1),
+                metric_for_round_trip(2),
+                metric_for_round_trip(3),
+            ]
+        }
     }
 
     fn performance_targets(&self) -> &'static [Target] {
-        &const { [rtt_target(1), rtt_target(2), rtt_target(3)] }
+        &const {
+            [
+                target_for_round_trip(1),
+                target_for_round_trip(2),
+                target_for_round_trip(3),
+            ]
+        }
     }
 
     fn supported_configs(&self) -> &'static [BenchConfig] {
@@ -507,7 +523,7 @@ impl Load for Rtt {
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let path = if config == BenchConfig::Raw {
-            rig.path("raw-b/echoed")
+            rig.path_in_benchmark_dir("raw-b/echoed")
         } else {
             rig.working_dir(config).join("file")
         };
@@ -537,14 +553,14 @@ impl Load for Rtt {
     }
 }
 
-const fn rtt_metric(index: usize) -> Metric {
+const fn metric_for_round_trip(index: usize) -> Metric {
     Metric {
         name: RTT_METRICS[index].1,
         unit: "µs",
     }
 }
 
-const fn rtt_target(index: usize) -> Target {
+const fn target_for_round_trip(index: usize) -> Target {
     Target::for_default_configuration(
         RTT_METRICS[index].1,
         Reference::To(BenchConfig::Raw),

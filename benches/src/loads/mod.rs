@@ -48,7 +48,7 @@ pub trait Load {
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings>;
     /// Returns the theoretical best values, derived from one round's readings of the other
     /// configurations.
-    fn compute_lower_bound(&self, _round: &Round) -> Option<Readings> {
+    fn compute_theoretical_best(&self, _round: &Round) -> Option<Readings> {
         None
     }
     /// Stops everything that the benchmark started. The rig's engines are still running.

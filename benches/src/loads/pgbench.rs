@@ -55,12 +55,12 @@ impl Load for Pgbench {
         if self.with_delay {
             &const {
                 [
-                    rtt_metric(0),
-                    rtt_metric(1),
-                    rtt_metric(2),
-                    rtt_metric(3),
-                    rtt_metric(4),
-                    rtt_metric(5),
+                    metric_for_round_trip(0),
+                    metric_for_round_trip(1),
+                    metric_for_round_trip(2),
+                    metric_for_round_trip(3),
+                    metric_for_round_trip(4),
+                    metric_for_round_trip(5),
                 ]
             }
         } else {
@@ -73,7 +73,14 @@ impl Load for Pgbench {
 
     fn performance_targets(&self) -> &'static [Target] {
         if self.with_delay {
-            &const { [rtt_target(1), rtt_target(2), rtt_target(3), rtt_target(5)] }
+            &const {
+                [
+                    target_for_round_trip(1),
+                    target_for_round_trip(2),
+                    target_for_round_trip(3),
+                    target_for_round_trip(5),
+                ]
+            }
         } else {
             &LAN_TARGETS
         }
@@ -141,7 +148,7 @@ impl Load for Pgbench {
         Ok(readings)
     }
 
-    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+    fn compute_theoretical_best(&self, round: &Round) -> Option<Readings> {
         let baseline_latency = |clients| {
             round
                 .get(&BenchConfig::Fsync)?
@@ -184,14 +191,14 @@ const LAN_TARGETS: [Target; 7] = [
     Target::for_io_uring_against_sockets(TPS, BenchConfig::Fsync, SOCKET_RATE),
 ];
 
-const fn rtt_metric(index: usize) -> Metric {
+const fn metric_for_round_trip(index: usize) -> Metric {
     Metric {
         name: RTT_CASES[index].1,
         unit: "ms",
     }
 }
 
-const fn rtt_target(index: usize) -> Target {
+const fn target_for_round_trip(index: usize) -> Target {
     Target::for_fsync_configuration(
         RTT_CASES[index].1,
         Reference::To(BenchConfig::Floor),

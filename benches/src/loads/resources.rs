@@ -154,12 +154,12 @@ impl Load for Memory {
     fn performance_targets(&self) -> &'static [Target] {
         &const {
             [
-                memory_target(WRITES),
-                memory_target(WRITES_SECONDARY),
-                memory_target(FIND),
-                memory_target(FIND_SECONDARY),
-                memory_target(PEAK),
-                memory_target(PEAK_SECONDARY),
+                memory_limit_target(WRITES),
+                memory_limit_target(WRITES_SECONDARY),
+                memory_limit_target(FIND),
+                memory_limit_target(FIND_SECONDARY),
+                memory_limit_target(PEAK),
+                memory_limit_target(PEAK_SECONDARY),
             ]
         }
     }
@@ -246,7 +246,7 @@ const fn megabyte_metric(name: &'static str) -> Metric {
     Metric { name, unit: "MB" }
 }
 
-const fn memory_target(metric: &'static str) -> Target {
+const fn memory_limit_target(metric: &'static str) -> Target {
     Target::for_default_configuration(metric, Reference::Itself, MEMORY_BOUND)
 }
 
@@ -336,7 +336,7 @@ impl Load for Tracking {
         rig.pair
             .as_ref()
             .context("the replicated pair is not running")?
-            .wait_until_idle(rig)?;
+            .wait_until_few_dirty_regions(rig)?;
         let root = rig.working_dir(config).join("tree");
         let normalise = |log: f64, done: u64| log * COUNT as f64 / done as f64;
         let mut readings = Readings::new();
@@ -356,14 +356,15 @@ impl Load for Tracking {
         let size = 64 << 20;
         let file = create_file(&root.join("hot"), size, BLOCK)?;
         write_random_blocks(&file, size, count, &mut XorShift::new(5))?;
-        let (_, log) = measure_log_writes(rig, || {
+        let (_, log) = measure_activity_log_writes(rig, || {
             write_random_blocks(&file, size, count, &mut XorShift::new(6)).map(drop)
         })?;
         readings.insert(HOT, normalise(log, count));
         fs::create_dir(root.join("new"))?;
         create_empty_files(&root.join("new"), 0, count / 10)?;
-        let (_, log) =
-            measure_log_writes(rig, || create_empty_files(&root.join("new"), count, count))?;
+        let (_, log) = measure_activity_log_writes(rig, || {
+            create_empty_files(&root.join("new"), count, count)
+        })?;
         readings.insert(CREATIONS, normalise(log, count));
         Ok(readings)
     }
@@ -371,7 +372,7 @@ impl Load for Tracking {
 
 /// Runs `work` and returns its duration in seconds and the number of synchronous activity log
 /// writes.
-fn measure_log_writes(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
+fn measure_activity_log_writes(rig: &Rig, work: impl FnOnce() -> Result<()>) -> Result<(f64, f64)> {
     let before = count_activity_log_writes(rig)?;
     let start = Instant::now();
     work()?;
@@ -400,8 +401,8 @@ fn measure_activity_log_overhead(
 ) -> Result<(f64, f64)> {
     drop_caches(rig)?;
     stat_all_entries(root)?; // Cache names and attributes for both passes.
-    let (cold, log) = measure_log_writes(rig, || work(root, 0))?;
-    let (hot, _) = measure_log_writes(rig, || work(root, 1))?;
+    let (cold, log) = measure_activity_log_writes(rig, || work(root, 0))?;
+    let (hot, _) = measure_activity_log_writes(rig, || work(root, 1))?;
     Ok((cold / hot, log))
 }
 
@@ -564,15 +565,18 @@ impl Load for Idle {
         }
         let started = Instant::now();
         site.start_daemons();
-        site.wait_all_modules("serving", START_TIMEOUT, |_| true);
+        site.wait_for_all_module_statuses("serving", START_TIMEOUT, |_| true);
         readings.insert(SERVE, started.elapsed().as_secs_f64());
-        site.wait_all_modules("able to fail over", START_TIMEOUT, |status| {
+        site.wait_for_all_module_statuses("able to fail over", START_TIMEOUT, |status| {
             status["can_fail_over"]["now"] == true
         });
         readings.insert(READY, started.elapsed().as_secs_f64());
         std::thread::sleep(rig.select_full_or_quick(SETTLE_TIME, SETTLE_TIME / 8));
         let pids = [0, 1].map(|index| list_understudy_pids(&site.nodes[index]));
-        let before = [read_idle_usage(&pids[0])?, read_idle_usage(&pids[1])?];
+        let before = [
+            read_cpu_time_and_context_switches(&pids[0])?,
+            read_cpu_time_and_context_switches(&pids[1])?,
+        ];
         let daemon = site.nodes[0]
             .daemon_pid()
             .context("the daemon has exited")? as u32;
@@ -584,7 +588,7 @@ impl Load for Idle {
             (process::read_cpu_seconds(daemon)? - cpu_before) / time * 100.0,
         );
         for index in 0..2 {
-            let after = read_idle_usage(&pids[index])?;
+            let after = read_cpu_time_and_context_switches(&pids[index])?;
             readings.insert(BUSY[index], (after.0 - before[index].0) / time * 100.0);
             readings.insert(IDLE_SWITCHES[index], (after.1 - before[index].1) / time);
             readings.insert(
@@ -598,7 +602,7 @@ impl Load for Idle {
         readings.extend(measure_console_load(
             &site.nodes[0],
             daemon,
-            rig.console_duration(),
+            rig.console_polling_duration(),
         )?);
         Ok(readings)
     }
@@ -680,7 +684,7 @@ fn list_understudy_pids(node: &Node) -> Vec<u32> {
 }
 
 /// Returns the total CPU time in seconds and the total number of context switches.
-fn read_idle_usage(pids: &[u32]) -> Result<(f64, f64)> {
+fn read_cpu_time_and_context_switches(pids: &[u32]) -> Result<(f64, f64)> {
     let exit_message = "a daemon or an engine exited while idle";
     pids.iter().try_fold((0.0, 0.0), |sum, &pid| {
         Ok((

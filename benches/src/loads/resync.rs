@@ -211,7 +211,7 @@ pub fn measure_resync(
         .pair
         .take()
         .context("the replicated pair is not running")?;
-    pair.wait_until_idle(rig)?;
+    pair.wait_until_few_dirty_regions(rig)?;
     pair.kill_secondary()?;
     change(root)?;
     drop_caches(rig)?;
@@ -442,7 +442,7 @@ impl Load for Returns {
                 .pair
                 .take()
                 .context("the replicated pair is not running")?;
-            pair.wait_until_idle(rig)?;
+            pair.wait_until_few_dirty_regions(rig)?;
             if outage == REBOOTED {
                 pair.kill_secondary()?
             } else {
@@ -482,7 +482,7 @@ fn restart_after_outage(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair
 /// Changes the boot ID for programs that start from now on, which invalidates state that is tied to
 /// the running kernel.
 fn simulate_reboot(rig: &Rig) -> Result<()> {
-    let file = rig.path("boot-id");
+    let file = rig.path_in_benchmark_dir("boot-id");
     fs::write(&file, fs::read_to_string("/proc/sys/kernel/random/uuid")?)?;
     rustix::mount::mount_bind(&file, BOOT_ID_PATH).context("cannot mount a new boot ID")
 }
@@ -726,7 +726,7 @@ impl Load for Busy {
             .pair
             .take()
             .context("the replicated pair is not running")?;
-        pair.wait_until_idle(rig)?;
+        pair.wait_until_few_dirty_regions(rig)?;
         pair.kill_secondary()?;
         overwrite_whole_file(&rig.working_dir(config).join("file"), busy_file_size(rig))?;
         database.checkpoint()?;

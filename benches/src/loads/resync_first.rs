@@ -99,7 +99,7 @@ impl Load for FirstCopy {
         match config {
             BenchConfig::Ours => measure_initial_sync(rig, files, size),
             BenchConfig::Peer => measure_rsync(rig, files, size),
-            _ => measure_network_and_disk(rig, size),
+            _ => measure_network_and_disk_throughput(rig, size),
         }
     }
 }
@@ -153,8 +153,8 @@ fn measure_initial_sync(rig: &mut Rig, files: u64, size: u64) -> Result<Readings
 fn measure_rsync(rig: &Rig, files: u64, size: u64) -> Result<Readings> {
     let (from, to, config) = (
         rig.working_dir(BenchConfig::Peer),
-        rig.path("peer-b"),
-        rig.path("rsyncd.conf"),
+        rig.path_in_benchmark_dir("peer-b"),
+        rig.path_in_benchmark_dir("rsyncd.conf"),
     );
     clear_directory(&to)?;
     let text = format!(
@@ -213,7 +213,7 @@ fn clear_directory(dir: &Path) -> Result<()> {
 }
 
 /// Measures an unencrypted TCP stream and a flushed file write, and returns the lower throughput.
-fn measure_network_and_disk(rig: &Rig, size: u64) -> Result<Readings> {
+fn measure_network_and_disk_throughput(rig: &Rig, size: u64) -> Result<Readings> {
     let address = rig.hosts().b.socket_addr(STREAM_PORT);
     let listener = rig
         .hosts()
@@ -252,7 +252,7 @@ fn measure_network_and_disk(rig: &Rig, size: u64) -> Result<Readings> {
     })?;
     let wire = mb_per_second(size, start.elapsed());
     let start = Instant::now();
-    let path = rig.path("raw-b").join("file");
+    let path = rig.path_in_benchmark_dir("raw-b").join("file");
     create_file(&path, size, LARGE)?;
     let disk = mb_per_second(size, start.elapsed());
     fs::remove_file(path)?;

@@ -127,7 +127,10 @@ impl Load for Tree {
 
 /// Creates the archive, which is identical in every run.
 fn create_archive(rig: &Rig) -> Result<PathBuf> {
-    let (root, archive) = (rig.path("tree"), rig.path("tree.tar"));
+    let (root, archive) = (
+        rig.path_in_benchmark_dir("tree"),
+        rig.path_in_benchmark_dir("tree.tar"),
+    );
     let mut rng = XorShift::new(11);
     for n in 0..rig.select_full_or_quick(10_000, 1_000) {
         let dir = root.join(format!(
@@ -276,7 +279,7 @@ impl Load for Create {
         ]))
     }
 
-    fn compute_lower_bound(&self, round: &Round) -> Option<Readings> {
+    fn compute_theoretical_best(&self, round: &Round) -> Option<Readings> {
         let (fuse, raw) = (
             round.get(&BenchConfig::Fuse)?,
             round.get(&BenchConfig::Raw)?,

@@ -50,7 +50,7 @@ impl Load for Verify {
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         create_benchmark_tree(rig, &rig.working_dir(config).join("tree"))?;
         if config == BenchConfig::Peer {
-            create_benchmark_tree(rig, &rig.path("peer-b").join("tree"))?;
+            create_benchmark_tree(rig, &rig.path_in_benchmark_dir("peer-b").join("tree"))?;
         }
         Ok(())
     }
@@ -59,7 +59,7 @@ impl Load for Verify {
         drop_caches(rig)?;
         let start = Instant::now();
         if config == BenchConfig::Peer {
-            let second = rig.path("peer-b");
+            let second = rig.path_in_benchmark_dir("peer-b");
             std::thread::scope(|scope| {
                 let other = scope.spawn(|| hash_tree_with_b3sum(&second));
                 hash_tree_with_b3sum(&rig.working_dir(config))?;

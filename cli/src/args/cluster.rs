@@ -160,7 +160,7 @@ pub struct WaitArgs {
     /// State to wait for: STOP, WAIT, ALONE, PRIM, SECOND or UP
     // This is not a path, but clap merges it with the global `--state` option and requires the same
     // type.
-    #[arg(long, value_name = "STATE", value_parser = parse_state, required = true)]
+    #[arg(long, value_name = "STATE", value_parser = parse_target_state, required = true)]
     pub state: PathBuf,
     /// Node whose state to wait for [default: this node]
     #[arg(long, value_name = "NODE")]
@@ -196,7 +196,7 @@ impl WaitArgs {
     }
 }
 
-fn parse_state(text: &str) -> Result<PathBuf, String> {
+fn parse_target_state(text: &str) -> Result<PathBuf, String> {
     let found = TargetState::ALL
         .into_iter()
         .find(|state| state.as_str().eq_ignore_ascii_case(text));

@@ -239,7 +239,7 @@ pub struct VerifyArgs {
 
 impl VerifyArgs {
     /// Returns true if the command may swap the roles of a module.
-    pub fn may_swap(&self) -> bool {
+    pub fn may_swap_roles(&self) -> bool {
         self.source
             .as_deref()
             .is_some_and(|source| !matches!(source, "primary" | "secondary"))

@@ -49,7 +49,7 @@ fn build_command_tree() -> clap::Command {
 }
 
 /// Returns the help template of the top-level command.
-pub(super) fn template() -> StyledStr {
+pub(super) fn top_level_help_template() -> StyledStr {
     let styles = Styles::default();
     let (header, literal) = (styles.get_header(), styles.get_literal());
     let commands = build_command_tree();
@@ -94,7 +94,7 @@ mod tests {
     /// Clap does not wrap the lines of a help template, so they must fit as written.
     #[test]
     fn command_list_fits_in_80_columns() {
-        for line in template().to_string().lines() {
+        for line in top_level_help_template().to_string().lines() {
             assert!(line.len() <= 80, "{line}");
         }
     }

@@ -109,14 +109,14 @@ pub struct CreateArgs {
     #[arg(long, value_name = "UNIT", conflicts_with = "from")]
     pub from_unit: Option<String>,
     /// Value for a setting of the template; may be repeated
-    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_setting)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value_pair)]
     pub set: Vec<(String, String)>,
     /// Print the files instead of writing them
     #[arg(long)]
     pub dry_run: bool,
 }
 
-fn parse_setting(text: &str) -> Result<(String, String), String> {
+fn parse_key_value_pair(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.to_owned()))

@@ -294,12 +294,14 @@ fn check_config_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, F
     let mut report = CheckReport::default();
     for file in files {
         match file.file_name().and_then(|name| name.to_str()) {
-            Some(MODULE_FILE) => match load_cluster_file(&cluster_file_for(file, config)) {
-                Ok(cluster) => report
-                    .problems
-                    .extend(load_module_file(file, &cluster).err().unwrap_or_default()),
-                Err(problems) => report.problems.extend(problems),
-            },
+            Some(MODULE_FILE) => {
+                match load_cluster_file(&find_cluster_file_for_module(file, config)) {
+                    Ok(cluster) => report
+                        .problems
+                        .extend(load_module_file(file, &cluster).err().unwrap_or_default()),
+                    Err(problems) => report.problems.extend(problems),
+                }
+            }
             Some(name) if name.ends_with(".toml") => report
                 .problems
                 .extend(load_cluster_file(file).err().unwrap_or_default()),
@@ -323,7 +325,7 @@ fn check_config_files(files: &[PathBuf], config: &Path) -> Result<CheckReport, F
 
 /// Returns `DIR/cluster.toml` for `DIR/modules/NAME/module.toml` if it exists, and otherwise this
 /// node's.
-fn cluster_file_for(file: &Path, config: &Path) -> PathBuf {
+fn find_cluster_file_for_module(file: &Path, config: &Path) -> PathBuf {
     let absolute = std::path::absolute(file).unwrap_or_else(|_| file.into());
     let candidate = absolute
         .ancestors()

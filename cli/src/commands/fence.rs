@@ -9,7 +9,7 @@ use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::json;
 
-pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
+pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineResult {
     let FenceCommand::Confirm {
         node: name,
         dry_run,
@@ -26,7 +26,7 @@ pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
         let hint = "run `understudy config check`";
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
-    if cluster.arbitrating_fence().is_none() {
+    if cluster.fence_agent_if_no_quorum().is_none() {
         let cause = "the command applies only to a cluster with [fence] and without a quorum";
         return Err(fail(FailureKind::Usage, cause, "see `understudy status`"));
     }
@@ -43,7 +43,7 @@ pub fn run(args: &FenceArgs, global: &Global) -> EngineResult {
         return Err(fail(FailureKind::Refused, "it is running", hint));
     }
     if !dry_run {
-        fencer::confirm_peer_powered_off(&global.run, peer.id).map_err(|err| {
+        fencer::record_manual_power_off_confirmation(&global.run, peer.id).map_err(|err| {
             let hint = format!("check that {} is writable", global.run.display());
             fail(FailureKind::Failed, &err.to_string(), &hint)
         })?;

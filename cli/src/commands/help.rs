@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_exist_only_for_visible_commands() {
+    fn man_pages_exist_only_for_visible_commands() {
         assert!(
             render_man_page(None)
                 .expect("the page is rendered")

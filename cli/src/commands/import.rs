@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 
 const OPERATION: &str = "cannot import the configuration";
 
-pub fn run(args: &ImportArgs, global: &Global) -> EngineResult {
+pub fn run_import_command(args: &ImportArgs, global: &Global) -> EngineResult {
     match &args.from {
         ImportFrom::Safekit(args) => {
             let (import, name) = import_safekit(args, global)?;
@@ -291,7 +291,7 @@ fn write_module_and_report(
     let dir = global.config.join(load::MODULES_DIR).join(&name);
     if options.dry_run {
         print_files(&files, global);
-        print_notes(&notes, global);
+        print_import_notes(&notes, global);
         return Ok(());
     }
     write_module(&dir, &files)?;
@@ -304,7 +304,7 @@ fn write_module_and_report(
         );
     } else {
         output::print_line(&format!("created {}", dir.display()));
-        print_notes(&notes, global);
+        print_import_notes(&notes, global);
         let start = if kind == ModuleKind::Mirror {
             format!("promote {name} --accept first")
         } else {
@@ -342,7 +342,7 @@ fn write_module_and_report(
     }
 }
 
-fn print_notes(notes: &[Note], global: &Global) {
+fn print_import_notes(notes: &[Note], global: &Global) {
     if global.json {
         output::print_json(&json!({ "event": "notes", "notes": notes }));
     } else {

@@ -37,7 +37,7 @@ fn run_import(dir: &Path, extra_args: &[&str]) -> EngineResult {
     let Command::Import(args) = &cli.command else {
         panic!("expected the import command")
     };
-    run(args, &cli.global)
+    run_import_command(args, &cli.global)
 }
 
 /// Runs an import that must fail and returns its error message.

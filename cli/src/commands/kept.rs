@@ -25,12 +25,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3600);
 /// the resync made.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-pub fn run(args: &KeptArgs, global: &Global) -> EngineResult {
+pub fn run_conflict_copy_command(args: &KeptArgs, global: &Global) -> EngineResult {
     let arguments: Vec<&str> = args.arguments.iter().map(String::as_str).collect();
     match arguments[..] {
         [] => print_copies_and_snapshots(None, global),
         [name, "restore"] => restore_pre_resync_snapshot(name, args, global),
-        [name, "waive"] => waive_conflict_copy(name, args, global),
+        [name, "waive"] => allow_resync_without_conflict_copy(name, args, global),
         ["remove", id] => remove_conflict_copy(None, id, global),
         ["export", id, to] => export_conflict_copy(None, id, to, global),
         [name, "export", id, to] => export_conflict_copy(Some(name), id, to, global),
@@ -97,7 +97,7 @@ impl CopyHolder {
     }
 
     /// Lists the conflict copies of this replica.
-    fn list_copies(&self, global: &Global) -> Result<ConflictCopies, Failure> {
+    fn list_conflict_copies(&self, global: &Global) -> Result<ConflictCopies, Failure> {
         let mut response: ConflictCopies =
             self.send_engine_request(Request::ListConflictCopies {}, global)?;
         let with_origin = |copy| ConflictCopyInfo {
@@ -198,7 +198,7 @@ fn collect_conflict_copies(
     let mut found = Vec::new();
     let mut last_error = None;
     for holder in select_replicas(name, cluster, global)? {
-        match holder.list_copies(global) {
+        match holder.list_conflict_copies(global) {
             Ok(copies) => found.push((holder, copies)),
             Err(failure) => {
                 tracing::warn!(
@@ -218,7 +218,7 @@ fn collect_conflict_copies(
 
 /// Returns the pre-resync snapshots on this node: those of its modules, whether or not an engine is
 /// running, and those of manually started engines.
-fn collect_snapshots(
+fn collect_pre_resync_snapshots(
     name: Option<&str>,
     cluster: &ClusterStatus,
     global: &Global,
@@ -302,7 +302,11 @@ fn restore_pre_resync_snapshot(name: &str, args: &KeptArgs, global: &Global) -> 
 
 /// Allows a blocked resync to proceed without first saving the data that it overwrites as a
 /// conflict copy.
-fn waive_conflict_copy(name: &str, args: &KeptArgs, global: &Global) -> EngineResult {
+fn allow_resync_without_conflict_copy(
+    name: &str,
+    args: &KeptArgs,
+    global: &Global,
+) -> EngineResult {
     let (dry_run, mut last_error) = (args.dry_run, None);
     let is_chosen =
         |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
@@ -359,7 +363,8 @@ fn waive_conflict_copy(name: &str, args: &KeptArgs, global: &Global) -> EngineRe
 fn print_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResult {
     let cluster = fetch_cluster_status(global);
     let empty_status = ClusterStatus::default();
-    let snapshots = collect_snapshots(name, cluster.as_ref().unwrap_or(&empty_status), global);
+    let snapshots =
+        collect_pre_resync_snapshots(name, cluster.as_ref().unwrap_or(&empty_status), global);
     let found = match cluster.and_then(|cluster| collect_conflict_copies(name, &cluster, global)) {
         // A snapshot can be reported even when no engine is running.
         Err(_) if !snapshots.is_empty() => Vec::new(),
@@ -408,7 +413,7 @@ fn print_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResu
 
 /// Finds the replica that holds the conflict copy `id`. `verb` names the operation in the error
 /// message.
-fn find_replica_with_copy(
+fn find_replica_with_conflict_copy(
     name: Option<&str>,
     id: &str,
     verb: &str,
@@ -432,7 +437,7 @@ fn find_replica_with_copy(
 }
 
 fn remove_conflict_copy(name: Option<&str>, id: &str, global: &Global) -> EngineResult {
-    let holder = find_replica_with_copy(name, id, "remove", global)?;
+    let holder = find_replica_with_conflict_copy(name, id, "remove", global)?;
     holder.send_engine_request::<Confirmed>(Request::KeptRemove { id: id.to_owned() }, global)?;
     if global.json {
         let (name, node) = (holder.name(), holder.node());
@@ -448,7 +453,7 @@ fn export_conflict_copy(
     destination: &str,
     global: &Global,
 ) -> EngineResult {
-    let holder = find_replica_with_copy(name, id, "copy", global)?;
+    let holder = find_replica_with_conflict_copy(name, id, "copy", global)?;
     let destination =
         std::path::absolute(destination).unwrap_or_else(|_| Path::new(destination).to_owned());
     let response: ExportResponse = holder.send_engine_request(

@@ -24,18 +24,18 @@ use fsrepl::report::Failure;
 use std::process::ExitCode;
 
 /// Runs the command given on the command line.
-pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
+pub fn dispatch_command(cli: &Cli) -> Result<ExitCode, Failure> {
     let global = &cli.global;
     if matches!(
         cli.command,
         Command::Stop(_) | Command::Swap(_) | Command::Shutdown(_) | Command::Release(_)
-    ) || matches!(&cli.command, Command::Verify(args) if args.may_swap())
+    ) || matches!(&cli.command, Command::Verify(args) if args.may_swap_roles())
     {
-        leave_working_directory(global);
+        chdir_to_root(global);
     }
     let outcome = match &cli.command {
         Command::Mount(args) => process::run_mount(args, global),
-        Command::Receive(args) => process::run_receive(args, global),
+        Command::Receive(args) => process::run_receive_command(args, global),
         Command::Status(args) => status::run_status(args, global),
         Command::Start(args) => lifecycle::start_module(args, global),
         Command::Stop(args) => lifecycle::stop_module(args, global),
@@ -45,36 +45,36 @@ pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
         Command::Failover(args) => switch::set_automatic_failover(args, global),
         Command::Checks(args) => switch::set_checks_enabled(args, global),
         Command::Reset(args) => switch::reset_failure_count(args, global),
-        Command::Guard(args) => switch::set_guarded(args, true, global),
-        Command::Unguard(args) => switch::set_guarded(args, false, global),
-        Command::Drain(args) => switch::set_drained(args, true, global),
-        Command::Undrain(args) => switch::set_drained(args, false, global),
+        Command::Guard(args) => switch::set_write_guard(args, true, global),
+        Command::Unguard(args) => switch::set_write_guard(args, false, global),
+        Command::Drain(args) => switch::set_farm_server_drained(args, true, global),
+        Command::Undrain(args) => switch::set_farm_server_drained(args, false, global),
         Command::Wait(args) => log::wait_for_module_state(args, global),
         Command::Log(args) => log::print_module_log(args, global),
-        Command::Farm(args) => status::run_farm(args, global),
-        Command::Node(args) => setup::run_node(args, global),
+        Command::Farm(args) => status::print_servers_assigned_to_client(args, global),
+        Command::Node(args) => setup::run_node_command(args, global),
         Command::Reload(args) => config::run_reload(args, global),
         Command::Shutdown(args) => setup::run_shutdown(args, global),
-        Command::Support(args) => support::run(args, global),
-        Command::Sync(args) => replica::run_sync(args, global),
+        Command::Support(args) => support::create_support_bundle(args, global),
+        Command::Sync(args) => replica::run_sync_command(args, global),
         Command::Resync(args) => replica::run_resync(args, global),
-        Command::Verify(args) => return verify::run(args, global),
-        Command::Kept(args) => kept::run(args, global),
-        Command::Release(args) => replica::run_release(args, global),
+        Command::Verify(args) => return verify::run_verify_command(args, global),
+        Command::Kept(args) => kept::run_conflict_copy_command(args, global),
+        Command::Release(args) => replica::run_release_command(args, global),
         Command::Daemon(args) => process::run_daemon(args, global),
         Command::Engine(args) => process::run_engine(args, global),
         Command::Witness(args) => process::run_witness(args, global),
         Command::Init(args) => setup::run_init(args, global),
-        Command::Invite(args) => setup::run_invite(args, global),
+        Command::Invite(args) => setup::run_invite_command(args, global),
         Command::Join(args) => setup::run_join(args, global),
         Command::Config(args) => config::run_config_command(args, global),
-        Command::Console(args) => setup::run_console(args, global),
-        Command::Fence(args) => fence::run(args, global),
+        Command::Console(args) => setup::run_console_command(args, global),
+        Command::Fence(args) => fence::run_fence_confirm_command(args, global),
         Command::Notify(args) => config::run_notify_test(args, global),
-        Command::Module(args) => module::run(args, global),
-        Command::Import(args) => import::run(args, global),
+        Command::Module(args) => module::run_module_subcommand(args, global),
+        Command::Import(args) => import::run_import_command(args, global),
         Command::Keygen(args) => process::run_keygen(args, global),
-        Command::Demo(args) => demo::run(args, global.json),
+        Command::Demo(args) => demo::run_demo(args, global.json),
         Command::Completions(args) => help::print_shell_completions(args),
         Command::Man(args) => help::generate_man_pages(args),
         Command::DemoPart(part) => demo::run_helper_process(part),
@@ -84,7 +84,7 @@ pub fn run(cli: &Cli) -> Result<ExitCode, Failure> {
 
 /// Changes the working directory to `/`. Processes inside a replicated directory are killed when it
 /// is unmounted, and this command must survive to report the result.
-fn leave_working_directory(global: &Global) {
+fn chdir_to_root(global: &Global) {
     if [&global.config, &global.state, &global.run]
         .iter()
         .all(|dir| dir.is_absolute())

@@ -10,7 +10,7 @@ use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
 use std::path::Path;
 
-pub fn run(args: &ModuleCommandArgs, global: &Global) -> EngineResult {
+pub fn run_module_subcommand(args: &ModuleCommandArgs, global: &Global) -> EngineResult {
     match &args.command {
         ModuleCommand::Templates(args) => list_templates(args, global),
         ModuleCommand::Create(args) => create_module(args, global),
@@ -123,7 +123,7 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
     let proposal = args
         .from_unit
         .as_deref()
-        .map(|unit| super::unit::propose_module(unit, &mut values))
+        .map(|unit| super::unit::propose_module_for_service(unit, &mut values))
         .transpose()?;
     let template = find_template(args.from.as_deref().unwrap_or(cli::unit::TEMPLATE))?;
     let hint = format!("see `understudy module templates {}`", template.name);

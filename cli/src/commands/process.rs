@@ -31,7 +31,7 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
         name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
         to: args.to,
-        auth: engine::load_auth(args.protection.key.as_deref())?,
+        auth: engine::load_auth_keys(args.protection.key.as_deref())?,
         ack: args.ack,
         alone: args.alone,
         exclude: args.exclude.clone(),
@@ -46,7 +46,7 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
     })
 }
 
-pub fn run_receive(args: &ReceiveArgs, global: &Global) -> EngineResult {
+pub fn run_receive_command(args: &ReceiveArgs, global: &Global) -> EngineResult {
     engine::receive::run(
         build_receive_options(args, global)?,
         output::create_event_reporter(global.json),
@@ -59,7 +59,7 @@ fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveO
         name: replica::replica_name(args.name.as_deref(), &dir),
         dir,
         listen: Listen::Address(args.listen),
-        auth: engine::load_auth(args.key.as_deref())?,
+        auth: engine::load_auth_keys(args.key.as_deref())?,
         discard_local: args.discard_local,
         transport: args.transport,
         peer_timeout: args.peer_timeout,
@@ -108,13 +108,13 @@ pub fn run_daemon(args: &DaemonArgs, global: &Global) -> EngineResult {
     })?;
     match after_exit {
         AfterExit::Exit => Ok(()),
-        AfterExit::Restart => Err(reexec(&options.program)),
+        AfterExit::Restart => Err(reexec_daemon(&options.program)),
     }
 }
 
 /// Re-executes the daemon in the same process with the same arguments, so that its service manager
 /// is not involved. Returns only on failure.
-fn reexec(program: &Path) -> Failure {
+fn reexec_daemon(program: &Path) -> Failure {
     let err = Command::new(program)
         .args(std::env::args_os().skip(1))
         .exec();

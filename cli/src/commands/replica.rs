@@ -22,12 +22,12 @@ use std::io::IsTerminal;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-pub fn run_sync(args: &SyncArgs, global: &Global) -> EngineResult {
+pub fn run_sync_command(args: &SyncArgs, global: &Global) -> EngineResult {
     let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let start = Instant::now();
     let SyncResponse { mut nodes, .. } =
         replica.send_request(Request::Sync {}, args.timeout, global)?;
-    for sibling in replica.list_sibling_replicas(global)? {
+    for sibling in replica.list_replicas_of_other_directories(global)? {
         let timeout = args.timeout.saturating_sub(start.elapsed());
         let synced: SyncResponse =
             sibling.send_request(Request::Sync {}, timeout.max(POLL_INTERVAL), global)?;
@@ -162,7 +162,7 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
 /// The suffix of the files in which the daemon records a running application.
 const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
-pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
+pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult {
     // In a module with several directories, each replica is named `MODULE:DIRECTORY`.
     let name_matches =
         |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
@@ -173,7 +173,7 @@ pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
                 .iter()
                 .any(|argument| name_matches(name, argument))
     };
-    let managed_module = ensure_not_running(&is_selected, global)?;
+    let managed_module = ensure_selected_replicas_stopped(&is_selected, global)?;
     let records: Vec<ReplicaRecord> = Registry::new(&global.state)
         .list()?
         .into_iter()
@@ -194,7 +194,7 @@ pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
     }
     if args.dry_run {
         records.iter().for_each(|record| {
-            print_released(
+            print_release_result(
                 "dry_run",
                 "would become a plain directory again",
                 record,
@@ -217,7 +217,7 @@ pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
     // Validate every replica before changing any.
     let opened = records
         .iter()
-        .map(|record| open_if_releasable(record, args, global))
+        .map(|record| open_replica_for_release(record, args, global))
         .collect::<Result<Vec<_>, _>>()?;
     for (record, offline) in records.iter().zip(opened) {
         let is_outdated = data_state(&offline) == Some(DataState::Outdated);
@@ -227,9 +227,10 @@ pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
         } else {
             "is a plain directory again"
         };
-        print_released("released", message, record, global);
+        print_release_result("released", message, record, global);
     }
-    let Some(drop_ins) = DropIns::for_system_node(&global.config, &global.state, &global.run)
+    let Some(drop_ins) =
+        DropIns::for_system_wide_installation(&global.config, &global.state, &global.run)
     else {
         return Ok(());
     };
@@ -245,7 +246,7 @@ pub fn run_release(args: &ReleaseArgs, global: &Global) -> EngineResult {
 
 /// Fails if a selected module or engine is running on this node. Otherwise returns the name of a
 /// selected module that is stopped but still managed by the daemon, if there is one.
-fn ensure_not_running(
+fn ensure_selected_replicas_stopped(
     is_selected: &dyn Fn(&str) -> bool,
     global: &Global,
 ) -> Result<Option<String>, Failure> {
@@ -308,26 +309,25 @@ fn ensure_not_running(
     }
 }
 
-fn open_if_releasable(
+fn open_replica_for_release(
     record: &ReplicaRecord,
     args: &ReleaseArgs,
     global: &Global,
 ) -> Result<OfflineReplica, Failure> {
     let dir = Path::new(&record.dir);
-    let offline =
-        OfflineReplica::open_for_release(dir, &global.state).map_err(|failure| {
-            match dir.exists() {
-                true => failure,
-                false => {
-                    let file = Registry::new(&global.state).record_path(dir);
-                    let hint = format!(
-                        "mount its disk, or remove {} if the directory was deleted on purpose",
-                        file.display()
-                    );
-                    Failure { hint, ..failure }
-                }
+    let offline = OfflineReplica::open_for_conversion_to_ordinary_dir(dir, &global.state).map_err(
+        |failure| match dir.exists() {
+            true => failure,
+            false => {
+                let file = Registry::new(&global.state).record_file_path(dir);
+                let hint = format!(
+                    "mount its disk, or remove {} if the directory was deleted on purpose",
+                    file.display()
+                );
+                Failure { hint, ..failure }
             }
-        })?;
+        },
+    )?;
     let refuse = |reason: &str, accept_value: &str| {
         // Repeat the names in the hint: without them, `--accept` would apply to all modules.
         let retry_command = match args.names.as_slice() {
@@ -363,7 +363,7 @@ fn data_state(offline: &OfflineReplica) -> Option<DataState> {
     offline.identity().map(|identity| identity.data_state())
 }
 
-fn print_released(event: &str, message: &str, record: &ReplicaRecord, global: &Global) {
+fn print_release_result(event: &str, message: &str, record: &ReplicaRecord, global: &Global) {
     output::print_line(&if global.json {
         json!({ "schema": output::SCHEMA, "event": event, "name": record.name, "directory": record.dir }).to_string()
     } else {

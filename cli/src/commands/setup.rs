@@ -187,14 +187,14 @@ fn print_created_cluster(
     );
 }
 
-pub fn run_invite(args: &InviteArgs, global: &Global) -> EngineResult {
+pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
     let role = if args.witness {
         InvitedAs::Witness
     } else {
         InvitedAs::Node
     };
     let daemon = node::running_node_name(global)?;
-    let host = Host::open(
+    let host = Host::open_invitation(
         &global.config,
         &global.run,
         role,
@@ -202,10 +202,10 @@ pub fn run_invite(args: &InviteArgs, global: &Global) -> EngineResult {
         daemon.is_some(),
     )?;
     let address = host.display_address();
-    let command = format!("understudy join {address} {}", host.code());
+    let command = format!("understudy join {address} {}", host.invitation_code());
     print_event(
         global,
-        &json!({ "event": "invited", "command": command, "code": host.code().to_string() }),
+        &json!({ "event": "invited", "command": command, "code": host.invitation_code().to_string() }),
         || {
             let machine = if args.witness {
                 "third machine (the witness)"
@@ -222,7 +222,7 @@ pub fn run_invite(args: &InviteArgs, global: &Global) -> EngineResult {
         },
     );
     let joined = host.wait_for_join(args.timeout, |progress| {
-        let Some((event, from, text)) = progress.failed_attempt() else {
+        let Some((event, from, text)) = progress.failed_attempt_details() else {
             return;
         };
         print_event(
@@ -328,7 +328,7 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
                 "understudy witness --listen {listen} --keys {}",
                 keys.display()
             );
-            let started = node::start_unit(global, "understudy-witness.service");
+            let started = node::start_systemd_unit(global, "understudy-witness.service");
             let next = if matches!(started, Ok(true)) {
                 String::new()
             } else {
@@ -347,7 +347,7 @@ pub fn run_join(args: &JoinArgs, global: &Global) -> EngineResult {
 }
 
 /// Prints a single-use login link for the web console.
-pub fn run_console(args: &ConsoleArgs, global: &Global) -> EngineResult {
+pub fn run_console_command(args: &ConsoleArgs, global: &Global) -> EngineResult {
     match (
         node::call_daemon(global, &Request::Console {}, node::REQUEST_TIMEOUT),
         setup::detect_setup_step(&global.config),
@@ -424,10 +424,14 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
                 "--keys",
                 &keys.to_string_lossy(),
             ];
-            child = node::start_unit_or_child(global, "understudy-witness.service", &arguments)?;
+            child = node::start_systemd_unit_or_child(
+                global,
+                "understudy-witness.service",
+                &arguments,
+            )?;
             None
         } else {
-            child = node::start_unit_or_child(global, "understudy.service", &["daemon"])?;
+            child = node::start_systemd_unit_or_child(global, "understudy.service", &["daemon"])?;
             Some(
                 node::call_daemon(global, &Request::Console {}, node::REQUEST_TIMEOUT)
                     .inspect(|link| print_console_link(link, global))?,
@@ -472,7 +476,7 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
 // this node before the machine goes down. Other nodes take over, and the modules start again on
 // this node after the next boot.
 
-pub fn run_node(args: &NodeArgs, global: &Global) -> EngineResult {
+pub fn run_node_command(args: &NodeArgs, global: &Global) -> EngineResult {
     let NodeCommand::Replace(args) = &args.command;
     replace_node(args, global)
 }

@@ -84,7 +84,7 @@ impl Status {
             Ok(status) => status,
             Err(failure) if node::is_daemon_down(&failure) => {
                 let replicas = query_selected_engines(name, global)?;
-                let unsupervised = summarize_unsupervised_modules(&replicas, global);
+                let unsupervised = summarize_modules_without_daemon(&replicas, global);
                 return Ok(Status {
                     daemon: None,
                     replicas,
@@ -175,7 +175,7 @@ impl Status {
 }
 
 /// Returns the health of the running replicas that belong to the stopped daemon.
-fn summarize_unsupervised_modules(
+fn summarize_modules_without_daemon(
     replicas: &[EngineReport],
     global: &Global,
 ) -> Vec<HealthSummary> {
@@ -265,7 +265,7 @@ fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
         Ok(cluster) => render::cluster::render_monitoring_output(&cluster, name, SystemTime::now()),
         Err(failure) if node::is_daemon_down(&failure) => {
             let remaining = query_selected_engines(name, global)
-                .map(|replicas| summarize_unsupervised_modules(&replicas, global))
+                .map(|replicas| summarize_modules_without_daemon(&replicas, global))
                 .unwrap_or_default();
             let found: Vec<_> = remaining
                 .iter()
@@ -396,7 +396,7 @@ fn strip_volatile_fields(mut status: Value) -> Value {
     status
 }
 
-pub fn run_farm(args: &FarmArgs, global: &Global) -> EngineResult {
+pub fn print_servers_assigned_to_client(args: &FarmArgs, global: &Global) -> EngineResult {
     let FarmCommand::Whose { client, module } = &args.command;
     let response: ClientOwners = node::call_daemon(
         global,
@@ -410,13 +410,13 @@ pub fn run_farm(args: &FarmArgs, global: &Global) -> EngineResult {
         output::print_json(&response);
     } else {
         response.rules.iter().for_each(|rule| {
-            output::print_line(&output::to_single_line(&describe_assignment(rule)))
+            output::print_line(&output::to_single_line(&describe_client_assignment(rule)))
         });
     }
     Ok(())
 }
 
-fn describe_assignment(rule: &ClientAssignment) -> String {
+fn describe_client_assignment(rule: &ClientAssignment) -> String {
     let server = match &rule.server {
         Some(server) => format!("goes to {server}"),
         None => "goes to no server: none is serving, or the rule depends on the client's port and \

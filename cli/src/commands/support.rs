@@ -30,7 +30,7 @@ const SYSTEM_FILES: [&str; 5] = [
     "/proc/uptime",
 ];
 
-pub fn run(args: &SupportArgs, global: &Global) -> EngineResult {
+pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResult {
     let mut file = create_bundle_file(&args.file)?;
     let (mut nodes, mut missing) = (vec![], vec![]);
     let mut local_files = collect_local_files(global);

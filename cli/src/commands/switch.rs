@@ -18,7 +18,7 @@ pub fn set_automatic_failover(args: &SwitchArgs, global: &Global) -> EngineResul
     };
     SettingCommand {
         request: Request::Failover,
-        command_line: format_command_line("failover", args.to),
+        command_line: format_on_off_command("failover", args.to),
         args: &args.order,
         on: Some(on),
         effect,
@@ -36,7 +36,7 @@ pub fn set_checks_enabled(args: &SwitchArgs, global: &Global) -> EngineResult {
     };
     SettingCommand {
         request: Request::Checks,
-        command_line: format_command_line("checks", args.to),
+        command_line: format_on_off_command("checks", args.to),
         args: &args.order,
         on: Some(on),
         effect,
@@ -58,7 +58,11 @@ pub fn reset_failure_count(args: &ModuleNodeArgs, global: &Global) -> EngineResu
 }
 
 /// Drains or undrains a farm server, by default the one on this node.
-pub fn set_drained(args: &ModuleNodeArgs, drained: bool, global: &Global) -> EngineResult {
+pub fn set_farm_server_drained(
+    args: &ModuleNodeArgs,
+    drained: bool,
+    global: &Global,
+) -> EngineResult {
     let module = node::fetch_module_status(global, &args.module)?;
     if module.kind != "farm" {
         let reason = format!(
@@ -101,7 +105,7 @@ pub fn set_drained(args: &ModuleNodeArgs, drained: bool, global: &Global) -> Eng
 
 /// Makes the replicated directories read-only (guarded) or writable while the module is stopped, by
 /// default on all nodes.
-pub fn set_guarded(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
+pub fn set_write_guard(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
     let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {
         let reason = format!(
@@ -133,7 +137,7 @@ pub fn set_guarded(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> Eng
     .execute(global)
 }
 
-fn format_command_line(verb: &str, to: Switch) -> String {
+fn format_on_off_command(verb: &str, to: Switch) -> String {
     format!("{verb} {}", if to == Switch::On { "on" } else { "off" })
 }
 

@@ -43,7 +43,7 @@ const SHARED_USERS: [&str; 6] = ["root", "nobody", "daemon", "www-data", "apache
 
 /// Proposes a module for the service `name`. The administrator's `values` take precedence over
 /// detected ones.
-pub fn propose_module(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
+pub fn propose_module_for_service(name: &str, values: &mut Values) -> Result<Proposal, Failure> {
     let operation = format!("cannot create a module from {name}");
     let fail =
         |reason: String, hint: &str| Failure::new(FailureKind::Usage, &operation, reason, hint);
@@ -60,7 +60,7 @@ pub fn propose_module(name: &str, values: &mut Values) -> Result<Proposal, Failu
         let (reason, hint) = refusal.reason_and_hint();
         fail(reason.to_owned(), hint)
     })?;
-    for other in find_other_users(&facts.unit, &proposal.directories) {
+    for other in find_other_processes_using_dirs(&facts.unit, &proposal.directories) {
         proposal.unknown.push(format!(
             "whether {other}, which uses the same directories, may be terminated whenever the \
              module leaves a server"
@@ -121,15 +121,15 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
     let mut sockets = BTreeSet::new();
     for pid in &processes {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        facts.confined |= has_different_root(&process);
+        facts.confined |= has_different_root_dir(&process);
         facts.programs.extend(
             fs::read_link(process.join("exe"))
                 .ok()
                 .filter(|program| is_printable_path(program)),
         );
-        let files = list_writable_files(&process, &mut sockets)
+        let files = list_files_open_for_writing(&process, &mut sockets)
             .into_iter()
-            .chain(list_mapped_files(&process));
+            .chain(list_writable_mapped_files(&process));
         let dirs: Vec<PathBuf> = files
             .filter_map(|file| Some(facts.unit.translate_to_host_path(file.parent()?)))
             .collect();
@@ -144,7 +144,7 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
         .state_directories()
         .into_iter()
         .chain(facts.unit.parse_path_property("ReadWritePaths"))
-        .map(canonicalize_or_keep)
+        .map(canonicalize_or_original)
         .filter(|path| path.is_dir());
     facts.evidence.extend(
         declared
@@ -152,7 +152,7 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
             .into_iter()
             .map(|path| (path, Evidence::Declared)),
     );
-    find_owned_dirs(&processes, &mut facts);
+    find_dirs_owned_by_service_user(&processes, &mut facts);
     find_changed_dirs(&processes, &mut facts);
     find_config_files(&mut facts);
     if let Some(pid) = processes.first() {
@@ -163,11 +163,11 @@ fn inspect_unit(unit: Unit) -> ServiceFacts {
 
 /// Returns the other processes that use these directories. They are terminated when the module
 /// leaves a server.
-fn find_other_users(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
+fn find_other_processes_using_dirs(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
     let unit_pids = list_cgroup_pids(unit.get_property("ControlGroup"));
     let all = directories
         .iter()
-        .flat_map(|directory| holders::find_holders(directory));
+        .flat_map(|directory| holders::find_processes_using_dir(directory));
     let others: BTreeSet<String> = all
         .filter(|holder| !unit_pids.contains(&holder.pid))
         .map(|holder| holder.to_string())
@@ -177,7 +177,7 @@ fn find_other_users(unit: &Unit, directories: &[PathBuf]) -> Vec<String> {
 
 /// Canonicalises `path`, because a replicated directory cannot be a symbolic link. Returns it
 /// unchanged if it does not exist.
-fn canonicalize_or_keep(path: PathBuf) -> PathBuf {
+fn canonicalize_or_original(path: PathBuf) -> PathBuf {
     fs::canonicalize(&path).unwrap_or(path)
 }
 
@@ -205,7 +205,7 @@ fn list_cgroup_pids(group: &str) -> Vec<u32> {
 
 /// Returns true if the process has a different root directory. A service with systemd's file system
 /// protection has the same root, mounted again.
-fn has_different_root(process: &Path) -> bool {
+fn has_different_root_dir(process: &Path) -> bool {
     let id = |path: &Path| {
         fs::metadata(path)
             .map(|found| (found.dev(), found.ino()))
@@ -224,7 +224,7 @@ fn read_bounded_text(path: &Path) -> String {
 
 /// Returns the regular files that the process has open for writing, and adds its sockets to
 /// `sockets` under their `/proc` names.
-fn list_writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
+fn list_files_open_for_writing(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(process.join("fd"))
         .into_iter()
@@ -258,7 +258,7 @@ fn list_writable_files(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<Pa
 
 /// Returns the files with writable shared mappings. Databases often close the descriptor after
 /// mapping a file.
-fn list_mapped_files(process: &Path) -> Vec<PathBuf> {
+fn list_writable_mapped_files(process: &Path) -> Vec<PathBuf> {
     let text = read_bounded_text(&process.join("maps"));
     let shared = text.lines().filter(|line| {
         line.split_whitespace()
@@ -273,7 +273,7 @@ fn list_mapped_files(process: &Path) -> Vec<PathBuf> {
 }
 
 /// Finds the directories owned by a user that is dedicated to the service.
-fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
+fn find_dirs_owned_by_service_user(processes: &[u32], facts: &mut ServiceFacts) {
     let owners: BTreeSet<u32> = processes
         .iter()
         .filter_map(|pid| Some(fs::metadata(format!("/proc/{pid}")).ok()?.uid()))
@@ -314,7 +314,7 @@ fn find_owned_dirs(processes: &[u32], facts: &mut ServiceFacts) {
                 .get_property("WorkingDirectory")
                 .trim_start_matches(['!', '-']),
         ]
-        .map(|path| canonicalize_or_keep(PathBuf::from(path)));
+        .map(|path| canonicalize_or_original(PathBuf::from(path)));
         facts.evidence.extend(
             below
                 .chain(home_dirs)
@@ -557,7 +557,7 @@ mod tests {
         let _read = File::open(&read).expect("there");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let (mut sockets, mut facts) = (BTreeSet::new(), ServiceFacts::default());
-        let files = list_writable_files(Path::new("/proc/self"), &mut sockets);
+        let files = list_files_open_for_writing(Path::new("/proc/self"), &mut sockets);
         assert!(
             files.contains(&written) && !files.contains(&read),
             "{files:?}"
@@ -572,7 +572,7 @@ mod tests {
             "{:?}",
             facts.ports
         );
-        assert!(!has_different_root(Path::new("/proc/self")));
+        assert!(!has_different_root_dir(Path::new("/proc/self")));
     }
 
     /// Some databases keep data in a directory called `log`. A FIFO there must not block the

@@ -79,7 +79,7 @@ impl Recorder {
     }
 
     /// Returns the latencies since the last call.
-    pub fn take_latency_window(&mut self) -> Latencies {
+    pub fn take_recent_latencies(&mut self) -> Latencies {
         let window = std::mem::take(&mut self.lock_state().window);
         for (kind, latencies) in &window {
             self.total.entry(kind.clone()).or_default().merge(latencies);
@@ -87,7 +87,7 @@ impl Recorder {
         window
     }
 
-    /// Returns the number of acknowledgements up to the last call of `take_latency_window`.
+    /// Returns the number of acknowledgements up to the last call of `take_recent_latencies`.
     pub fn ack_count(&self) -> u64 {
         self.total.values().map(Histogram::total).sum()
     }
@@ -115,7 +115,7 @@ impl Recorder {
                 .unwrap_or_else(|_| Err(io::ErrorKind::Other.into()))
         });
         ended.map_err(io_error_mapper("cannot record acknowledgements"))?;
-        self.take_latency_window();
+        self.take_recent_latencies();
         Ok(self.total)
     }
 }
@@ -138,14 +138,14 @@ fn record_client_output(
             if line.starts_with('X') {
                 output.flush()?;
             }
-            process_line(&line, Instant::now(), &mut lock_ignoring_poison(state));
+            record_client_line(&line, Instant::now(), &mut lock_ignoring_poison(state));
         }
         line.clear();
     }
     output.flush()
 }
 
-fn process_line(line: &str, now: Instant, state: &mut RecorderState) {
+fn record_client_line(line: &str, now: Instant, state: &mut RecorderState) {
     let fields: Vec<&str> = line.split_whitespace().collect();
     match fields[..] {
         ["H", worker, host] => drop(state.hosts.insert(worker.into(), host.into())),
@@ -171,7 +171,7 @@ fn process_line(line: &str, now: Instant, state: &mut RecorderState) {
 
 /// Returns the lines of the acknowledgement record that belong to workers whose connection has
 /// closed. Those workers add no further lines.
-pub fn filter_closed_connections(record: &str) -> String {
+pub fn select_lines_of_closed_connections(record: &str) -> String {
     let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {
         line.split(' ')
@@ -273,7 +273,7 @@ mod tests {
              A 1 0 7\n\
              X 1";
         assert_eq!(
-            filter_closed_connections(record),
+            select_lines_of_closed_connections(record),
             "H 0 node1\nS 0 0 slot 0 1 x\nA 0 0 5\nS 0 1 slot 0 1 z\nX 0\n"
         );
     }
@@ -292,7 +292,7 @@ mod tests {
             ("A 1 0 5", 930),
             ("A 1 1 5", 940),
         ] {
-            process_line(line, at(ms), &mut state);
+            record_client_line(line, at(ms), &mut state);
         }
         let served = &state.served;
         assert_eq!(

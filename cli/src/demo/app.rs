@@ -5,7 +5,7 @@ use super::check::{self, Findings};
 use super::environment::DemoEnv;
 use super::node::{DemoPaths, read_last_log_line};
 use super::sql::{self, Database};
-use super::{hosts, io_error_mapper, run_for_json};
+use super::{hosts, io_error_mapper, run_and_parse_json};
 use crate::args::DemoApp;
 use cluster::templates::{self, RenderedFile, Values};
 use fsrepl::node::options::EngineResult;
@@ -108,13 +108,13 @@ impl App {
     }
 
     /// Compares the data on node `index` with everything acknowledged on closed connections.
-    pub fn check_data(self, env: &DemoEnv, index: usize) -> Result<Findings, Failure> {
+    pub fn check_acknowledged_data(self, env: &DemoEnv, index: usize) -> Result<Findings, Failure> {
         let cannot = io_error_mapper("cannot read the record of acknowledgements");
         let record = fs::read_to_string(env.path("record")).map_err(cannot)?;
         let closed_record = env.path("record.over");
         fs::write(
             &closed_record,
-            acknowledged::filter_closed_connections(&record),
+            acknowledged::select_lines_of_closed_connections(&record),
         )
         .map_err(cannot)?;
         match self {
@@ -124,13 +124,13 @@ impl App {
                     .arg(env.paths.data.join("ledger"))
                     .arg("--acknowledged")
                     .arg(&closed_record);
-                run_for_json(&mut command, "cannot read the replica")
+                run_and_parse_json(&mut command, "cannot read the replica")
             }
             App::Sql(database) => {
                 let table_rows = sql::read_rows(env, database)?;
                 let mut findings = Findings::default();
-                check::check_table_rows(
-                    &acknowledged::filter_closed_connections(&record),
+                check::check_table_rows_against_acks(
+                    &acknowledged::select_lines_of_closed_connections(&record),
                     &table_rows,
                     &mut findings,
                 )

@@ -38,7 +38,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    pub fn is_ok(&self) -> bool {
+    pub fn found_no_problems(&self) -> bool {
         self.lost == 0
             && self.found == self.acknowledged
             && self.problems.is_empty()
@@ -74,7 +74,11 @@ struct Worker {
 }
 
 /// Compares the ledger files in `dir` with the record of acknowledgements.
-pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) -> io::Result<()> {
+pub fn check_ledger_against_acks(
+    dir: &Path,
+    acknowledged: &Path,
+    findings: &mut Findings,
+) -> io::Result<()> {
     for (id, worker) in &parse_acknowledgement_record(BufReader::new(File::open(acknowledged)?))? {
         for ((file, position), operations) in &worker.by_position {
             check_operations_at_position(
@@ -98,7 +102,7 @@ pub fn check_ledger(dir: &Path, acknowledged: &Path, findings: &mut Findings) ->
 }
 
 /// Compares the rows of a database table, as `(worker, n)`, with the clients' record.
-pub fn check_table_rows(
+pub fn check_table_rows_against_acks(
     record: &str,
     table_rows: &BTreeSet<(u32, u64)>,
     findings: &mut Findings,
@@ -311,7 +315,11 @@ fn describe_in_flight_outcome(path: &Path, pending: &Operation) -> &'static str 
 
 /// Compares the tree under `root` with `manifest`, which has one `DIGEST PATH` line per file. The
 /// tree must contain no other files.
-pub fn compare_tree(root: &Path, manifest: &Path, findings: &mut Findings) -> io::Result<()> {
+pub fn compare_tree_with_manifest(
+    root: &Path,
+    manifest: &Path,
+    findings: &mut Findings,
+) -> io::Result<()> {
     let manifest = fs::read_to_string(manifest)?;
     let wanted: Vec<(&str, &str)> = manifest
         .lines()
@@ -375,7 +383,7 @@ mod tests {
                 tmp: tempfile::tempdir().expect("a directory"),
             };
             let record = fs::File::create(fixture.path("record")).expect("made");
-            ledger::run(
+            ledger::run_write_workers(
                 &fixture.path("ledger"),
                 2,
                 ledger::StopCondition::Operations(each),
@@ -391,8 +399,12 @@ mod tests {
 
         fn run_ledger_check(&self) -> Findings {
             let mut findings = Findings::default();
-            check::check_ledger(&self.path("ledger"), &self.path("record"), &mut findings)
-                .expect("readable");
+            check::check_ledger_against_acks(
+                &self.path("ledger"),
+                &self.path("record"),
+                &mut findings,
+            )
+            .expect("readable");
             findings
         }
 
@@ -425,7 +437,10 @@ mod tests {
             (findings.acknowledged, findings.found, findings.lost),
             (4000, 4000, 0)
         );
-        assert!(findings.is_ok() && findings.present > 1000, "{findings:?}");
+        assert!(
+            findings.found_no_problems() && findings.present > 1000,
+            "{findings:?}"
+        );
         assert!(findings.in_flight.is_empty());
     }
 
@@ -446,7 +461,7 @@ mod tests {
             (1, findings.acknowledged)
         );
         assert!(
-            !findings.is_ok() && findings.problems.len() == 1,
+            !findings.found_no_problems() && findings.problems.len() == 1,
             "{findings:?}"
         );
     }
@@ -492,7 +507,7 @@ mod tests {
         fixture.forget_last_acknowledgement();
         let findings = fixture.run_ledger_check();
         assert!(
-            findings.is_ok() && findings.acknowledged == 13,
+            findings.found_no_problems() && findings.acknowledged == 13,
             "{findings:?}"
         );
         assert!(
@@ -506,7 +521,7 @@ mod tests {
         log.set_len(10).expect("cut");
         let findings = fixture.run_ledger_check();
         assert!(
-            findings.is_ok() && findings.in_flight[0].ends_with("is partly present"),
+            findings.found_no_problems() && findings.in_flight[0].ends_with("is partly present"),
             "{findings:?}"
         );
     }
@@ -516,7 +531,7 @@ mod tests {
         // Operation 169 publishes document 0 for the second time.
         let fixture = LedgerRun::new(170);
         fixture.forget_last_acknowledgement();
-        assert!(fixture.run_ledger_check().is_ok());
+        assert!(fixture.run_ledger_check().found_no_problems());
         fixture.overwrite_file_bytes("doc-0-0", 100, b"torn");
         let findings = fixture.run_ledger_check();
         assert_eq!(findings.lost, 1, "{findings:?}");
@@ -527,7 +542,7 @@ mod tests {
         let fixture = LedgerRun::new(3);
         fs::write(fixture.path("record"), "A 0 5 1\n").expect("written");
         assert!(
-            check::check_ledger(
+            check::check_ledger_against_acks(
                 &fixture.path("ledger"),
                 &fixture.path("record"),
                 &mut Findings::default()
@@ -543,10 +558,10 @@ mod tests {
         tree::generate_tree(&root, 1234, &manifest).expect("built");
         let compare = || {
             let mut findings = Findings::default();
-            check::compare_tree(&root, &manifest, &mut findings).expect("readable");
+            check::compare_tree_with_manifest(&root, &manifest, &mut findings).expect("readable");
             findings
         };
-        assert!(compare().is_ok());
+        assert!(compare().found_no_problems());
         fs::write(root.join("000/03/file-0000300"), "other").expect("written");
         fs::write(root.join("000/extra"), "more").expect("written");
         let findings = compare();
@@ -555,7 +570,7 @@ mod tests {
             (1234, 1233, 1)
         );
         assert!(
-            !findings.is_ok() && findings.problems.len() == 2,
+            !findings.found_no_problems() && findings.problems.len() == 2,
             "{findings:?}"
         );
     }
@@ -574,7 +589,7 @@ mod tests {
         );
         let compare = |table_rows: &[(u32, u64)]| {
             let mut findings = Findings::default();
-            check::check_table_rows(
+            check::check_table_rows_against_acks(
                 &record,
                 &table_rows.iter().copied().collect(),
                 &mut findings,
@@ -584,11 +599,13 @@ mod tests {
         };
         let all = compare(&[(0, 0), (0, 1), (0, 2)]);
         assert!(
-            all.is_ok() && all.acknowledged == 2 && all.in_flight[0].ends_with("is present"),
+            all.found_no_problems()
+                && all.acknowledged == 2
+                && all.in_flight[0].ends_with("is present"),
             "{all:?}"
         );
         let lost = compare(&[(0, 1), (1, 0)]);
         assert_eq!((lost.acknowledged, lost.found, lost.lost), (2, 1, 1));
-        assert!(!lost.is_ok());
+        assert!(!lost.found_no_problems());
     }
 }

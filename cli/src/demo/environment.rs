@@ -162,7 +162,7 @@ impl DemoEnv {
     }
 
     /// Leaves everything running, and returns instructions for inspecting and removing it.
-    pub fn keep_running(mut self) -> Vec<String> {
+    pub fn leave_cluster_running(mut self) -> Vec<String> {
         let work_dir = self.work_dir.path().display().to_string();
         let exe = self.paths.exe.display().to_string();
         let mut lines = vec![
@@ -197,8 +197,10 @@ impl DemoEnv {
             "To remove everything:  kill -9 {}; sleep 2; rm -r {work_dir}",
             pids.join(" ")
         ));
-        self.nodes.iter_mut().for_each(|node| node.host.detach());
-        self.outside.detach();
+        self.nodes
+            .iter_mut()
+            .for_each(|node| node.host.keep_running_after_drop());
+        self.outside.keep_running_after_drop();
         self.work_dir.disable_cleanup(true);
         lines
     }

@@ -127,7 +127,7 @@ pub fn create_bridges(outside: &Host) -> Result<(), Failure> {
 }
 
 /// Connects a node to all networks, as `eth0` to `eth2`.
-pub fn connect_node(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
+pub fn connect_node_to_networks(outside: &Host, host: &Host, node: usize) -> Result<(), Failure> {
     let (mut cables, mut ports, mut host_commands) = (String::new(), String::new(), String::new());
     for network in 0..NETWORKS {
         let port = bridge_port_name(network, node);
@@ -155,7 +155,12 @@ pub enum Links {
 }
 
 /// Sets a node's links up or down at the bridges.
-pub fn set_links(outside: &Host, node: usize, cables: Links, up: bool) -> Result<(), Failure> {
+pub fn set_links_up_or_down(
+    outside: &Host,
+    node: usize,
+    cables: Links,
+    up: bool,
+) -> Result<(), Failure> {
     let state = if up { "up" } else { "down" };
     let count = if matches!(cables, Links::All) {
         NETWORKS
@@ -208,7 +213,7 @@ const BYTES_PER_FILE: u64 = 12 * 1024;
 
 /// Creates a disk and mounts it at `mount_point`. If loop devices are unavailable, bind-mounts the
 /// directory `fallback_dir` instead and returns false.
-pub fn attach_disk_or_bind(
+pub fn mount_new_disk_or_bind_dir(
     host: &Host,
     image: &Path,
     fallback_dir: &Path,
@@ -255,7 +260,7 @@ fn attach_new_disk(host: &Host, image: &Path, mount_point: &Path, files: u32) ->
     let created = File::create(image)
         .and_then(|file| file.set_len(size))
         .is_ok()
-        && format_image(image, files);
+        && format_disk_image(image, files);
     let mounted = created && mount_image(host, image, mount_point);
     if !mounted {
         let _ = fs::remove_file(image);
@@ -286,7 +291,7 @@ fn capture_command_output(command: &mut Command) -> Option<String> {
     Some(testbed::run_checked(command, "").ok()?.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-fn format_image(image: &Path, files: u32) -> bool {
+fn format_disk_image(image: &Path, files: u32) -> bool {
     let inodes = (u64::from(files) * 5 / 4 + 50_000).to_string();
     let options = [
         "-q",

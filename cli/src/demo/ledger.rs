@@ -65,7 +65,7 @@ impl StopCondition {
 }
 
 /// Runs `workers` workers in `dir`. Their report lines go to `out`, each in a single write.
-pub fn run(
+pub fn run_write_workers(
     dir: &Path,
     workers: u32,
     until: StopCondition,
@@ -117,7 +117,7 @@ impl Worker {
             let _ = writeln!(
                 pending_lines,
                 "{}",
-                format_start_line(self.id, n, &operation)
+                format_operation_start_line(self.id, n, &operation)
             );
             flush_lines(out, &mut pending_lines)?;
             let start = Instant::now();
@@ -161,7 +161,7 @@ pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
 }
 
 /// Returns the start line (`S WORKER N ...`) that a worker prints before it performs an operation.
-pub fn format_start_line(id: u32, n: u64, operation: &Operation) -> String {
+pub fn format_operation_start_line(id: u32, n: u64, operation: &Operation) -> String {
     let record = &operation.record;
     let digest = &record[record.len() - DIGEST..];
     let mut line = format!(
@@ -360,7 +360,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// Returns a flag that is set when the demo closes this process's stdin.
-pub fn stop_on_stdin_close() -> Arc<AtomicBool> {
+pub fn stop_flag_on_stdin_close() -> Arc<AtomicBool> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = stop.clone();
     std::thread::spawn(move || {
@@ -379,7 +379,7 @@ pub fn print_lines(line: &str) -> io::Result<()> {
 
 /// Runs the ledger client until its stdin is closed.
 pub fn run_client(to: SocketAddr, workers: u32) -> EngineResult {
-    let (stop, next) = (stop_on_stdin_close(), AtomicU32::new(0));
+    let (stop, next) = (stop_flag_on_stdin_close(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         let mut server = None;
         while !stop.load(Relaxed) {
@@ -460,7 +460,10 @@ fn run_session(
     let (mut n, mut log_end, mut successor) = (0, 0, None);
     while !stop.load(Relaxed) {
         let operation = plan_operation(id, n, &mut log_end);
-        print_lines(&format!("{}\n", format_start_line(id, n, &operation)))?;
+        print_lines(&format!(
+            "{}\n",
+            format_operation_start_line(id, n, &operation)
+        ))?;
         let mut request = format!(
             "{id} {} {} {}\n",
             operation.kind,

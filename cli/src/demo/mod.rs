@@ -40,7 +40,7 @@ use std::time::{Duration, Instant};
 
 /// Runs the demo. Everything that it creates is removed when it returns, also after an error,
 /// unless `--keep` is given.
-pub fn run(args: &DemoArgs, json: bool) -> EngineResult {
+pub fn run_demo(args: &DemoArgs, json: bool) -> EngineResult {
     hosts::check_prerequisites()?;
     let app = App::from_arg(args.app);
     app.check_installed()?;
@@ -49,7 +49,7 @@ pub fn run(args: &DemoArgs, json: bool) -> EngineResult {
     let outcome = run_scenario(&mut env, app, args, &mut show);
     show.clear_progress();
     if args.keep {
-        env.keep_running()
+        env.leave_cluster_running()
             .into_iter()
             .for_each(|line| show.print_line(line));
     } else {
@@ -70,7 +70,7 @@ fn run_scenario(
     let begun = Instant::now();
     steps::describe_hosts(env, show);
     if app == App::Ledger {
-        steps::write_tree(env, args.files, show)?;
+        steps::write_sample_file_tree(env, args.files, show)?;
     }
     app.create_initial_data(env)?;
     env.write_module(&app.render_module_files(&env.paths)?)?;
@@ -109,7 +109,7 @@ fn run_scenario(
 }
 
 /// Runs a command inside a host and parses its JSON output.
-fn run_for_json<T: serde::de::DeserializeOwned>(
+fn run_and_parse_json<T: serde::de::DeserializeOwned>(
     command: &mut Command,
     operation: &'static str,
 ) -> Result<T, Failure> {
@@ -126,7 +126,7 @@ fn run_for_json<T: serde::de::DeserializeOwned>(
 }
 
 fn ensure_no_data_loss(findings: &Findings) -> EngineResult {
-    if findings.is_ok() && findings.acknowledged > 0 {
+    if findings.found_no_problems() && findings.acknowledged > 0 {
         return Ok(());
     }
     let reason = match findings.problems.first() {
@@ -166,7 +166,7 @@ pub fn run_helper_process(part: &DemoPart) -> EngineResult {
             workers,
         } => {
             let until = ledger::StopCondition::Time(Instant::now() + Duration::from_secs(*seconds));
-            ledger::run(dir, *workers, until, io::stdout())
+            ledger::run_write_workers(dir, *workers, until, io::stdout())
                 .map_err(io_error_mapper("the ledger application failed"))
         }
         DemoPart::Tree {
@@ -178,13 +178,13 @@ pub fn run_helper_process(part: &DemoPart) -> EngineResult {
         )?)),
         DemoPart::Check { dir, acknowledged } => {
             let mut findings = Findings::default();
-            check::check_ledger(dir, acknowledged, &mut findings)
+            check::check_ledger_against_acks(dir, acknowledged, &mut findings)
                 .map_err(io_error_mapper("cannot check the ledger"))?;
             print(serde_json::json!(findings))
         }
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
-            check::compare_tree(dir, manifest, &mut findings)
+            check::compare_tree_with_manifest(dir, manifest, &mut findings)
                 .map_err(io_error_mapper("cannot check the tree"))?;
             print(serde_json::json!(findings))
         }

@@ -62,7 +62,7 @@ impl Node {
         fs::create_dir_all(base.join("run"))
             .map_err(io_error_mapper("cannot create the demo's directories"))?;
         let host = hosts::start_host(NAMES[number], &paths.exe, paths.keep)?;
-        let has_own_disk = hosts::attach_disk_or_bind(
+        let has_own_disk = hosts::mount_new_disk_or_bind_dir(
             &host,
             &base.join("image"),
             &base.join("disk"),
@@ -77,7 +77,7 @@ impl Node {
             paths: paths.clone(),
             daemon: None,
         };
-        hosts::connect_node(outside, &node.host, number)?;
+        hosts::connect_node_to_networks(outside, &node.host, number)?;
         let created = command_in_host(&node.host, "mkdir")
             .arg("-p")
             .args([&paths.data, &paths.disk.join("state")])
@@ -115,7 +115,7 @@ impl Node {
             .and_then(|()| fs::create_dir_all(self.run_dir()))
             .map_err(io_error_mapper("cannot empty a run directory"))?;
         hosts::delete_links(outside, self.number);
-        hosts::connect_node(outside, &self.host, self.number)?;
+        hosts::connect_node_to_networks(outside, &self.host, self.number)?;
         self.start_daemon()
     }
 

@@ -6,7 +6,7 @@
 
 use super::environment::DemoEnv;
 use super::hosts::command_in_host;
-use super::ledger::{print_lines, stop_on_stdin_close};
+use super::ledger::{print_lines, stop_flag_on_stdin_close};
 use super::node::DemoPaths;
 use super::{hosts, io_error_mapper, run_parallel};
 use cluster::templates::Values;
@@ -165,7 +165,7 @@ fn is_program_installed(program: &str) -> bool {
         .any(|directory| Path::new(directory).join(program).exists())
 }
 
-fn run_checked(
+fn run_command_with_input(
     command: &mut Command,
     input: &str,
     operation: &'static str,
@@ -193,14 +193,14 @@ fn run_checked(
 pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
     let (host, data) = (&env.nodes[0].host, &env.paths.data);
     for node in &env.nodes {
-        run_checked(
+        run_command_with_input(
             command_in_host(&node.host, "chown")
                 .arg(database.user())
                 .arg(data),
             "",
             "cannot prepare a data directory",
         )?;
-        run_checked(
+        run_command_with_input(
             command_in_host(&node.host, "chmod").arg("0700").arg(data),
             "",
             "cannot prepare a data directory",
@@ -215,7 +215,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
                 .arg(program("initdb"))
                 .args(["-A", "trust", "--locale=C.UTF-8", "--no-sync", "-D"])
                 .arg(data);
-            run_checked(&mut command, "", "cannot create a PostgreSQL database")?;
+            run_command_with_input(&mut command, "", "cannot create a PostgreSQL database")?;
             let settings = "listen_addresses = '*'\n\
                  shared_buffers = 32MB\n\
                  unix_socket_directories = '/run/postgresql'\n";
@@ -223,7 +223,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
                 ("postgresql.conf", settings),
                 ("pg_hba.conf", "host all all 10.99.2.0/24 trust\n"),
             ] {
-                run_checked(
+                run_command_with_input(
                     command_in_host(host, "tee").arg("-a").arg(data.join(file)),
                     addition,
                     "cannot write a configuration",
@@ -236,7 +236,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
                 .args(["--single", "-D"])
                 .arg(data)
                 .arg("postgres");
-            run_checked(
+            run_command_with_input(
                 &mut command,
                 &format!("{CREATE_TABLE};\n"),
                 "cannot create a table",
@@ -244,7 +244,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
         }
         Database::Mariadb => {
             let datadir_option = format!("--datadir={}", data.display());
-            run_checked(
+            run_command_with_input(
                 command_in_host(host, "mariadb-install-db")
                     .args(MARIADB_INSTALL)
                     .arg(&datadir_option),
@@ -261,7 +261,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
                  {user};\n\
                  GRANT ALL ON demo.* TO demo@'10.99.2.%';\n"
             );
-            run_checked(
+            run_command_with_input(
                 command_in_host(host, "mariadbd").args([
                     "--no-defaults",
                     "--user=mysql",
@@ -280,7 +280,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
 pub fn read_rows(env: &DemoEnv, database: Database) -> Result<BTreeSet<(u32, u64)>, Failure> {
     let client = database.build_client_command();
     let mut command = command_in_host(&env.outside, client.get_program());
-    let text = run_checked(
+    let text = run_command_with_input(
         command.args(client.get_args()),
         "SELECT worker, n FROM ledger;\n",
         "cannot read the table",
@@ -306,7 +306,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Runs the database clients until stdin is closed.
 pub fn run_clients(database: Database, to: SocketAddr, workers: u32) -> EngineResult {
-    let (stop, next) = (stop_on_stdin_close(), AtomicU32::new(0));
+    let (stop, next) = (stop_flag_on_stdin_close(), AtomicU32::new(0));
     let work = |_| -> io::Result<()> {
         while !stop.load(Relaxed) {
             if TcpStream::connect_timeout(&to, CONNECT_TIMEOUT).is_ok() {

@@ -7,7 +7,7 @@ use crate::demo::hosts::{self, Links};
 use crate::demo::node::{default_module_command, is_in_sync};
 use crate::demo::show::{DemoOutput, format_milliseconds, format_thousands, latencies_to_json};
 use crate::demo::tree::TreeSize;
-use crate::demo::{ensure_no_data_loss, io_error_mapper, run_for_json, tree};
+use crate::demo::{ensure_no_data_loss, io_error_mapper, run_and_parse_json, tree};
 use crate::engine::api::SyncResponse;
 use crate::{engine, output, render};
 use cluster::api::status::ModuleStatus;
@@ -56,7 +56,7 @@ pub fn describe_hosts(env: &DemoEnv, out: &DemoOutput) {
 }
 
 /// Writes a tree of files next to the application's data.
-pub fn write_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResult {
+pub fn write_sample_file_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResult {
     let start = Instant::now();
     out.print_progress(
         "tree",
@@ -68,7 +68,7 @@ pub fn write_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -> EngineResu
         .args(["--files", &files.to_string()])
         .arg("--manifest")
         .arg(env.path("manifest"));
-    let built: TreeSize = run_for_json(&mut command, "cannot build the tree")?;
+    let built: TreeSize = run_and_parse_json(&mut command, "cannot build the tree")?;
     let seconds = start.elapsed().as_secs_f64();
     out.clear_progress();
     out.print_step(
@@ -214,13 +214,13 @@ pub fn measure_replicated_latency(
         env,
         |served| !served.host.is_empty(),
     )?;
-    work.recorder.take_latency_window();
+    work.recorder.take_recent_latencies();
     let (since, mut total) = (Instant::now(), Latencies::new());
     for second in 1..=seconds {
         let window_start = Instant::now();
         env.interrupt
             .sleep_until(since + Duration::from_secs(second))?;
-        let window = work.recorder.take_latency_window();
+        let window = work.recorder.take_recent_latencies();
         out.print_latency_row(
             &format!("both  {second:>3} s"),
             &window,
@@ -285,7 +285,7 @@ pub fn kill_primary_and_check_data(
 ) -> EngineResult {
     out.print_title("2  node1 fails: all its links and processes at once");
     work.recorder.reset_counters();
-    hosts::set_links(&env.outside, 0, Links::All, false)?;
+    hosts::set_links_up_or_down(&env.outside, 0, Links::All, false)?;
     env.nodes[0].kill();
     let served = work.wait_until("node2 did not take over", env, |served| {
         served.host == "node2"
@@ -300,7 +300,7 @@ pub fn kill_primary_and_check_data(
     out.add_result("outage_seconds", served.gap.as_secs_f64());
     // Give every client time to abandon its connection to node1, whether or not it has found node2.
     env.interrupt.sleep(std::time::Duration::from_millis(300))?;
-    let findings = app.check_data(env, 1)?;
+    let findings = app.check_acknowledged_data(env, 1)?;
     out.print_findings(app.work_unit_name(), &findings);
     out.add_result("after_loss", serde_json::json!(findings));
     ensure_no_data_loss(&findings)
@@ -398,7 +398,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
     let [first, second] = &env.nodes;
     let after_seq = last_event_seq(&first.read_module_log());
     work.recorder.reset_counters();
-    hosts::set_links(&env.outside, 0, Links::BetweenNodes, false)?;
+    hosts::set_links_up_or_down(&env.outside, 0, Links::BetweenNodes, false)?;
     first.host.pause();
     let served = work.wait_until("node2 did not take over", env, |served| {
         served.host == "node2"
@@ -437,7 +437,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
         "one writer",
         "node1 has acknowledged nothing since node2 took over",
     );
-    hosts::set_links(&env.outside, 0, Links::BetweenNodes, true)?;
+    hosts::set_links_up_or_down(&env.outside, 0, Links::BetweenNodes, true)?;
     second.wait_for_status("in sync", STEP_TIMEOUT, &env.interrupt, is_in_sync, |_| {})?;
     out.print_step(
         "recovered",
@@ -481,11 +481,11 @@ pub fn verify_results(
     out.print_title("6  Verification by code that is independent of the product");
     let latencies = work.stop()?;
     out.add_result("all", latencies_to_json(&latencies));
-    let findings = app.check_data(env, 1)?;
+    let findings = app.check_acknowledged_data(env, 1)?;
     out.print_findings(app.work_unit_name(), &findings);
     out.add_result("result", json!(findings));
     ensure_no_data_loss(&findings)?;
-    let text = list_both_trees(env, app)?;
+    let text = list_file_trees_on_both_nodes(env, app)?;
     let excluded = env.read_exclude_patterns()?;
     let [first, second] = text.map(|text| tree::remove_excluded_paths(&text, &excluded));
     let differing = tree::find_differing_paths(&first, &second, MAX_SHOWN_DIFFERENCES);
@@ -512,14 +512,14 @@ pub fn verify_results(
         "names, types, content, modes, owners, times to the nanosecond, links, attributes",
     );
     if app == App::Ledger {
-        check_manifest(env, out)
+        check_tree_matches_manifest(env, out)
     } else {
         Ok(())
     }
 }
 
 /// Returns the listings of both nodes' trees, taken with no writes in flight.
-fn list_both_trees(env: &DemoEnv, app: App) -> Result<[String; 2], Failure> {
+fn list_file_trees_on_both_nodes(env: &DemoEnv, app: App) -> Result<[String; 2], Failure> {
     if app == App::Ledger {
         env.nodes[1].call_engine::<SyncResponse>(engine::api::Request::Sync {})?;
     } else {
@@ -562,14 +562,14 @@ fn read_tree_listing(mut child: Child, path: PathBuf) -> Result<String, Failure>
 }
 
 /// Checks that the generated tree still matches its manifest.
-fn check_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
+fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineResult {
     let mut command = env.build_helper_command(&env.nodes[1].host, "check-tree");
     command
         .arg(env.paths.data.join("tree"))
         .arg("--manifest")
         .arg(env.path("manifest"));
     let findings: crate::demo::check::Findings =
-        crate::demo::run_for_json(&mut command, "cannot read the tree")?;
+        crate::demo::run_and_parse_json(&mut command, "cannot read the tree")?;
     out.print_step(
         "files",
         format!(

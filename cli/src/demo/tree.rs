@@ -26,7 +26,7 @@ pub struct TreeSize {
 /// Writes `files` files under `root`, and a line `DIGEST PATH` for each to `manifest`.
 pub fn generate_tree(root: &Path, files: u32, manifest: &Path) -> Result<TreeSize, Failure> {
     let directories = map_on_all_cores(files.div_ceil(FILES_PER_DIR) as usize, |dir_index| {
-        build_directory(root, files, dir_index as u32)
+        generate_directory_files(root, files, dir_index as u32)
     });
     let (lines, bytes): (String, Vec<u64>) = directories
         .map_err(io_error_mapper("cannot build the tree"))?
@@ -40,7 +40,7 @@ pub fn generate_tree(root: &Path, files: u32, manifest: &Path) -> Result<TreeSiz
 }
 
 /// Writes the files of one directory. Returns its manifest lines and its size in bytes.
-fn build_directory(root: &Path, files: u32, dir_index: u32) -> io::Result<(String, u64)> {
+fn generate_directory_files(root: &Path, files: u32, dir_index: u32) -> io::Result<(String, u64)> {
     let (mut lines, mut bytes, mut content) = (String::new(), 0, Vec::new());
     let relative = format!(
         "{:03}/{:02}",

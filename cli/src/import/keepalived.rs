@@ -86,7 +86,7 @@ pub fn import_module(
         let text = "keepalived moved the address between servers, but this module stays on one. \
              Import it again with `--directory DIR` to create a mirror that fails over with the \
              contents of DIR. An empty directory is enough";
-        notes.add_action_required(parts[0].line, unit, text);
+        notes.add_action_required_note(parts[0].line, unit, text);
     }
     for directory in &context.directories {
         draft.add_directory(Replicate {
@@ -108,8 +108,8 @@ pub fn import_module(
         commands: BTreeMap::new(),
     };
     parts.iter().for_each(|part| reader.read_instance(part));
-    reader.read_preferred_node(&parts);
-    reader.read_application();
+    reader.infer_preferred_node(&parts);
+    reader.convert_notify_scripts();
     reader.draft.adapt_failure_actions();
     Ok(Import::new(
         Some(unit.to_owned()),
@@ -130,7 +130,7 @@ fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
                 .iter()
                 .find(|inner| inner.keyword() == "notification_email")
             {
-                notes.add_action_required(
+                notes.add_action_required_note(
                     inner.line,
                     "notification_email",
                     "configure the recipients in [notify] of cluster.toml",
@@ -156,10 +156,10 @@ fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
         "virtual_server" | "virtual_server_group" => {
             let text = "it balances clients across servers. A module of kind `farm` does that \
                  without a separate load balancer; see docs/farm.md";
-            notes.add_action_required(line, keyword, text);
+            notes.add_action_required_note(line, keyword, text);
         }
         _ if keyword.starts_with("include") => {
-            notes.add_action_required(
+            notes.add_action_required_note(
                 line,
                 keyword,
                 format!(
@@ -170,14 +170,14 @@ fn add_notes_for_top_level_statement(notes: &mut Notes, statement: &Statement) {
             );
         }
         _ if keyword.starts_with(['$', '@']) => {
-            notes.add_action_required(
+            notes.add_action_required_note(
                 line,
                 keyword,
                 "`$` definitions and `@` conditions are not supported: expand them manually and \
                  import again",
             );
         }
-        _ => notes.add_action_required(line, keyword, NOT_IMPORTED),
+        _ => notes.add_action_required_note(line, keyword, NOT_IMPORTED),
     }
 }
 
@@ -279,7 +279,7 @@ impl<'a> InstanceReader<'a> {
                 "track_script" => inner
                     .block
                     .iter()
-                    .for_each(|one| self.read_tracked_script(one)),
+                    .for_each(|one| self.convert_tracked_script_to_check(one)),
                 "track_interface" => inner.block.iter().for_each(|one| {
                     let name = one.keyword();
                     let check = Check {
@@ -295,7 +295,7 @@ impl<'a> InstanceReader<'a> {
                 }),
                 "notify_master" | "notify_backup" | "notify_fault" | "notify_stop" => {
                     if self.commands.insert(keyword, inner).is_some() {
-                        self.notes.add_action_required(
+                        self.notes.add_action_required_note(
                             line,
                             keyword,
                             "it appears several times: only the last one was imported",
@@ -303,14 +303,14 @@ impl<'a> InstanceReader<'a> {
                     }
                 }
                 "notify" | "smtp_alert" | "notify_priority_changes" => {
-                    self.notes.add_action_required(
+                    self.notes.add_action_required_note(
                         line,
                         keyword,
                         "configure notifications about state changes in [notify] of cluster.toml",
                     );
                 }
                 "virtual_routes" | "virtual_rules" => {
-                    self.notes.add_action_required(
+                    self.notes.add_action_required_note(
                         line,
                         keyword,
                         "they do not move with the address: add them in `start` and remove them \
@@ -320,7 +320,9 @@ impl<'a> InstanceReader<'a> {
                 "group" if part.keyword() == "vrrp_sync_group" => {}
                 "nopreempt" | "preempt_delay" => {}
                 _ if BUILT_IN.contains(&keyword) => {}
-                _ => self.notes.add_action_required(line, keyword, NOT_IMPORTED),
+                _ => self
+                    .notes
+                    .add_action_required_note(line, keyword, NOT_IMPORTED),
             }
         }
     }
@@ -332,7 +334,7 @@ impl<'a> InstanceReader<'a> {
             .split_once('/')
             .map_or((one.keyword(), None), |(text, mask)| (text, Some(mask)));
         let Ok(ip) = text.parse::<IpAddr>() else {
-            return self.notes.add_action_required(
+            return self.notes.add_action_required_note(
                 one.line,
                 one.keyword(),
                 "it is not an IP address: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"",
@@ -358,14 +360,14 @@ impl<'a> InstanceReader<'a> {
     }
 
     /// Converts a tracked `vrrp_script` to a check.
-    fn read_tracked_script(&mut self, tracked: &Statement) {
+    fn convert_tracked_script_to_check(&mut self, tracked: &Statement) {
         let name = tracked.keyword();
         // Instances of one sync group may track the same script.
         if self.draft.check.iter().any(|check| check.name == name) {
             return;
         }
         let Some(script) = self.scripts.get(name).copied() else {
-            return self.notes.add_action_required(
+            return self.notes.add_action_required_note(
                 tracked.line,
                 name,
                 "there is no vrrp_script of that name, so no check was created",
@@ -373,7 +375,7 @@ impl<'a> InstanceReader<'a> {
         };
         let get = |keyword: &str| script.block.iter().find(|inner| inner.keyword() == keyword);
         let Some(command) = get("script") else {
-            return self.notes.add_action_required(
+            return self.notes.add_action_required_note(
                 script.line,
                 name,
                 "it has no `script`, so no check was created",
@@ -402,7 +404,7 @@ impl<'a> InstanceReader<'a> {
             .contains(&inner.keyword())
             {
                 self.notes
-                    .add_action_required(inner.line, inner.keyword(), NOT_IMPORTED);
+                    .add_action_required_note(inner.line, inner.keyword(), NOT_IMPORTED);
             }
         }
         let seconds =
@@ -445,14 +447,14 @@ impl<'a> InstanceReader<'a> {
     fn add_script(&mut self, path: &str, statement: &Statement, command: &str, origin: &str) {
         let program = command.split_whitespace().next().unwrap_or_default();
         if command.contains('$') {
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 statement.line,
                 origin,
                 format!("`{path}` contains a `$`: replace it with its value from keepalived.conf"),
             );
         }
         if program.starts_with('/') && !(self.context.file_exists)(program) {
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 statement.line,
                 origin,
                 format!("{program} does not exist on this machine: install it, or change `{path}`"),
@@ -462,7 +464,8 @@ impl<'a> InstanceReader<'a> {
                 "{program} is needed on both nodes and may be removed with keepalived: move it \
                  into the module's directory, and change `{path}`"
             );
-            self.notes.add_action_required(statement.line, origin, text);
+            self.notes
+                .add_action_required_note(statement.line, origin, text);
         }
         self.files.push(make_rendered_file(
             path,
@@ -473,7 +476,7 @@ impl<'a> InstanceReader<'a> {
 
     /// Infers the preferred node from the instance's `state`. The file describes only the server
     /// that it came from, so MASTER selects the local node and any other state selects the peer.
-    fn read_preferred_node(&mut self, parts: &[&Statement]) {
+    fn infer_preferred_node(&mut self, parts: &[&Statement]) {
         let values = |keyword: &'static str| {
             parts
                 .iter()
@@ -507,7 +510,7 @@ impl<'a> InstanceReader<'a> {
     }
 
     /// Converts the notify scripts to the application's start and stop scripts.
-    fn read_application(&mut self) {
+    fn convert_notify_scripts(&mut self) {
         let command = |keyword| self.commands.get(keyword).copied();
         let (master, backup) = (command("notify_master"), command("notify_backup"));
         let others: Vec<&Statement> = ["notify_fault", "notify_stop"]
@@ -521,7 +524,7 @@ impl<'a> InstanceReader<'a> {
         for other in others.into_iter().filter(|other| {
             stop.is_some_and(|stop| stop.first_argument() != other.first_argument())
         }) {
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 other.line,
                 other.keyword(),
                 "a module has only one stop script: move this script's actions into `stop`",
@@ -545,7 +548,7 @@ impl<'a> InstanceReader<'a> {
                     );
                 }
                 None => {
-                    self.notes.add_action_required(
+                    self.notes.add_action_required_note(
                         0,
                         path,
                         format!(

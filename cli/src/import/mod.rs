@@ -76,7 +76,7 @@ impl Notes {
     }
 
     /// Adds a note that requires action.
-    fn add_action_required(
+    fn add_action_required_note(
         &mut self,
         line: u32,
         about: impl Into<String>,

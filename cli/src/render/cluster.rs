@@ -39,7 +39,7 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     let findings = status
         .findings
         .clone()
-        .unwrap_or_else(|| health::collect_findings(status));
+        .unwrap_or_else(|| health::collect_cluster_issues(status));
     if !findings.is_empty() {
         text += "\nneeds attention:\n";
         findings
@@ -257,7 +257,7 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
             module.node
         ));
     }
-    lines.extend(format_farm(module));
+    lines.extend(format_farm_client_shares(module));
     lines
 }
 
@@ -319,7 +319,7 @@ fn format_snapshot(state: &SnapshotStatus) -> String {
 }
 
 /// Renders each farm server's share of the clients.
-fn format_farm(module: &ModuleStatus) -> Option<String> {
+fn format_farm_client_shares(module: &ModuleStatus) -> Option<String> {
     let servers = &module.farm.as_ref()?.map.as_ref()?.servers;
     let parts = servers.iter().map(|server| {
         let drained = if server.drained { ", drained" } else { "" };
@@ -414,7 +414,9 @@ pub fn describe_status_changes(before: Option<&ClusterStatus>, now: &ClusterStat
         for on in &module.nodes {
             if old
                 .and_then(|old| old.state_on_node(&on.node))
-                .is_none_or(|old| change_key(old) != change_key(on))
+                .is_none_or(|old| {
+                    fields_for_change_detection(old) != fields_for_change_detection(on)
+                })
             {
                 let state = if on.reachable {
                     on.state.clone()
@@ -450,7 +452,7 @@ pub fn describe_status_changes(before: Option<&ClusterStatus>, now: &ClusterStat
     lines.iter().map(|line| to_single_line(line)).collect()
 }
 
-fn change_key(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
+fn fields_for_change_detection(on: &ModuleOnNode) -> (&str, &str, &str, &str, bool) {
     (
         &on.state,
         on.readiness.as_str(),
@@ -471,7 +473,7 @@ pub fn render_monitoring_output(
     let findings = status
         .findings
         .clone()
-        .unwrap_or_else(|| health::collect_findings(status));
+        .unwrap_or_else(|| health::collect_cluster_issues(status));
     let findings = findings.into_iter().filter(|finding| {
         finding.level != Level::Ok && (only.is_none() || !finding.module.is_empty())
     });

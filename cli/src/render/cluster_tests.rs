@@ -4,7 +4,7 @@ use super::*;
 use crate::render::cluster;
 use serde_json::{Value, json};
 
-fn now() -> SystemTime {
+fn fixed_test_time() -> SystemTime {
     humantime::parse_rfc3339("2026-11-23T21:00:00Z").expect("a time")
 }
 
@@ -39,7 +39,11 @@ fn parse_status(value: &Value) -> ClusterStatus {
 #[test]
 fn healthy_cluster_is_rendered() {
     assert_eq!(
-        render_cluster_status(&parse_status(&healthy_status_json()), now(), false),
+        render_cluster_status(
+            &parse_status(&healthy_status_json()),
+            fixed_test_time(),
+            false
+        ),
         "cluster shop, seen from alpha; 2 nodes, quorum: the witness\n\
          \n\
          db  mirror  OK [in_sync]\n  db is running on alpha. beta is in sync and takes over if \
@@ -49,7 +53,11 @@ fn healthy_cluster_is_rendered() {
          alpha [in_sync]\n  address   10.0.0.100/24 (eth0) on alpha\n  checks    sql passes\n"
     );
     assert_eq!(
-        cluster::render_monitoring_output(&parse_status(&healthy_status_json()), None, now()),
+        cluster::render_monitoring_output(
+            &parse_status(&healthy_status_json()),
+            None,
+            fixed_test_time()
+        ),
         (
             0,
             "UNDERSTUDY OK - db: PRIM on alpha, SECOND on beta | modules=1 critical=0 warning=0"
@@ -61,7 +69,7 @@ fn healthy_cluster_is_rendered() {
 #[test]
 fn transport_is_listed_per_node_only_if_the_nodes_differ() {
     let transport_line = |status: &Value| {
-        let text = render_cluster_status(&parse_status(status), now(), false);
+        let text = render_cluster_status(&parse_status(status), fixed_test_time(), false);
         let line = text.lines().find(|line| line.starts_with("  transport"));
         line.map(str::to_owned)
     };
@@ -105,7 +113,11 @@ fn unhealthy_status_json() -> Value {
 
 #[test]
 fn problems_are_listed_with_next_steps() {
-    let text = render_cluster_status(&parse_status(&unhealthy_status_json()), now(), false);
+    let text = render_cluster_status(
+        &parse_status(&unhealthy_status_json()),
+        fixed_test_time(),
+        false,
+    );
     for line in [
         "db  mirror  WARNING [peer_silent]",
         "  db is running on alpha. beta is unreachable.",
@@ -133,7 +145,12 @@ fn problems_are_listed_with_next_steps() {
         );
     }
     assert_eq!(
-        cluster::render_monitoring_output(&parse_status(&unhealthy_status_json()), None, now()).0,
+        cluster::render_monitoring_output(
+            &parse_status(&unhealthy_status_json()),
+            None,
+            fixed_test_time()
+        )
+        .0,
         1
     );
 }
@@ -144,7 +161,8 @@ fn outage_is_critical_and_listed_first() {
     status["modules"][0]["nodes"][0]["state"] = json!("WAIT");
     status["modules"][0]["nodes"][0]["readiness"] = json!("not_ready");
     status["modules"][0]["nodes"][0]["reason"] = json!("outdated | waits");
-    let (code, line) = cluster::render_monitoring_output(&parse_status(&status), None, now());
+    let (code, line) =
+        cluster::render_monitoring_output(&parse_status(&status), None, fixed_test_time());
     assert_eq!(code, 2);
     assert!(
         line.starts_with(
@@ -165,20 +183,21 @@ fn stop_by_operator_is_a_warning() {
         on["readiness"] = json!("not_ready");
         on["reason_code"] = json!("stopped");
     }
-    let (code, line) = cluster::render_monitoring_output(&parse_status(&status), Some("db"), now());
+    let (code, line) =
+        cluster::render_monitoring_output(&parse_status(&status), Some("db"), fixed_test_time());
     assert_eq!(code, 1, "{line}");
     assert!(line.contains("is stopped on all nodes"), "{line}");
 }
 
 #[test]
-fn networks_versions_and_files_are_compared() {
+fn status_reports_network_version_and_file_differences() {
     let mut status = healthy_status_json();
     status["nodes"][1]["networks"][1] =
         json!({ "network": 1, "state": "down", "silence_seconds": 12.4 });
     status["nodes"][1]["version"] = json!("0.2.0");
     status["nodes"][1]["config_digest"] = json!("e");
     status["modules"][0]["failover"] = json!(false);
-    let texts: Vec<String> = health::collect_findings(&parse_status(&status))
+    let texts: Vec<String> = health::collect_cluster_issues(&parse_status(&status))
         .into_iter()
         .map(|finding| finding.text)
         .collect();
@@ -192,7 +211,7 @@ fn networks_versions_and_files_are_compared() {
         ]
     );
     assert_eq!(
-        cluster::render_monitoring_output(&parse_status(&status), Some("db"), now())
+        cluster::render_monitoring_output(&parse_status(&status), Some("db"), fixed_test_time())
             .1
             .matches("network")
             .count(),
@@ -207,7 +226,7 @@ fn progress_farms_and_colours_are_rendered() {
     status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
     status["modules"][0]["kind"] = json!("farm");
     status["modules"][0]["farm"] = json!({ "map": { "servers": [{ "name": "alpha", "serving": true, "share": 1.0 }, { "name": "beta", "serving": false, "drained": true, "share": 0.0 }] } });
-    let text = render_cluster_status(&parse_status(&status), now(), true);
+    let text = render_cluster_status(&parse_status(&status), fixed_test_time(), true);
     assert!(
         text.contains("  resync    copying data: 1 of 2 files, 50 B of 100 B (50 %)\n"),
         "{text}"
@@ -228,9 +247,12 @@ fn progress_farms_and_colours_are_rendered() {
 
 #[test]
 fn empty_or_malformed_status_is_tolerated() {
-    assert!(render_cluster_status(&parse_status(&json!({})), now(), false).contains("no modules"));
+    assert!(
+        render_cluster_status(&parse_status(&json!({})), fixed_test_time(), false)
+            .contains("no modules")
+    );
     let malformed = json!({ "modules": [{ "name": "a\nb", "kept": null, "checks": null, "nodes": [{ "node": "n", "since": "yesterday" }] }], "more": 1 });
-    let text = render_cluster_status(&parse_status(&malformed), now(), false);
+    let text = render_cluster_status(&parse_status(&malformed), fixed_test_time(), false);
     assert!(
         text.contains("a b  ") && text.contains("yesterday"),
         "{text}"

@@ -229,9 +229,9 @@ pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<P
     add_replicated_directories(facts, &directories, &mut proposal);
     add_port_checks(facts, &mut proposal);
     add_timeouts(unit, &mut proposal);
-    add_drift_checks(facts, &directories, &mut proposal);
+    add_config_drift_checks(facts, &directories, &mut proposal);
     add_related_units(unit, &mut proposal);
-    add_open_questions(facts, &mut proposal);
+    add_questions_for_operator(facts, &mut proposal);
     proposal
         .values
         .insert("unit".into(), unit.name().to_owned());
@@ -312,7 +312,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
         {
             local.extend(signs.iter().map(|(directory, _)| *directory));
         } else if programs {
-            found.push(choose_data_within_program_dir(
+            found.push(choose_data_dir_within_program_dir(
                 &top, &written, facts, proposal,
             ));
         } else if !found.iter().any(|above| top.starts_with(above)) {
@@ -348,7 +348,7 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
 
 /// Chooses the part of a program directory to replicate: the only subdirectory that is written, if
 /// there is just one, or else all of it.
-fn choose_data_within_program_dir(
+fn choose_data_dir_within_program_dir(
     top: &Path,
     written: &BTreeSet<&Path>,
     facts: &ServiceFacts,
@@ -432,7 +432,7 @@ fn add_replicated_directories(
             .collect();
         let reasons: Vec<&str> = signs
             .iter()
-            .map(|evidence| describe_evidence(*evidence))
+            .map(|evidence| describe_data_directory_evidence(*evidence))
             .collect();
         let reasons = if reasons.is_empty() {
             "it was specified with --set".to_owned()
@@ -475,7 +475,7 @@ fn add_replicated_directories(
         .insert("clear".into(), join_within_length_limit(clear, " "));
 }
 
-fn describe_evidence(evidence: Evidence) -> &'static str {
+fn describe_data_directory_evidence(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::Open => "files in it are open for writing",
         Evidence::Changed => "files in it have changed since the service started",
@@ -604,7 +604,7 @@ fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
 
 /// Records the user and the settings files, which are not replicated but must be equal on both
 /// servers.
-fn add_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
+fn add_config_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get_property("DynamicUser") == "yes" {
         let user = "whether its user has the same UID on both servers: systemd creates the user \
@@ -686,7 +686,7 @@ const DEDICATED_TEMPLATES: [(&str, &str); 10] = [
     ("qemu-system-x86_64", "kvm"),
 ];
 
-fn add_open_questions(facts: &ServiceFacts, proposal: &mut Proposal) {
+fn add_questions_for_operator(facts: &ServiceFacts, proposal: &mut Proposal) {
     let names: BTreeSet<&str> = facts
         .programs
         .iter()

@@ -164,7 +164,7 @@ fn two_data_directories_share_one_module() {
 }
 
 #[test]
-fn data_among_programs_selects_the_smallest_directory() {
+fn smallest_data_directory_is_chosen_inside_program_directory() {
     let mut facts = make_service_facts("User=", &["/opt/app/data/db", "/opt/app/conf"]);
     facts.programs = make_path_set(["/opt/app/bin/server"]);
     let proposal = propose_module(&facts, None).expect("a proposal");
@@ -265,7 +265,7 @@ fn process_names_cannot_inject_configuration() {
 }
 
 #[test]
-fn stopped_service_is_judged_by_its_unit_only() {
+fn proposal_for_stopped_service_uses_only_unit_properties() {
     let mut facts = make_service_facts("ActiveState=inactive", &[]);
     assert_eq!(propose_module(&facts, None).unwrap_err(), Refusal::Stopped);
     assert_eq!(

@@ -400,7 +400,7 @@ impl ModuleStatus {
     }
 
     /// Returns the node that is serving or is about to serve.
-    pub fn primary(&self) -> Option<&ModuleOnNode> {
+    pub fn primary_node(&self) -> Option<&ModuleOnNode> {
         self.nodes.iter().find(|entry| entry.is_primary())
     }
 
@@ -411,7 +411,7 @@ impl ModuleStatus {
 
     /// Returns true for a mirror that has no replica yet, so that the source of the first sync must
     /// still be chosen.
-    pub fn is_mirror_without_replica(&self) -> bool {
+    pub fn is_mirror_before_first_sync(&self) -> bool {
         self.is_mirror()
             && self
                 .nodes
@@ -443,7 +443,7 @@ impl ModuleOnNode {
     }
 
     /// Returns true if the module stopped on its own rather than by an operator's command.
-    pub fn has_given_up(&self) -> bool {
+    pub fn is_stopped_after_failure(&self) -> bool {
         self.reachable
             && self.state == "STOP"
             && matches!(

@@ -122,7 +122,7 @@ pub fn check_local_node(
     check_keys_and_credentials(cluster, &mut findings);
     check_node_addresses(cluster, node, &mut findings);
     check_fence_and_notify_commands(cluster, &mut findings);
-    check_fence_times(cluster, &mut findings);
+    check_fence_timing(cluster, &mut findings);
     all.extend(
         modules
             .iter()
@@ -280,7 +280,7 @@ fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindi
         .as_ref()
         .map(|command| ("notify", command));
     for (table, command) in fence.into_iter().chain(notify) {
-        check_program(command, &format!("[{table}]"), findings);
+        check_program_is_executable(command, &format!("[{table}]"), findings);
     }
 }
 
@@ -288,8 +288,8 @@ fn check_fence_and_notify_commands(cluster: &Cluster, findings: &mut ConfigFindi
 /// in less time.
 const SHORTEST_FENCE_DELAY: Duration = Duration::from_secs(2);
 
-fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
-    let Some(fence) = cluster.arbitrating_fence() else {
+fn check_fence_timing(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
+    let Some(fence) = cluster.fence_agent_if_no_quorum() else {
         return;
     };
     if fence.delay < SHORTEST_FENCE_DELAY {
@@ -315,7 +315,11 @@ fn check_fence_times(cluster: &Cluster, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-fn check_program(command: &[String], setting: &str, findings: &mut ConfigFindings<'_>) {
+fn check_program_is_executable(
+    command: &[String],
+    setting: &str,
+    findings: &mut ConfigFindings<'_>,
+) {
     let Some(program) = command.first() else {
         return;
     };
@@ -361,7 +365,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
             ),
             "use a directory on a local file system such as ext4, xfs or btrfs",
         );
-    } else if let Err(error) = probe_file_handle(directory) {
+    } else if let Err(error) = probe_file_handle_support(directory) {
         findings.add_error(
             format!("{shown} is on a file system that does not support file handles ({error})"),
             "use a directory on a local file system such as ext4, xfs or btrfs",
@@ -388,7 +392,7 @@ fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-fn probe_file_handle(directory: &Path) -> std::io::Result<()> {
+fn probe_file_handle_support(directory: &Path) -> std::io::Result<()> {
     let directory = std::fs::File::open(directory)?;
     fsrepl::sys::name_to_handle(directory.as_fd(), c"")
         .map(drop)
@@ -409,7 +413,7 @@ fn check_virtual_ips(module: &Module, interfaces: &[Interface], findings: &mut C
                 );
             }
             Some(_) => {}
-            None => check_interface_by_subnet(ip.address, ip.prefix, interfaces, findings),
+            None => check_subnet_matches_one_interface(ip.address, ip.prefix, interfaces, findings),
         }
     }
 }
@@ -423,7 +427,7 @@ fn check_executable(script: &Path, findings: &mut ConfigFindings<'_>) {
     }
 }
 
-fn check_interface_by_subnet(
+fn check_subnet_matches_one_interface(
     address: IpAddr,
     prefix: u8,
     interfaces: &[Interface],
@@ -468,7 +472,7 @@ fn check_application(module: &Module, findings: &mut ConfigFindings<'_>) {
     {
         Some(Launch::Unit(unit)) => Some(unit),
         Some(Launch::Run(command)) => {
-            check_program(command, "[application] run", findings);
+            check_program_is_executable(command, "[application] run", findings);
             None
         }
         Some(Launch::Scripts { start, stop }) => {

@@ -242,7 +242,7 @@ impl NodeConfig {
 impl Cluster {
     /// Returns the fence agent if no quorum is configured. Only then does fencing decide which of
     /// two isolated nodes continues.
-    pub fn arbitrating_fence(&self) -> Option<&Fence> {
+    pub fn fence_agent_if_no_quorum(&self) -> Option<&Fence> {
         let has_no_quorum = matches!(self.quorum, None | Some(Quorum::Disabled));
         self.fence.as_ref().filter(|_| has_no_quorum)
     }

@@ -127,8 +127,8 @@ pub fn compare_node_facts(a: &NodeFacts, b: &NodeFacts) -> Vec<ConfigFinding> {
             "synchronise both with a time server",
         );
     }
-    compare_owners(a, b, &mut findings);
-    compare_owners(b, a, &mut findings);
+    compare_directory_owners(a, b, &mut findings);
+    compare_directory_owners(b, a, &mut findings);
     all.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
     all.dedup();
     all
@@ -176,7 +176,7 @@ fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFind
 
 /// Checks that the owner of each replicated directory on node `a` has the same numeric IDs on node
 /// `b`, because ownership is replicated by ID.
-fn compare_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
+fn compare_directory_owners(a: &NodeFacts, b: &NodeFacts, findings: &mut ConfigFindings<'_>) {
     for (directory, owner) in &a.owners {
         let user = Account {
             kind: "user",

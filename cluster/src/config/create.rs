@@ -41,7 +41,7 @@ pub fn detect_template_values(
     {
         let value = match key.name.as_str() {
             "nodes" | "node" => choose_default_nodes(template, config)?,
-            _ => detect_directory(key)?,
+            _ => detect_application_directory(key)?,
         };
         found.extend(value.map(|value| (key.name.clone(), value)));
     }
@@ -83,7 +83,7 @@ fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<
 
 /// Detects the directory for `key` from an application that is installed on this machine. Fails if
 /// there are several candidates.
-fn detect_directory(key: &Key) -> Result<Option<String>, Failure> {
+fn detect_application_directory(key: &Key) -> Result<Option<String>, Failure> {
     let mut found: Vec<PathBuf> = key
         .beside
         .iter()
@@ -285,18 +285,18 @@ mod tests {
             format!("{}/data/*/main/VERSION", dir.path().display()),
             "/nowhere/*/VERSION".into(),
         ];
-        assert_eq!(detect_directory(&key).expect("nothing"), None);
+        assert_eq!(detect_application_directory(&key).expect("nothing"), None);
         for version in ["16", "17"] {
             let main = dir.path().join("data").join(version).join("main");
             fs::create_dir_all(&main).expect("made");
             fs::write(main.join("VERSION"), version).expect("written");
             match version {
                 "16" => assert_eq!(
-                    detect_directory(&key).expect("one"),
+                    detect_application_directory(&key).expect("one"),
                     Some(main.display().to_string())
                 ),
                 _ => assert!(
-                    detect_directory(&key)
+                    detect_application_directory(&key)
                         .expect_err("two")
                         .to_string()
                         .contains("data/16/main, ")

@@ -77,13 +77,17 @@ fn refusal_error(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError
 /// Returns the transferable files of a configuration directory, sorted by path. Hidden files,
 /// editor backups and files with private keys are omitted.
 pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
-    let mut images = vec![read_file_image(dir, Path::new(CLUSTER_FILE), false)?];
+    let mut images = vec![read_file_for_transfer(dir, Path::new(CLUSTER_FILE), false)?];
     for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
         let directory = Path::new(MODULES_DIR).join(name);
         for (path, executable) in list_module_files(&dir.join(&directory))
             .map_err(|reason| refusal_error(&directory, reason))?
         {
-            images.push(read_file_image(dir, &directory.join(path), executable)?);
+            images.push(read_file_for_transfer(
+                dir,
+                &directory.join(path),
+                executable,
+            )?);
         }
     }
     images.retain(|image| !is_private_key(&image.bytes));
@@ -92,7 +96,11 @@ pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
     Ok(images)
 }
 
-fn read_file_image(dir: &Path, path: &Path, executable: bool) -> Result<FileImage, PushError> {
+fn read_file_for_transfer(
+    dir: &Path,
+    path: &Path,
+    executable: bool,
+) -> Result<FileImage, PushError> {
     let name = path
         .to_str()
         .ok_or_else(|| refusal_error(path, "the name is not valid UTF-8: rename the file"))?;
@@ -180,7 +188,7 @@ pub fn install_config_with_keys(
 ) -> Result<(), PushError> {
     check_size_limits(images)?;
     validate_paths(images)?;
-    validate_keys(keys)?;
+    validate_key_files(keys)?;
     let dir = dir.canonicalize().map_err(io_error("find", dir))?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
         return Err(refusal_error(
@@ -196,7 +204,7 @@ pub fn install_config_with_keys(
     };
     let (next, previous) = (beside(".", ".next"), beside("", ".previous"));
     remove_dir_if_exists(&next)?;
-    let result = build_new_dir(&dir, &next, images, keys)
+    let result = populate_new_config_dir(&dir, &next, images, keys)
         .and_then(|()| validate_config(&dir, &next))
         .and_then(|()| {
             let exchanged = renameat_with(CWD, &next, CWD, &dir, RenameFlags::EXCHANGE);
@@ -250,7 +258,7 @@ fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
 }
 
 /// Accepts only key files that belong next to `cluster.toml`.
-fn validate_keys(keys: &[FileImage]) -> Result<(), PushError> {
+fn validate_key_files(keys: &[FileImage]) -> Result<(), PushError> {
     let beside =
         |name: &str| parse::is_valid_name(name) && name != CLUSTER_FILE && name != MODULES_DIR;
     match keys.iter().enumerate().find(|(at, key)| {
@@ -264,7 +272,7 @@ fn validate_keys(keys: &[FileImage]) -> Result<(), PushError> {
 }
 
 /// Reads the key file at `path` for inclusion in an invitation.
-pub fn read_key_image(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
+pub fn read_key_file_for_transfer(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
     let dir = std::path::absolute(dir).map_err(io_error("find", dir))?;
     let beside = path
         .strip_prefix(&dir)
@@ -283,7 +291,7 @@ pub fn read_key_image(dir: &Path, path: &Path) -> Result<FileImage, PushError> {
     drop(ring);
     Ok(FileImage {
         mode: 0o600,
-        ..read_file_image(&dir, Path::new(name), false)?
+        ..read_file_for_transfer(&dir, Path::new(name), false)?
     })
 }
 
@@ -316,7 +324,7 @@ fn is_transferable_path(path: &str) -> bool {
     }
 }
 
-fn build_new_dir(
+fn populate_new_config_dir(
     dir: &Path,
     next: &Path,
     images: &[FileImage],
@@ -332,7 +340,7 @@ fn build_new_dir(
         .create(next)
         .map_err(io_error("create", next))?;
     create_dirs(&next.join(MODULES_DIR))?;
-    link_local_files(dir, next, images, keys)?;
+    hard_link_node_local_files(dir, next, images, keys)?;
     for key in keys {
         let path = next.join(&key.path);
         write_file(&path, &key.bytes, 0o600)?;
@@ -388,7 +396,7 @@ fn create_dirs(path: &Path) -> Result<(), PushError> {
 /// Hard-links the node-local files, which a push never transfers, into the new configuration
 /// directory `next`. This preserves their owner, mode and content. In the module directories, these
 /// files are the private keys of modules that still exist. Files replaced by `keys` are skipped.
-fn link_local_files(
+fn hard_link_node_local_files(
     dir: &Path,
     next: &Path,
     images: &[FileImage],
@@ -397,7 +405,7 @@ fn link_local_files(
     for name in list_dir_names(dir)? {
         if name != CLUSTER_FILE && name != MODULES_DIR && !keys.iter().any(|key| name == *key.path)
         {
-            link_tree(&dir.join(&name), &next.join(&name), false, 0)?;
+            hard_link_tree(&dir.join(&name), &next.join(&name), false, 0)?;
         }
     }
     let (from, to) = (dir.join(MODULES_DIR), next.join(MODULES_DIR));
@@ -412,7 +420,7 @@ fn link_local_files(
     list_dir_names(&from)?
         .iter()
         .filter(|module| still_exists(module))
-        .try_for_each(|module| link_tree(&from.join(module), &to.join(module), true, 1))
+        .try_for_each(|module| hard_link_tree(&from.join(module), &to.join(module), true, 1))
 }
 
 fn list_dir_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
@@ -426,7 +434,12 @@ fn list_dir_names(directory: &Path) -> Result<Vec<OsString>, PushError> {
         .collect()
 }
 
-fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result<(), PushError> {
+fn hard_link_tree(
+    from: &Path,
+    to: &Path,
+    only_secrets: bool,
+    depth: usize,
+) -> Result<(), PushError> {
     if depth > limits::MAX_DEPTH {
         return Err(refusal_error(
             from,
@@ -451,9 +464,9 @@ fn link_tree(from: &Path, to: &Path, only_secrets: bool, depth: usize) -> Result
         std::os::unix::fs::chown(to, Some(uid(&metadata)), Some(gid(&metadata)))
             .map_err(io_error("set the owner of", to))?;
     }
-    list_dir_names(from)?
-        .iter()
-        .try_for_each(|name| link_tree(&from.join(name), &to.join(name), only_secrets, depth + 1))
+    list_dir_names(from)?.iter().try_for_each(|name| {
+        hard_link_tree(&from.join(name), &to.join(name), only_secrets, depth + 1)
+    })
 }
 
 fn uid(metadata: &fs::Metadata) -> u32 {
@@ -476,7 +489,7 @@ fn file_contains_private_key(path: &Path) -> Result<bool, PushError> {
 /// Returns the reason to reject a configuration that would break this node's quorum. Omitting
 /// `[quorum]` must not silently remove it. Keys are not transferred, so a newly configured witness
 /// needs its key file to be present already.
-fn check_quorum_change(dir: &Path, next: &Cluster) -> Option<&'static str> {
+fn find_quorum_change_problem(dir: &Path, next: &Cluster) -> Option<&'static str> {
     let current = load::load_cluster(dir).ok().and_then(|old| old.quorum);
     match (&current, &next.quorum) {
         (Some(_), None) => Some(
@@ -499,7 +512,7 @@ fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
     let problems: Vec<Problem> = match load::load_cluster_and_modules(next) {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
-            if let Some(reason) = check_quorum_change(dir, &cluster) {
+            if let Some(reason) = find_quorum_change_problem(dir, &cluster) {
                 return Err(refusal_error(CLUSTER_FILE, reason));
             }
             modules

@@ -179,7 +179,7 @@ impl<'d> Section<'d> {
     }
 
     /// Reports each of `keys` that is present although it is not allowed here.
-    pub(super) fn reject_keys(&self, keys: &[&'static str], expected: &str) {
+    pub(super) fn reject_keys_if_present(&self, keys: &[&'static str], expected: &str) {
         for key in keys {
             if let Some(value) = self.get(key) {
                 value.report_error("a value", expected);
@@ -274,7 +274,7 @@ impl<'d> Value<'d> {
     }
 
     /// Reports that this value is not what was `expected`.
-    pub(super) fn report_expected(&self, expected: impl Into<String>) {
+    pub(super) fn report_unexpected_value(&self, expected: impl Into<String>) {
         self.report_error(self.describe(), expected);
     }
 
@@ -296,7 +296,7 @@ impl<'d> Value<'d> {
         match self.value {
             DeValue::String(text) if !text.contains('\0') => Some(text),
             _ => {
-                self.report_expected(expected);
+                self.report_unexpected_value(expected);
                 None
             }
         }
@@ -315,7 +315,7 @@ impl<'d> Value<'d> {
     ) -> Option<T> {
         let parsed = parse(self.read_text(expected)?);
         if parsed.is_none() {
-            self.report_expected(expected);
+            self.report_unexpected_value(expected);
         }
         parsed
     }
@@ -355,7 +355,7 @@ impl<'d> Value<'d> {
             _ => None,
         };
         if found.is_none() {
-            self.report_expected(expected());
+            self.report_unexpected_value(expected());
         }
         found
     }
@@ -364,7 +364,7 @@ impl<'d> Value<'d> {
     pub(super) fn parse_duration(&self, allow_zero: bool) -> Option<Duration> {
         let time = self.parse_with(parse::DURATION, parse::parse_duration)?;
         if time.is_zero() && !allow_zero {
-            self.report_expected("a duration greater than 0");
+            self.report_unexpected_value("a duration greater than 0");
             return None;
         }
         Some(time)
@@ -375,7 +375,7 @@ impl<'d> Value<'d> {
         match self.value {
             DeValue::Boolean(flag) => Some(*flag),
             _ => {
-                self.report_expected("true or false, without quotes");
+                self.report_unexpected_value("true or false, without quotes");
                 None
             }
         }
@@ -395,7 +395,7 @@ impl<'d> Value<'d> {
         };
         let number = number.filter(|number| *number >= min && *number <= max);
         if number.is_none() {
-            self.report_expected(if min == max {
+            self.report_unexpected_value(if min == max {
                 min.to_string()
             } else {
                 format!("a whole number from {min} to {max}, without quotes")
@@ -407,7 +407,7 @@ impl<'d> Value<'d> {
     /// Returns the elements of a list. Each keeps the list's key for error messages.
     pub(super) fn read_list(&self) -> Option<Vec<Value<'d>>> {
         let DeValue::Array(list) = self.value else {
-            self.report_expected("a list (for tables: [[double brackets]])");
+            self.report_unexpected_value("a list (for tables: [[double brackets]])");
             return None;
         };
         if list.len() > limits::MAX_LIST_LEN {
@@ -447,7 +447,7 @@ impl<'d> Value<'d> {
     /// Returns this value as a table.
     pub(super) fn read_section(&self) -> Option<Section<'d>> {
         let DeValue::Table(table) = self.value else {
-            self.report_expected("a table");
+            self.report_unexpected_value("a table");
             return None;
         };
         Some(Section {

@@ -37,13 +37,13 @@ impl Controller {
     pub(super) fn handle_engine_report(&mut self, report: EngineReport) {
         let previous = std::mem::replace(&mut self.report, report.clone());
         if report.primary && report.serving && !previous.serving {
-            self.dispatch_event(Event::EngineUp);
+            self.dispatch_to_state_machine(Event::EngineUp);
         }
         if report.session != previous.session {
-            self.dispatch_event(Event::Replication(report.session));
+            self.dispatch_to_state_machine(Event::Replication(report.session));
         }
         if report.in_sync && !previous.in_sync {
-            self.dispatch_event(Event::InSync);
+            self.dispatch_to_state_machine(Event::InSync);
         }
         // Between two engine reports, one replication session may have ended and the next one may
         // have reached sync, so compare the sessions too.
@@ -51,47 +51,47 @@ impl Controller {
             && report.in_sync
             && (!previous.in_sync || self.lease.session() != self.stored.session)
         {
-            self.start_lease();
+            self.start_failover_lease();
         }
         if !report.in_sync && previous.in_sync {
-            self.lease.stop_managing();
+            self.lease.stop_managing_lease();
         }
         if report.primary {
-            self.handle_primary_report(&report, &previous);
+            self.apply_primary_engine_report(&report, &previous);
         } else {
-            self.handle_secondary_report(report, &previous);
+            self.apply_secondary_engine_report(report, &previous);
         }
     }
 
-    fn handle_primary_report(&mut self, report: &EngineReport, previous: &EngineReport) {
+    fn apply_primary_engine_report(&mut self, report: &EngineReport, previous: &EngineReport) {
         if let (Some(reason), None) = (&report.suspend_reason, &previous.suspend_reason) {
-            self.dispatch_event(Event::Suspended(reason.clone()));
+            self.dispatch_to_state_machine(Event::Suspended(reason.clone()));
         }
         if became_degraded(report, previous, self.machine.phase()) {
             if previous.suspend_reason.is_none() {
-                self.dispatch_event(Event::Suspended(report.reason.clone()));
+                self.dispatch_to_state_machine(Event::Suspended(report.reason.clone()));
             }
-            self.dispatch_event(Event::Degraded);
+            self.dispatch_to_state_machine(Event::Degraded);
         }
         if previous.exit_cause.is_none() {
-            self.handle_exit_cause(report);
+            self.react_to_engine_exit_cause(report);
         }
     }
 
-    fn handle_secondary_report(&mut self, report: EngineReport, previous: &EngineReport) {
+    fn apply_secondary_engine_report(&mut self, report: EngineReport, previous: &EngineReport) {
         if report.refused && !previous.refused {
-            self.dispatch_event(Event::SessionRefused(report.reason));
+            self.dispatch_to_state_machine(Event::SessionRefused(report.reason));
         }
         if report.primary_stopped_cleanly && !previous.primary_stopped_cleanly {
-            self.dispatch_event(Event::PeerClean);
+            self.dispatch_to_state_machine(Event::PeerClean);
         }
     }
 
-    fn handle_exit_cause(&mut self, report: &EngineReport) {
+    fn react_to_engine_exit_cause(&mut self, report: &EngineReport) {
         match report.exit_cause {
             None | Some(Cause::Cancelled) => {}
             Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => {
-                self.dispatch_event(event_for_cause(cause, report.reason.clone()))
+                self.dispatch_to_state_machine(event_for_cause(cause, report.reason.clone()))
             }
             // From here on, this is handled like an engine that was killed.
             Some(Cause::Failed | Cause::PrimaryRefused | Cause::Unreachable) => {
@@ -105,8 +105,8 @@ impl Controller {
     pub(super) fn handle_engine_exit(&mut self, failure: Option<(Cause, String)>) {
         let last = std::mem::take(&mut self.report);
         self.engine_running = false;
-        self.lease.stop_managing();
-        self.dispatch_event(event_for_engine_exit(failure, last));
+        self.lease.stop_managing_lease();
+        self.dispatch_to_state_machine(event_for_engine_exit(failure, last));
     }
 
     /// Adopts an engine that kept running while the daemon was down.
@@ -141,10 +141,10 @@ impl Controller {
             }));
         }
         if report.in_sync && report.primary {
-            self.start_lease();
+            self.start_failover_lease();
         }
-        self.dispatch_event(Event::Replication(report.session));
-        self.handle_exit_cause(&report);
+        self.dispatch_to_state_machine(Event::Replication(report.session));
+        self.react_to_engine_exit_cause(&report);
     }
 }
 

@@ -4,7 +4,7 @@ use super::{Controller, Effect, Input};
 use crate::Moment;
 use crate::failover::{Event, Phase, Step};
 use crate::heartbeat::Presence;
-use crate::quorum::fence::may_reclaim_lease;
+use crate::quorum::fence::may_reclaim_failover_lease;
 use crate::replica::LeaseHolder;
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ impl Controller {
     /// that started within this time counts, because the peer may have rebooted and replicated
     /// again after an earlier one.
     pub fn time_since_peer_contact(&self, now: Moment) -> Duration {
-        if self.machine.presence() == Presence::Reachable {
+        if self.machine.peer_reachability() == Presence::Reachable {
             return Duration::ZERO;
         }
         now.saturating_sub(self.last_contact.unwrap_or(now))
@@ -21,7 +21,7 @@ impl Controller {
 
     /// Updates the time of the last contact. Must be called before `input` is applied.
     pub(super) fn track_peer_contact(&mut self, input: &Input) {
-        let view = self.machine.view();
+        let view = self.machine.decision_inputs();
         let contact = match input {
             Input::Event(Event::Presence(Presence::Lost))
                 if view.presence == Presence::Reachable =>
@@ -37,9 +37,9 @@ impl Controller {
     }
 
     /// Returns true if the promotion that `step` begins must run the fence agent first.
-    pub(super) fn must_fence_before(&self, step: &Step) -> bool {
-        let presence = self.machine.presence();
-        if self.machine.view().policy.arbitrates_by_fencing {
+    pub(super) fn must_fence_before_promotion(&self, step: &Step) -> bool {
+        let presence = self.machine.peer_reachability();
+        if self.machine.decision_inputs().policy.arbitrates_by_fencing {
             if self.accepted {
                 return presence != Presence::Reachable;
             }
@@ -53,14 +53,14 @@ impl Controller {
 
     /// Takes the failover lease back after a clean stop, so that this node can start later without
     /// fencing its peer. Makes one attempt per replication session.
-    pub(super) fn reclaim_lease(&mut self) {
-        let view = self.machine.view();
+    pub(super) fn reclaim_failover_lease(&mut self) {
+        let view = self.machine.decision_inputs();
         let should_reclaim = view.policy.arbitrates_by_fencing
             && matches!(view.phase, Phase::Stopped | Phase::Waiting)
             && !self.engine_running
             && self.reclaimed != self.stored.session
             && view.peer.as_ref().is_some_and(|peer| {
-                may_reclaim_lease(&self.stored.replica, &peer.candidate.replica)
+                may_reclaim_failover_lease(&self.stored.replica, &peer.candidate.replica)
             });
         if let Some(session) = self.stored.session.filter(|_| should_reclaim) {
             self.reclaimed = Some(session);

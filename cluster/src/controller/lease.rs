@@ -6,7 +6,7 @@ use crate::Moment;
 use crate::failover::Phase;
 use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, build_witness_notice};
+use crate::quorum::{QuorumKind, build_claim_to_inform_witness};
 
 /// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
@@ -39,27 +39,29 @@ impl LeaseState {
     }
 
     /// Stops managing the lease, because the pair is no longer in sync.
-    pub(super) fn stop_managing(&mut self) {
+    pub(super) fn stop_managing_lease(&mut self) {
         self.primary = None;
     }
 
     /// Handles a failure to record a lease transfer. The effects that depended on the record were
     /// not performed either.
-    pub(super) fn on_record_failed(&mut self, session: Session, now: Moment) {
+    pub(super) fn on_lease_transfer_write_failed(&mut self, session: Session, now: Moment) {
         self.recorded = None;
         if let Some((_, lease)) = self
             .primary
             .as_mut()
             .filter(|(lease_session, _)| *lease_session == session)
         {
-            lease.on_record_failed(now);
+            lease.on_persist_holder_failed(now);
         }
     }
 
     /// Returns whether the pair can tolerate the failure of either node, or `None` if the pair is
     /// not in sync or this node is the secondary.
-    pub fn is_armed(&self) -> Option<bool> {
-        self.primary.as_ref().map(|(_, lease)| lease.is_armed())
+    pub fn can_survive_either_node_failure(&self) -> Option<bool> {
+        self.primary
+            .as_ref()
+            .map(|(_, lease)| lease.allows_either_node_to_fail())
     }
 
     /// Returns true if the lease only awaits a confirmation from the peer, which arrives quickly.
@@ -70,17 +72,17 @@ impl LeaseState {
     }
 
     /// Returns true if no timer is pending, apart from the periodic witness check.
-    pub fn is_idle(&self) -> bool {
-        self.is_armed() != Some(false) && self.last_notice.is_none()
+    pub fn has_no_pending_timer(&self) -> bool {
+        self.can_survive_either_node_failure() != Some(false) && self.last_notice.is_none()
     }
 }
 
 impl Controller {
-    pub(super) fn start_lease(&mut self) {
+    pub(super) fn start_failover_lease(&mut self) {
         let Some(session) = self.stored.session else {
             return;
         };
-        let policy = &self.machine.view().policy;
+        let policy = &self.machine.decision_inputs().policy;
         let lease = FailoverLease::new(
             policy.kind,
             policy.profile,
@@ -95,14 +97,14 @@ impl Controller {
 
     /// Feeds an event to the primary's lease state machine. For a response from the quorum, `at` is
     /// the time at which the request was sent.
-    pub(super) fn step_lease(&mut self, at: Moment, event: &LeaseEvent) {
+    pub(super) fn step_lease_state_machine(&mut self, at: Moment, event: &LeaseEvent) {
         let Some((session, lease)) = &mut self.lease.primary else {
             return;
         };
         let actions = lease.handle_event(at, event);
         self.effects.extend(lease_actions_to_effects(
             *session,
-            lease.is_armed(),
+            lease.allows_either_node_to_fail(),
             &mut actions.into_iter(),
         ));
     }
@@ -116,7 +118,7 @@ impl Controller {
                 .as_ref()
                 .is_some_and(|(lease_session, _)| *lease_session == session)
             {
-                self.step_lease(self.now, &LeaseEvent::Message(message));
+                self.step_lease_state_machine(self.now, &LeaseEvent::Message(message));
             }
             return;
         }
@@ -150,8 +152,8 @@ impl Controller {
 
     /// Periodically notifies the witness while this node runs degraded with the peer's consent or
     /// under its own lease. A peer whose disk has been rolled back then learns that it is outdated.
-    pub(super) fn notify_witness(&mut self) {
-        let policy = &self.machine.view().policy;
+    pub(super) fn notify_witness_while_degraded(&mut self) {
+        let policy = &self.machine.decision_inputs().policy;
         let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
             && self.stored.replica.alone;
         if !is_degraded || policy.kind != QuorumKind::Witness {
@@ -167,7 +169,8 @@ impl Controller {
         }
         self.lease.last_notice = Some(self.now);
         self.effects.extend(
-            build_witness_notice(self.local_node, &self.stored.replica).map(Effect::SendToWitness),
+            build_claim_to_inform_witness(self.local_node, &self.stored.replica)
+                .map(Effect::SendToWitness),
         );
     }
 }

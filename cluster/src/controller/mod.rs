@@ -24,7 +24,7 @@ pub use lease::LeaseState;
 use crate::failover::{Accept, Action, Command, Event, Machine, Phase, State, Step};
 use crate::quorum::lease::{LeaseEvent, LeaseMessage};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent};
+use crate::quorum::{ConsentRequest, ConsentResponse, decide_consent_to_peer_request};
 use crate::replica::{Candidate, DataState, Generation, LeaseHolder, Replica, Role};
 use crate::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -182,8 +182,8 @@ impl Refusal {
     /// Returns the refusal that `step` represents, or `None` if it is not a refusal.
     fn from_step(step: &Step, machine: &Machine) -> Option<Refusal> {
         let required_accept = machine
-            .view()
-            .required_accept_override()
+            .decision_inputs()
+            .required_accept_flag()
             .filter(|_| step.reason_code == "word_needed");
         step.is_refusal().then(|| Refusal {
             reason: step.reason.clone(),
@@ -212,7 +212,7 @@ enum StopProgress {
     Forced(Moment),
 }
 
-/// The state of one mirror module. It changes only in [`Controller::handle`].
+/// The state of one mirror module. It changes only in [`Controller::apply_input`].
 #[derive(Clone, Debug)]
 pub struct Controller {
     machine: Machine,
@@ -274,15 +274,15 @@ impl Controller {
     }
 
     /// Processes an input that occurred at `now` and returns the effects to execute.
-    pub fn handle(&mut self, now: Moment, input: Input) -> Vec<Effect> {
+    pub fn apply_input(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         self.now = now;
         self.track_peer_contact(&input);
         match input {
-            Input::Tick => self.tick(),
-            Input::Event(event) => self.handle_event(event),
+            Input::Tick => self.advance_timers(),
+            Input::Event(event) => self.preprocess_and_dispatch_event(event),
             Input::Stored(stored) => {
                 self.stored = stored;
-                self.dispatch_event(Event::Replica(self.stored.replica.clone()));
+                self.dispatch_to_state_machine(Event::Replica(self.stored.replica.clone()));
             }
             Input::FoundRunning(report, application) => {
                 self.adopt_running_engine(report, application)
@@ -293,22 +293,26 @@ impl Controller {
                 // Ignore the grant if the promotion intent has been withdrawn in the meantime.
                 if let Some(next) = self.stored.replica.intent {
                     self.granted = Some((Some(next), superseded));
-                    self.dispatch_event(Event::Granted);
+                    self.dispatch_to_state_machine(Event::Granted);
                 }
             }
-            Input::PeerRequest(request) => self.handle_peer_request(&request),
+            Input::PeerRequest(request) => self.decide_peer_consent_request(&request),
             Input::ConsentRecorded(answer) => {
                 // The old replication session must end before this node sends its consent for the
                 // peer to continue alone.
-                self.dispatch_event(Event::Consented);
+                self.dispatch_to_state_machine(Event::Consented);
                 self.effects.push(Effect::Respond(answer));
             }
             Input::LeaseMessage(session, message) => self.on_lease_message(session, message),
-            Input::Quorum(response, age) => self.step_lease(now.saturating_sub(age), &response),
-            Input::LeaseMoveFailed(session) => self.lease.on_record_failed(session, now),
+            Input::Quorum(response, age) => {
+                self.step_lease_state_machine(now.saturating_sub(age), &response)
+            }
+            Input::LeaseMoveFailed(session) => {
+                self.lease.on_lease_transfer_write_failed(session, now)
+            }
             Input::AddressesFailed(reason) => {
                 if std::mem::take(&mut self.wants_addresses) {
-                    self.dispatch_event(Event::AppFailed(reason));
+                    self.dispatch_to_state_machine(Event::AppFailed(reason));
                 }
             }
         }
@@ -334,18 +338,18 @@ impl Controller {
     }
 
     /// Returns the failover state machine.
-    pub fn machine(&self) -> &Machine {
+    pub fn failover_state_machine(&self) -> &Machine {
         &self.machine
     }
 
     /// Returns the state of the failover lease, which determines whether the pair can survive the
     /// failure of either node.
-    pub fn lease(&self) -> &LeaseState {
+    pub fn failover_lease_state(&self) -> &LeaseState {
         &self.lease
     }
 
     /// Returns true if the virtual addresses should be on this node.
-    pub fn wants_addresses(&self) -> bool {
+    pub fn should_hold_virtual_ips(&self) -> bool {
         self.wants_addresses
     }
 
@@ -356,11 +360,11 @@ impl Controller {
     }
 
     /// Returns true if no timer is pending.
-    pub fn is_idle(&self) -> bool {
+    pub fn has_no_pending_timer(&self) -> bool {
         matches!(
             self.machine.phase(),
             Phase::Stopped | Phase::Second | Phase::Prim
-        ) && self.lease.is_idle()
+        ) && self.lease.has_no_pending_timer()
     }
 
     /// Returns the script context for an action on the application outside of a state transition.
@@ -372,11 +376,11 @@ impl Controller {
         }
     }
 
-    fn tick(&mut self) {
-        self.reclaim_lease();
-        self.dispatch_event(Event::Tick);
-        self.step_lease(self.now, &LeaseEvent::Tick);
-        self.notify_witness();
+    fn advance_timers(&mut self) {
+        self.reclaim_failover_lease();
+        self.dispatch_to_state_machine(Event::Tick);
+        self.step_lease_state_machine(self.now, &LeaseEvent::Tick);
+        self.notify_witness_while_degraded();
         if let StopProgress::Forced(since) = self.stopping
             && self.now.saturating_sub(since) > FORCE_STOP_TIMEOUT
         {
@@ -384,10 +388,15 @@ impl Controller {
         }
     }
 
-    fn handle_event(&mut self, event: Event) {
+    fn preprocess_and_dispatch_event(&mut self, event: Event) {
         match &event {
             Event::Peer(facts) => {
-                let previous_state = self.machine.view().peer.as_ref().map(|facts| facts.state);
+                let previous_state = self
+                    .machine
+                    .decision_inputs()
+                    .peer
+                    .as_ref()
+                    .map(|facts| facts.state);
                 if self.report.primary
                     && !self.report.session
                     && facts.state == State::Second
@@ -401,7 +410,7 @@ impl Controller {
             _ => {}
         }
         let replaced = matches!(event, Event::Replaced(_));
-        self.dispatch_event(event);
+        self.dispatch_to_state_machine(event);
         // A server that has been replaced must record that its data is superseded. If no engine is
         // running, record that here. Otherwise it is recorded while the engine shuts down.
         let is_idle =
@@ -417,16 +426,16 @@ impl Controller {
     }
 
     /// Passes `event` to the state machine, followed by all events that result from it.
-    fn dispatch_event(&mut self, event: Event) {
+    fn dispatch_to_state_machine(&mut self, event: Event) {
         self.queue.push_back(event);
         while let Some(event) = self.queue.pop_front() {
             for step in self.machine.handle_event(self.now, event) {
-                self.apply_step(step);
+                self.apply_state_machine_step(step);
             }
         }
     }
 
-    fn apply_step(&mut self, step: Step) {
+    fn apply_state_machine_step(&mut self, step: Step) {
         if let Some(refusal) = Refusal::from_step(&step, &self.machine) {
             self.last_refusal = Some(refusal);
             return;
@@ -458,14 +467,14 @@ impl Controller {
             }
             Action::Quiesce => return self.quiesce_engine(),
             Action::RequestPromotion => Effect::RequestPromotion(
-                self.machine.view().to_candidate(),
-                self.machine.view().is_promotion_request_late(),
+                self.machine.decision_inputs().to_primary_candidate(),
+                self.machine.decision_inputs().is_long_after_peer_loss(),
             ),
             Action::CancelPromotionRequest => Effect::CancelPromotionRequest,
             Action::FencePeer => {
                 // Only an unresponsive peer needs fencing. A peer that has consented or has no data
                 // is not a danger.
-                self.fence_peer_first = self.must_fence_before(step);
+                self.fence_peer_first = self.must_fence_before_promotion(step);
                 return;
             }
             Action::PromoteEngine => return self.promote_engine(),
@@ -483,7 +492,8 @@ impl Controller {
             Action::StartApplication => return self.start_application(step),
             Action::StopApplication => {
                 self.stopping = StopProgress::Requested;
-                let stays_stopped = self.machine.view().stop_requested || step.to == Phase::StopApp;
+                let stays_stopped =
+                    self.machine.decision_inputs().stop_requested || step.to == Phase::StopApp;
                 Effect::StopApplication(self.transition_script_context(
                     step,
                     if stays_stopped {
@@ -493,7 +503,7 @@ impl Controller {
                     },
                 ))
             }
-            Action::KillApplication => return self.kill_application(step),
+            Action::KillApplication => return self.escalate_application_stop(step),
             Action::StopAcknowledging | Action::FailRequests => Effect::FenceEngine,
             // These need no effect: they are conveyed by the advertised state, or the machine has
             // already performed them.
@@ -530,7 +540,7 @@ impl Controller {
             ));
         };
         let accepted = std::mem::take(&mut self.accepted);
-        let view = self.machine.view();
+        let view = self.machine.decision_inputs();
         // A lagging secondary can miss writes only if the old primary did not hand over cleanly.
         let may_lack_writes = view.policy.is_async && view.was_in_sync && !view.was_handed_over;
         let local = &self.stored.replica;
@@ -556,12 +566,16 @@ impl Controller {
         let local = &self.stored.replica;
         let peer_replica = self
             .machine
-            .view()
+            .decision_inputs()
             .peer
             .as_ref()
             .map(|facts| &facts.candidate.replica);
         let mut superseded: Vec<Generation> = peer_replica.map_or_else(Vec::new, |replica| {
-            [replica.requested_generations(), replica.lineage()].concat()
+            [
+                replica.ungranted_requested_generations(),
+                replica.current_and_past_generations(),
+            ]
+            .concat()
         });
         superseded.retain(|generation| !local.has_generation(*generation));
         // On a node that is already primary, `--accept` only selects its history. On any other
@@ -595,7 +609,7 @@ impl Controller {
             State::Wait
         };
         ScriptContext {
-            state: phase.state(self.machine.view().in_sync),
+            state: phase.state(self.machine.decision_inputs().in_sync),
             next,
             action: self.action,
         }
@@ -608,7 +622,7 @@ impl Controller {
                 .push(Effect::AddAddresses(self.address_script_context()));
         }
         self.stopping = StopProgress::Idle;
-        let next = if self.machine.view().in_sync {
+        let next = if self.machine.decision_inputs().in_sync {
             State::Prim
         } else {
             State::Alone
@@ -620,7 +634,7 @@ impl Controller {
 
     /// Escalates the stop. After a failed normal stop, a forced stop is tried once. If no stop was
     /// requested or the forced stop has failed, the application is killed immediately.
-    fn kill_application(&mut self, step: &Step) {
+    fn escalate_application_stop(&mut self, step: &Step) {
         // This module has never run here, so a process that uses the directory is the
         // administrator's own instance of the application, which the module is meant to take over.
         // It is not killed; the administrator is asked to stop it.
@@ -645,17 +659,20 @@ impl Controller {
 
     /// Handles the peer's request to continue without this node. Before consent is sent, it is
     /// durable on this node and the old session has ended.
-    fn handle_peer_request(&mut self, request: &ConsentRequest) {
-        let mut party = self.machine.view().to_candidate();
+    fn decide_peer_consent_request(&mut self, request: &ConsentRequest) {
+        let mut party = self.machine.decision_inputs().to_primary_candidate();
         party.replica = self
             .machine
-            .view()
+            .decision_inputs()
             .policy
-            .adjust_for_comparison(self.stored.replica.clone());
-        let response = decide_consent(
+            .normalize_replica_for_comparison(self.stored.replica.clone());
+        let response = decide_consent_to_peer_request(
             &party,
             request,
-            self.machine.view().policy.resolves_split_brain(),
+            self.machine
+                .decision_inputs()
+                .policy
+                .auto_resolves_split_brain(),
         );
         match response {
             ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
@@ -665,7 +682,7 @@ impl Controller {
                 .effects
                 .push(Effect::RecordConsent(request.next, response)),
             _ => {
-                self.dispatch_event(Event::Consented);
+                self.dispatch_to_state_machine(Event::Consented);
                 self.effects.push(Effect::Respond(response));
             }
         }
@@ -706,7 +723,7 @@ mod tests {
         let mut controller = Controller::new(machine, NodeId(0), NodeId(1), 1);
         let mut replica = Replica::first_primary(Uuid::from_u128(1));
         replica.mark_superseded();
-        controller.handle(
+        controller.apply_input(
             Moment::ZERO,
             Input::Stored(Stored {
                 replica,
@@ -719,7 +736,7 @@ mod tests {
             Event::Presence(Presence::Lost),
             Event::Command(Command::Promote(None)),
         ] {
-            controller.handle(Moment::ZERO, Input::Event(event));
+            controller.apply_input(Moment::ZERO, Input::Event(event));
         }
         let refused = controller
             .take_refusal()
@@ -756,32 +773,27 @@ mod tests {
             in_sync: true,
             ..EngineReport::default()
         };
-        controller.handle(Moment::ZERO, stored_input_for_session(1));
-        controller.handle(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
+        controller.apply_input(Moment::ZERO, stored_input_for_session(1));
+        controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
         (controller, report)
     }
 
     /// Regression test: the lease referred to a session that had ended, so the secondary ignored it
     /// and the pair could never fail over.
     #[test]
-    fn lease_follows_session_whose_start_was_missed() {
+    fn lease_adopts_session_whose_start_was_missed() {
         let (mut controller, report) = create_in_sync_controller(true);
-        controller.handle(Moment::ZERO, stored_input_for_session(2));
-        controller.handle(Moment::ZERO, Input::Engine(report));
-        assert!(
-            controller
-                .handle(Moment::ZERO, Input::Tick)
-                .contains(&Effect::SendLeaseMessage(
-                    (GENERATION, 2),
-                    LeaseMessage::Give(1)
-                ))
-        );
+        controller.apply_input(Moment::ZERO, stored_input_for_session(2));
+        controller.apply_input(Moment::ZERO, Input::Engine(report));
+        assert!(controller.apply_input(Moment::ZERO, Input::Tick).contains(
+            &Effect::SendLeaseMessage((GENERATION, 2), LeaseMessage::Give(1))
+        ));
     }
 
     /// Regression test: after one failed write of the identity file, the lease was dropped. The
     /// secondary could never take over, although the status showed that it could.
     #[test]
-    fn unrecorded_lease_move_is_retried() {
+    fn failed_lease_transfer_write_is_retried() {
         let (mut controller, _) = create_in_sync_controller(true);
         let session = (GENERATION, 1);
         for input in [
@@ -789,12 +801,17 @@ mod tests {
             Input::LeaseMessage(session, LeaseMessage::Given(1)),
             Input::LeaseMoveFailed(session),
         ] {
-            controller.handle(Moment::ZERO, input);
+            controller.apply_input(Moment::ZERO, input);
         }
-        assert_eq!(controller.lease().is_armed(), Some(false));
+        assert_eq!(
+            controller
+                .failover_lease_state()
+                .can_survive_either_node_failure(),
+            Some(false)
+        );
         assert!(
             controller
-                .handle(Profile::LAN.resend, Input::Tick)
+                .apply_input(Profile::LAN.resend, Input::Tick)
                 .contains(&Effect::SendLeaseMessage(session, LeaseMessage::Give(2)))
         );
     }
@@ -810,10 +827,10 @@ mod tests {
             vec![Effect::SendLeaseMessage(session, LeaseMessage::Given(1))],
         );
         let records = [Effect::MoveLease(LeaseHolder::Peer, session, given.clone())];
-        assert_eq!(controller.handle(Moment::ZERO, give.clone()), records);
-        assert_eq!(controller.handle(Moment::ZERO, give.clone()), given);
-        controller.handle(Moment::ZERO, Input::LeaseMoveFailed(session));
-        assert_eq!(controller.handle(Moment::ZERO, give), records);
+        assert_eq!(controller.apply_input(Moment::ZERO, give.clone()), records);
+        assert_eq!(controller.apply_input(Moment::ZERO, give.clone()), given);
+        controller.apply_input(Moment::ZERO, Input::LeaseMoveFailed(session));
+        assert_eq!(controller.apply_input(Moment::ZERO, give), records);
     }
 
     /// Regression test: scripts received the action `restart` at the first start and after a
@@ -831,8 +848,8 @@ mod tests {
             primary: true,
             ..EngineReport::default()
         };
-        controller.handle(Moment::ZERO, Input::FoundRunning(report.clone(), false));
-        let effects = controller.handle(
+        controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), false));
+        let effects = controller.apply_input(
             Moment::ZERO,
             Input::Engine(EngineReport {
                 serving: true,

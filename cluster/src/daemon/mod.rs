@@ -81,12 +81,12 @@ pub fn socket_directory(run: &Path) -> PathBuf {
     run.join("node")
 }
 
-fn operation_failure(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
+fn build_operation_failure(operation: &str, cause: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(FailureKind::Failed, operation, cause.to_string(), hint)
 }
 
-fn startup_failure(cause: impl std::fmt::Display) -> Failure {
-    operation_failure(
+fn build_startup_failure(cause: impl std::fmt::Display) -> Failure {
+    build_operation_failure(
         "cannot start the daemon",
         cause,
         "see the log for earlier errors",
@@ -112,9 +112,9 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
         &options.run,
         &socket_directory(&options.run),
     ] {
-        std::fs::create_dir_all(directory).map_err(startup_failure)?;
+        std::fs::create_dir_all(directory).map_err(build_startup_failure)?;
     }
-    let stop = SignalHandler::listen().map_err(startup_failure)?;
+    let stop = SignalHandler::install().map_err(build_startup_failure)?;
     let keys: SharedKeys = crate::engine::load_key_ring(&cluster.key_file)?.into();
     let node = build_node(options, cluster, local_id, keys.clone())?;
     // Bind the control socket first, so that a second daemon fails before it changes anything.
@@ -126,18 +126,19 @@ pub fn run(options: &Options, ready: impl FnOnce()) -> Result<AfterExit, Failure
     let (sender, heartbeat_events) = bounded(EVENT_QUEUE_LEN);
     let origin = Origin {
         me: local_id,
-        epoch: heartbeats::allocate_epoch(&options.state).map_err(startup_failure)?,
-        boot: heartbeats::read_boot_id().map_err(startup_failure)?,
+        epoch: heartbeats::allocate_daemon_run_epoch(&options.state)
+            .map_err(build_startup_failure)?,
+        boot: heartbeats::read_boot_id().map_err(build_startup_failure)?,
     };
     let heartbeat_service =
         HeartbeatService::start(&node.cluster, origin, (keys, node.serials.clone()), sender)
-            .map_err(startup_failure)?;
+            .map_err(build_startup_failure)?;
     let _ = node.heartbeats.set(heartbeat_service);
     registry::start_all_modules(&node);
     node.mark_modules_loaded();
-    rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(startup_failure)?;
-    operator::status::spawn_notifier(&node).map_err(startup_failure)?;
-    let http = http::start(&node, http_security).map_err(startup_failure)?;
+    rpc::spawn_event_dispatcher(&node, heartbeat_events).map_err(build_startup_failure)?;
+    operator::status::spawn_health_notifier(&node).map_err(build_startup_failure)?;
+    let http = http::start_http_server(&node, http_security).map_err(build_startup_failure)?;
     tracing::info!(
         node = node.name(),
         cluster = node.cluster.name,
@@ -214,7 +215,7 @@ fn build_node(
         &options.state,
     )
     .map_err(|cause| {
-        operation_failure(
+        build_operation_failure(
             "cannot use the witness key",
             cause,
             "see [quorum] in cluster.toml",
@@ -224,19 +225,19 @@ fn build_node(
     if let Some(witness) = quorum_handle.witness() {
         witness
             .enable_rollback_detection()
-            .map_err(startup_failure)?;
+            .map_err(build_startup_failure)?;
     }
-    let quorum_poller =
-        QuorumPoller::start(quorum_handle.clone(), cluster.profile).map_err(startup_failure)?;
-    let status_store = Arc::new(StatusStore::new(&options.state).map_err(startup_failure)?);
+    let quorum_poller = QuorumPoller::start(quorum_handle.clone(), cluster.profile)
+        .map_err(build_startup_failure)?;
+    let status_store = Arc::new(StatusStore::new(&options.state).map_err(build_startup_failure)?);
     let serials = Serials::from_config(&cluster);
     let replaced = replaced::ReplacedNotice::load(&options.state, &cluster, local_id)
-        .map_err(startup_failure)?;
+        .map_err(build_startup_failure)?;
     let clients = build_rpc_clients(&cluster, local_id, &keys, &serials);
     let record = options.run.join("addresses.json");
     let primary_modules = registry::find_local_primary_modules(&paths);
-    for removed in
-        Manager::clean_stale_addresses_except(&record, &primary_modules).map_err(startup_failure)?
+    for removed in Manager::clean_stale_addresses_except(&record, &primary_modules)
+        .map_err(build_startup_failure)?
     {
         tracing::warn!(
             address = %removed.ip,
@@ -248,22 +249,22 @@ fn build_node(
     let callback_slot = node_slot.clone();
     let addresses = Manager::new(&record, move |event| {
         if let Some(node) = callback_slot.get().and_then(std::sync::Weak::upgrade) {
-            registry::handle_address_event(&node, &event);
+            registry::handle_virtual_ip_event(&node, &event);
         }
     })
-    .map_err(startup_failure)?;
+    .map_err(build_startup_failure)?;
     let digest = Arc::new(parking_lot::RwLock::new(cluster.digest.clone()));
     let node_info = NodeInfo {
         version: options.version.clone(),
         config_digest: digest.clone(),
     };
     let digests = registry::create_module_digest_cache(&options.config);
-    let outboxes =
-        Outboxes::start(&clients, &status_store, &node_info, &digests).map_err(startup_failure)?;
+    let outboxes = Outboxes::start(&clients, &status_store, &node_info, &digests)
+        .map_err(build_startup_failure)?;
     let notify = Notifier::new(Arc::new(|line: OutputLine| tracing::warn!("{}", line.text)));
     notify
         .configure_channels(&cluster.notify)
-        .map_err(startup_failure)?;
+        .map_err(build_startup_failure)?;
     let boot = fsrepl::node::offline::current_boot_id();
     let node = Node::new(
         (cluster, digest),
@@ -293,8 +294,9 @@ fn build_rpc_clients(
     serials: &Serials,
 ) -> BTreeMap<NodeId, Arc<Client>> {
     let port = cluster.ports.control;
-    let identity = NodeIdentity::node(&cluster.name, local_id, cluster.node_name(local_id))
-        .with_serial(serials.get(local_id));
+    let identity =
+        NodeIdentity::for_cluster_node(&cluster.name, local_id, cluster.node_name(local_id))
+            .with_server_serial(serials.get(local_id));
     let others = cluster.nodes.iter().filter(|node| node.id != local_id);
     let client = |node: &config::NodeConfig| {
         let addresses = node
@@ -304,7 +306,7 @@ fn build_rpc_clients(
             .collect();
         (
             node.id,
-            Arc::new(Client::with_serials(
+            Arc::new(Client::with_replaced_server_check(
                 identity.clone(),
                 Some(node.id),
                 addresses,
@@ -350,7 +352,7 @@ fn start_rpc_server(node: &Arc<Node>) -> Result<Server, Failure> {
         handler,
         replication,
     )
-    .map_err(startup_failure)
+    .map_err(build_startup_failure)
 }
 
 /// The action that the process takes after the daemon has stopped.
@@ -368,7 +370,7 @@ pub struct SignalHandler(Signals);
 
 impl SignalHandler {
     /// Installs the signal handlers.
-    pub fn listen() -> std::io::Result<SignalHandler> {
+    pub fn install() -> std::io::Result<SignalHandler> {
         Signals::new([SIGTERM, SIGINT, SIGHUP]).map(SignalHandler)
     }
 

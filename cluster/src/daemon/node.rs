@@ -64,7 +64,7 @@ pub trait LocalFarm: Send + Sync {
     fn status(&self) -> FarmOnNode;
     /// Returns the server that handles this client under each load-balancing rule, or `None` if the
     /// farm is not running on this node.
-    fn client_assignments(
+    fn servers_assigned_to_client(
         &self,
         client: IpAddr,
         port: Option<u16>,
@@ -171,7 +171,7 @@ impl Node {
     }
 
     /// Returns the time since this daemon started.
-    pub fn now(&self) -> Moment {
+    pub fn time_since_daemon_start(&self) -> Moment {
         self.started_at.elapsed()
     }
 
@@ -200,8 +200,8 @@ impl Node {
 
     /// Returns the identity that this node presents to others.
     pub fn identity(&self) -> NodeIdentity {
-        NodeIdentity::node(&self.cluster.name, self.local_id, self.name())
-            .with_serial(self.cluster.node_serial(self.local_id))
+        NodeIdentity::for_cluster_node(&self.cluster.name, self.local_id, self.name())
+            .with_server_serial(self.cluster.node_serial(self.local_id))
     }
 
     /// Returns the configured quorum.
@@ -213,7 +213,7 @@ impl Node {
     }
 
     /// Returns the witness client if the quorum is a witness or etcd.
-    pub fn witness(&self) -> Option<Arc<WitnessClient>> {
+    pub fn witness_client(&self) -> Option<Arc<WitnessClient>> {
         self.quorum_handle.witness().cloned()
     }
 
@@ -243,7 +243,7 @@ impl Node {
     }
 
     /// Returns the arbiter for promoting this node in `module`. It retries without a timeout.
-    pub fn build_arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
+    pub fn build_promotion_arbiter(&self, module: &str, peer: NodeId) -> ClusterArbiter {
         let profile = crate::heartbeat::Profile {
             suspend_timeout: Duration::from_secs(365 * 86_400),
             ..self.cluster.profile
@@ -281,7 +281,7 @@ impl Node {
     ) {
         let Some(version) = self
             .status_store
-            .publish_snapshot(module, snapshot, advertised)
+            .publish_module_status(module, snapshot, advertised)
         else {
             return;
         };
@@ -310,7 +310,7 @@ impl Node {
     }
 
     /// Sends a message to every mirror module whose other node is `peer`.
-    pub fn send_to_mirrors(&self, peer: NodeId, input: impl Fn() -> ModuleMessage) {
+    pub fn send_to_modules_mirrored_with(&self, peer: NodeId, input: impl Fn() -> ModuleMessage) {
         for handle in self
             .modules
             .read()
@@ -322,7 +322,7 @@ impl Node {
     }
 
     /// Sends a heartbeat event to the mirrors of `peer`, and stores it for modules that start later
-    /// ([`Node::replay_peer_state`]).
+    /// ([`Node::send_peer_state_to_new_module`]).
     pub fn dispatch_heartbeat_event(&self, peer: NodeId, event: PeerUpdate) {
         let mut peer_states = self.peer_states.lock();
         let known = peer_states
@@ -332,12 +332,12 @@ impl Node {
             PeerUpdate::Presence(presence) => known.0 = presence,
             PeerUpdate::Steady(steady) => known.1 = steady,
         }
-        self.send_to_mirrors(peer, || event.to_message());
+        self.send_to_modules_mirrored_with(peer, || event.to_message());
     }
 
     /// Sends the current state of `peer` to a newly created module, which also receives all later
     /// events.
-    pub fn replay_peer_state(&self, peer: NodeId, inputs: &Sender<ModuleMessage>) {
+    pub fn send_peer_state_to_new_module(&self, peer: NodeId, inputs: &Sender<ModuleMessage>) {
         let peer_states = self.peer_states.lock();
         if let Some(&(presence, steady)) = peer_states.get(&peer) {
             let _ = inputs.send(ModuleMessage::Presence(presence));

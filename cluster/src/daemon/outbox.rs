@@ -137,9 +137,10 @@ impl OutboxWorker {
             } else {
                 RESEND_INTERVAL
             }) {
-                Ok(Outgoing::Message(message)) => {
-                    drop(self.client.call(&message.encode(), SEND_TIMEOUT))
-                }
+                Ok(Outgoing::Message(message)) => drop(
+                    self.client
+                        .send_raw_request(&message.encode(), SEND_TIMEOUT),
+                ),
                 Ok(Outgoing::StateChanged) => {}
                 Err(RecvTimeoutError::Timeout) if !self.has_unacknowledged_state() => {
                     self.acked_version.store(0, SeqCst)
@@ -154,11 +155,11 @@ impl OutboxWorker {
     }
 
     fn has_unacknowledged_state(&self) -> bool {
-        self.acked_version.load(SeqCst) < self.status_store.version().max(1)
+        self.acked_version.load(SeqCst) < self.status_store.advertised_state_version().max(1)
     }
 
     fn send_state(&self) {
-        let (version, modules) = self.status_store.local_modules();
+        let (version, modules) = self.status_store.version_and_local_module_statuses();
         let text = |shown: &PeerStatus| {
             serde_json::to_string(shown).expect("plain data serializes to JSON")
         };
@@ -172,7 +173,11 @@ impl OutboxWorker {
                 .collect(),
             digests: (self.digests)(),
         };
-        if self.client.call(&message.encode(), SEND_TIMEOUT).is_ok() {
+        if self
+            .client
+            .send_raw_request(&message.encode(), SEND_TIMEOUT)
+            .is_ok()
+        {
             self.acked_version.store(version.max(1), SeqCst);
         }
     }

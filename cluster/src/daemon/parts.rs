@@ -66,7 +66,9 @@ pub fn build_application_spec(
 }
 
 /// Returns a sink that forwards application events to `inputs`.
-pub fn create_application_sink(inputs: &Sender<ModuleMessage>) -> application::ApplicationSink {
+pub fn create_application_event_forwarder(
+    inputs: &Sender<ModuleMessage>,
+) -> application::ApplicationSink {
     let inputs = inputs.clone();
     Arc::new(move |event| drop(inputs.send(ModuleMessage::App(event))))
 }
@@ -83,12 +85,12 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
         directory: module.dir.clone(),
         context: Arc::new(move || {
             let state = status_store
-                .local_snapshot(&name)
+                .local_module_status(&name)
                 .map_or_else(String::new, |shown| shown.state.clone());
             CallContext::new(&state, &state, "check")
         }),
         systemd: Systemd::detect(),
-        module_status: Arc::new(move |other| match others.local_snapshot(other) {
+        module_status: Arc::new(move |other| match others.local_module_status(other) {
             Some(shown) if shown.serves => Ok(()),
             Some(shown) => Err(format!(
                 "module {other} is in state {}: {}",
@@ -101,7 +103,7 @@ pub fn build_check_context(node: &Arc<Node>, module: &Arc<Module>) -> CheckConte
 
 /// Returns copies of the TCP checks of the module's virtual IPs, to be run from another node as a
 /// client would. Their failures are only logged.
-pub fn build_client_view_checks(module: &Module) -> Vec<Check> {
+pub fn build_remote_virtual_ip_checks(module: &Module) -> Vec<Check> {
     let is_virtual_ip = |address: &SocketAddr| {
         module
             .virtual_ips
@@ -121,7 +123,7 @@ pub fn build_client_view_checks(module: &Module) -> Vec<Check> {
 }
 
 /// Returns a sink that forwards check events to `inputs`.
-pub fn create_check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
+pub fn create_check_event_forwarder(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
     let inputs = inputs.clone();
     Arc::new(move |event| drop(inputs.send(ModuleMessage::Check(event))))
 }
@@ -129,7 +131,7 @@ pub fn create_check_sink(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
 impl AppEvent {
     /// Converts the event for the failover state machine. Returns `None` if processes survived a
     /// kill, because the state machine repeats the kill on a timer anyway.
-    pub fn into_event(self) -> Option<Event> {
+    pub fn into_failover_event(self) -> Option<Event> {
         match self {
             AppEvent::Started => Some(Event::AppStarted),
             AppEvent::Failed(reason) => Some(Event::AppFailed(reason)),
@@ -141,7 +143,7 @@ impl AppEvent {
 
 impl CheckEvent {
     /// Converts the event for the state machine. Returns `None` if it is only logged.
-    pub fn into_event(self) -> Option<Event> {
+    pub fn into_failover_event(self) -> Option<Event> {
         let (name, on_failure, reason) = match self {
             CheckEvent::Failed {
                 name,
@@ -168,14 +170,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_map_to_state_machine_events() {
+    fn application_and_check_events_convert_to_failover_events() {
         let failed = |on_failure| {
             CheckEvent::Failed {
                 name: "sql".into(),
                 on_failure,
                 reason: "no answer".into(),
             }
-            .into_event()
+            .into_failover_event()
         };
         assert_eq!(
             failed(config::FailurePolicy::Restart),
@@ -187,9 +189,9 @@ mod tests {
         );
         assert_eq!(failed(config::FailurePolicy::Log), None);
         assert_eq!(
-            CheckEvent::WaitCleared.into_event(),
+            CheckEvent::WaitCleared.into_failover_event(),
             Some(Event::ChecksPassed)
         );
-        assert_eq!(AppEvent::StillHeld("x".into()).into_event(), None);
+        assert_eq!(AppEvent::StillHeld("x".into()).into_failover_event(), None);
     }
 }

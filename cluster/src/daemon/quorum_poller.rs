@@ -258,7 +258,7 @@ mod tests {
     const NEVER: Duration = Duration::from_secs(3600);
     const TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn start(
+    fn start_test_poller(
         interval: Duration,
         query: impl Fn(&[Uuid]) -> Result<Vec<QuorumResponse>, String> + Send + 'static,
     ) -> (QuorumPoller, std::thread::JoinHandle<()>) {
@@ -282,8 +282,9 @@ mod tests {
     /// Regression test: the password was wrong only on the secondary. The status was OK, but a
     /// failover would have failed.
     #[test]
-    fn failure_is_detected_without_subscribers() {
-        let (poller, thread) = start(Duration::from_millis(5), |_| Err("wrong password".into()));
+    fn quorum_failure_is_detected_without_subscribers() {
+        let (poller, thread) =
+            start_test_poller(Duration::from_millis(5), |_| Err("wrong password".into()));
         let started = Instant::now();
         while poller
             .failure_reason()
@@ -318,7 +319,7 @@ mod tests {
     #[test]
     fn new_subscriber_is_queried_immediately_and_separately() {
         let (query_tx, queries) = unbounded();
-        let (poller, thread) = start(NEVER, move |sets| {
+        let (poller, thread) = start_test_poller(NEVER, move |sets| {
             query_tx.send(sets.to_vec()).unwrap();
             Ok(make_witness_responses(sets))
         });
@@ -347,7 +348,7 @@ mod tests {
     #[test]
     fn periodic_poll_covers_all_sets_and_expires_subscriptions() {
         let (query_tx, queries) = unbounded();
-        let (poller, thread) = start(Duration::from_millis(5), move |sets| {
+        let (poller, thread) = start_test_poller(Duration::from_millis(5), move |sets| {
             query_tx.send(sets.to_vec()).unwrap();
             Ok(make_witness_responses(sets))
         });
@@ -385,7 +386,7 @@ mod tests {
     #[test]
     fn only_changes_are_delivered_and_failures_are_retried() {
         let (script_tx, script_rx) = unbounded::<Option<u128>>();
-        let (poller, thread) = start(Duration::from_millis(5), move |sets| {
+        let (poller, thread) = start_test_poller(Duration::from_millis(5), move |sets| {
             if sets.is_empty() {
                 return Ok(Vec::new());
             }

@@ -61,7 +61,7 @@ pub fn start_all_modules(node: &Arc<Node>) {
         Ok(names) => names,
         Err(problem) => return tracing::error!(%problem, "failed to list the modules"),
     };
-    remove_drop_ins(node, |module| !names.iter().any(|name| name == module));
+    remove_systemd_drop_ins(node, |module| !names.iter().any(|name| name == module));
     let not_loaded = |name: &str, reason: &str| {
         tracing::error!(module = name, reason, "failed to load the module")
     };
@@ -69,7 +69,7 @@ pub fn start_all_modules(node: &Arc<Node>) {
     for name in names {
         match config::load_module(&node.config, &name, &node.cluster) {
             Ok(module) => modules.push(module),
-            Err(problems) => not_loaded(&name, &join_problems(&problems)),
+            Err(problems) => not_loaded(&name, &format_config_problems(&problems)),
         }
     }
     if modules.iter().any(|module| module.kind == ModuleKind::Farm) {
@@ -102,9 +102,9 @@ fn remove_stale_farm_rules() {
 }
 
 /// Removes the systemd drop-ins of modules that are no longer mirrors on this node.
-fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
+fn remove_systemd_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
     if let Some(drop_ins) =
-        DropIns::for_system_node(&node.config, &node.paths.state, &node.paths.run)
+        DropIns::for_system_wide_installation(&node.config, &node.paths.state, &node.paths.run)
         && let Err(err) = drop_ins.remove(is_selected)
     {
         tracing::warn!(%err, "failed to remove the systemd drop-ins of a removed module");
@@ -114,7 +114,7 @@ fn remove_drop_ins(node: &Node, is_selected: impl Fn(&str) -> bool) {
 /// Starts the thread of a loaded module, if the module runs on this node.
 pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
     if module.kind != ModuleKind::Mirror || !module.nodes.contains(&node.local_id) {
-        remove_drop_ins(node, |name| name == module.name);
+        remove_systemd_drop_ins(node, |name| name == module.name);
     }
     if !module.nodes.contains(&node.local_id) {
         return Ok(());
@@ -159,7 +159,7 @@ pub fn start_module(node: &Arc<Node>, module: Module) -> Result<(), String> {
     let _ = inputs.send(ModuleMessage::Checks(desired.checks));
     send_peer_state(node, name, &module);
     let (reply, _) = bounded(1);
-    if !desired.fails_over(&module) {
+    if !desired.is_automatic_failover_enabled(&module) {
         let _ = inputs.send(ModuleMessage::Command(
             Command::Failover(false),
             reply.clone(),
@@ -184,7 +184,7 @@ fn send_peer_state(node: &Node, name: &str, module: &Module) {
     let Some(peer) = handle.peer_of(node.local_id) else {
         return;
     };
-    node.replay_peer_state(peer, &handle.inputs);
+    node.send_peer_state_to_new_module(peer, &handle.inputs);
     if let Some(advertised) = node.status_store.remote_status(peer).and_then(|other| {
         other
             .modules
@@ -230,7 +230,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
     // A stopped module can safely restart its thread with the new configuration.
     if node
         .status_store
-        .local_snapshot(&name)
+        .local_module_status(&name)
         .is_some_and(|shown| shown.state == "STOP")
     {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
@@ -256,7 +256,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
 pub fn remove_module(node: &Node, name: &str) -> String {
     let stopped = node
         .status_store
-        .local_snapshot(name)
+        .local_module_status(name)
         .is_none_or(|shown| shown.state == "STOP");
     if !stopped {
         return "removed from the configuration, but still running on this node; stop it, then \
@@ -267,12 +267,12 @@ pub fn remove_module(node: &Node, name: &str) -> String {
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
     }
     node.status_store.remove_module(name);
-    remove_drop_ins(node, |module| module == name);
+    remove_systemd_drop_ins(node, |module| module == name);
     "removed".into()
 }
 
 /// Joins all problems into one line.
-pub fn join_problems(problems: &[config::Problem]) -> String {
+pub fn format_config_problems(problems: &[config::Problem]) -> String {
     problems
         .iter()
         .map(ToString::to_string)
@@ -290,7 +290,7 @@ pub fn stop_module_threads(node: &Node) {
 }
 
 /// Logs an event of a virtual IP and forwards a loss to its module if that requires a failover.
-pub fn handle_address_event(node: &Node, event: &AddressEvent) {
+pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
     match event {
         AddressEvent::ConflictDetected {
             module,
@@ -370,7 +370,7 @@ pub fn handle_address_event(node: &Node, event: &AddressEvent) {
 }
 
 /// Informs each module whether the modules that it depends on are serving on this node.
-pub fn check_dependencies(node: &Node) {
+pub fn notify_modules_of_dependency_state(node: &Node) {
     let handles: Vec<ModuleHandle> = node
         .modules
         .read()
@@ -381,7 +381,7 @@ pub fn check_dependencies(node: &Node) {
     for handle in handles {
         let serves = |name: &&String| {
             node.status_store
-                .local_snapshot(name)
+                .local_module_status(name)
                 .is_some_and(|shown| shown.serves)
         };
         let missing = handle

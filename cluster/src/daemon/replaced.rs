@@ -57,7 +57,8 @@ impl ReplacedNotice {
 
     /// Records a replacement that another node has reported.
     pub fn record(&self, serial: u32, message: &str) {
-        if let Err(err) = durable::replace_using_spare(&self.file, format!("{serial}\n").as_bytes())
+        if let Err(err) =
+            durable::replace_file_using_spare_file(&self.file, format!("{serial}\n").as_bytes())
         {
             tracing::error!(
                 %err,

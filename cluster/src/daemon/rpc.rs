@@ -22,7 +22,7 @@ const CONSENT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Handles one encoded request and returns the encoded response.
 pub fn handle_request(node: &Arc<Node>, caller: &Caller, bytes: &[u8]) -> Vec<u8> {
-    Message::respond(bytes, |message| handle_message(node, caller, message))
+    Message::respond_to_encoded_request(bytes, |message| handle_message(node, caller, message))
 }
 
 fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Message {
@@ -91,7 +91,7 @@ fn handle_message(node: &Arc<Node>, caller: &Caller, message: Message) -> Messag
         Message::Operator { verb, args } => {
             let args: Value = serde_json::from_str(&args).unwrap_or_default();
             let parsed = control::parse_request(json!({ "verb": verb, "args": args }));
-            match parsed.and_then(|request| operator::handle_local(node, request)) {
+            match parsed.and_then(|request| operator::execute_request_locally(node, request)) {
                 Ok(value) => Message::Result(value.to_string()),
                 Err(failure) => Message::Failure {
                     exit: failure.kind.exit_code(),
@@ -157,7 +157,7 @@ pub fn spawn_event_dispatcher(
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => return,
                 }
-                super::registry::check_dependencies(&shared_node);
+                super::registry::notify_modules_of_dependency_state(&shared_node);
             }
         })?;
     Ok(())
@@ -173,7 +173,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                     let links = node
                         .heartbeats
                         .get()
-                        .map(|beats| beats.links(peer))
+                        .map(|beats| beats.link_states_to(peer))
                         .unwrap_or_default();
                     // The start of the silence is unknown for a node that was never reachable.
                     let silence = links
@@ -218,8 +218,12 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                  information about the other nodes may be out of date"
             );
         }
-        HeartbeatEvent::Replaced { by, serial } => handle_local_replacement(node, by, serial),
-        HeartbeatEvent::Stale { node: peer, serial } => report_stale_server(node, peer, serial),
+        HeartbeatEvent::Replaced { by, serial } => {
+            stop_serving_as_replaced_server(node, by, serial)
+        }
+        HeartbeatEvent::Stale { node: peer, serial } => {
+            report_replaced_server_reappeared(node, peer, serial)
+        }
         HeartbeatEvent::Farm { from, bytes } => {
             super::standalone::dispatch_farm_datagram(node, from, &bytes)
         }
@@ -227,7 +231,7 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
 }
 
 /// Stops serving all modules, because node `by` reports that this server was replaced.
-fn handle_local_replacement(node: &Node, by: NodeId, serial: u32) {
+fn stop_serving_as_replaced_server(node: &Node, by: NodeId, serial: u32) {
     let text = net::format_replaced_server_message(node.name(), serial);
     tracing::error!(by = node.cluster.node_name(by), "{text}");
     node.replaced.record(serial, &text);
@@ -238,12 +242,12 @@ fn handle_local_replacement(node: &Node, by: NodeId, serial: u32) {
 }
 
 /// Reports that a replaced server has reappeared.
-fn report_stale_server(node: &Node, of: NodeId, serial: u32) {
+fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     let name = node.cluster.node_name(of);
     let text = format!(
         "the previous server of {name} has reappeared and is refused: it was replaced on {}, and \
          its data is not used",
-        net::format_serial_date(serial)
+        net::format_server_replacement_date(serial)
     );
     let affected: Vec<String> = node
         .modules

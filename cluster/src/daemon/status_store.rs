@@ -69,7 +69,7 @@ impl Default for DesiredState {
 
 impl DesiredState {
     /// Returns true if `module` fails over automatically.
-    pub fn fails_over(&self, module: &Module) -> bool {
+    pub fn is_automatic_failover_enabled(&self, module: &Module) -> bool {
         self.failover && (self.failover_explicit || module.ack != Ack::Async)
     }
 }
@@ -115,7 +115,7 @@ struct Inner {
 impl ModuleEntry {
     /// Describes the period of serving that this module starts on this node now. `lost` is the time
     /// at which the previously serving node became unreachable.
-    fn describe_service_start(
+    fn build_serving_period_record(
         &self,
         had_all_writes: Option<bool>,
         lost: Option<SystemTime>,
@@ -137,7 +137,7 @@ impl ModuleEntry {
     }
 
     /// Records the time if the module stops serving with the new snapshot `now`.
-    fn record_service_end(&mut self, now: &ModuleSnapshot) {
+    fn record_time_if_serving_stopped(&mut self, now: &ModuleSnapshot) {
         // If the module was marked as not serving before its stop, the time has already been
         // recorded.
         if self.status.snapshot.serves
@@ -188,7 +188,7 @@ impl StatusStore {
         })
     }
 
-    fn lock_for_change(&self) -> MutexGuard<'_, Inner> {
+    fn lock_and_count_change(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
         inner.local_changes += 1;
         inner
@@ -236,7 +236,7 @@ impl StatusStore {
             facts: None,
             snapshot,
         };
-        self.lock_for_change().local.insert(
+        self.lock_and_count_change().local.insert(
             module.to_owned(),
             ModuleEntry {
                 status,
@@ -252,12 +252,12 @@ impl StatusStore {
 
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        self.lock_for_change().local.remove(module);
+        self.lock_and_count_change().local.remove(module);
     }
 
     /// Stores the current snapshot of a module's status. Returns the new version number of this
     /// node's advertised state if anything changed.
-    pub fn publish_snapshot(
+    pub fn publish_module_status(
         &self,
         module: &str,
         mut snapshot: ModuleSnapshot,
@@ -282,7 +282,9 @@ impl StatusStore {
                 had_all_acked_writes: new.had_all_acked_writes,
                 ..old.clone()
             }),
-            (None, Some(new)) => Some(entry.describe_service_start(new.had_all_acked_writes, lost)),
+            (None, Some(new)) => {
+                Some(entry.build_serving_period_record(new.had_all_acked_writes, lost))
+            }
         };
         snapshot.application_output = snapshot
             .trouble
@@ -301,7 +303,7 @@ impl StatusStore {
         if entry.status == shown {
             return None;
         }
-        entry.record_service_end(&shown.snapshot);
+        entry.record_time_if_serving_stopped(&shown.snapshot);
         entry.status = shown;
         inner.version += 1;
         self.changed.notify_all();
@@ -310,7 +312,7 @@ impl StatusStore {
 
     /// Records since when `node` has been unreachable, or with `None` that it is reachable.
     pub fn set_unreachable_since(&self, node: NodeId, since: Option<SystemTime>) {
-        let mut inner = self.lock_for_change();
+        let mut inner = self.lock_and_count_change();
         if let Some(since) = since {
             inner.unreachable_since.entry(node).or_insert(since);
         } else {
@@ -324,7 +326,7 @@ impl StatusStore {
     }
 
     /// Returns the last time at which a module that is now down was known to be served.
-    pub fn served_until(&self, module: &str) -> Option<SystemTime> {
+    pub fn last_served_at(&self, module: &str) -> Option<SystemTime> {
         let inner = self.inner.lock();
         let local = inner.local.get(module)?;
         let serves = |(id, other): (&NodeId, &Arc<RemoteStatus>)| {
@@ -367,7 +369,7 @@ impl StatusStore {
     }
 
     /// Counts a restart of the application.
-    pub fn count_restart(&self, module: &str) {
+    pub fn increment_restart_count(&self, module: &str) {
         if let Some(entry) = self.inner.lock().local.get_mut(module) {
             entry.restarts += 1;
         }
@@ -430,8 +432,8 @@ impl StatusStore {
 
     /// Saves the effect of an executed command in the module's desired state: whether it is
     /// started, and whether failover is enabled.
-    pub fn persist_command_effect(&self, module: &str, command: Command) {
-        self.update_desired(module, |desired| match command {
+    pub fn save_desired_state_for_command(&self, module: &str, command: Command) {
+        self.update_desired_state(module, |desired| match command {
             Command::Start | Command::Promote(_) => desired.started = true,
             Command::Stop | Command::StopAll => desired.started = false,
             Command::Failover(on) => (desired.failover, desired.failover_explicit) = (on, on),
@@ -440,7 +442,7 @@ impl StatusStore {
     }
 
     /// Changes the desired state and writes it durably. A write failure is only logged.
-    pub fn update_desired(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
+    pub fn update_desired_state(&self, module: &str, change: impl FnOnce(&mut DesiredState)) {
         let mut inner = self.inner.lock();
         let Some(entry) = inner.local.get_mut(module) else {
             return;
@@ -454,7 +456,9 @@ impl StatusStore {
         drop(inner);
         let stored = serde_json::to_vec(&desired)
             .map_err(io::Error::other)
-            .and_then(|text| durable::replace_using_spare(&self.desired_state_path(module), &text));
+            .and_then(|text| {
+                durable::replace_file_using_spare_file(&self.desired_state_path(module), &text)
+            });
         if let Err(err) = stored {
             tracing::error!(
                 module,
@@ -475,7 +479,7 @@ impl StatusStore {
     }
 
     /// Returns the local snapshot of a module.
-    pub fn local_snapshot(&self, module: &str) -> Option<ModuleSnapshot> {
+    pub fn local_module_status(&self, module: &str) -> Option<ModuleSnapshot> {
         self.inner
             .lock()
             .local
@@ -484,12 +488,12 @@ impl StatusStore {
     }
 
     /// Returns the version number of the module state that this node advertises to its peers.
-    pub fn version(&self) -> u64 {
+    pub fn advertised_state_version(&self) -> u64 {
         self.inner.lock().version
     }
 
     /// Returns the version of the local state and the status of all local modules.
-    pub fn local_modules(&self) -> (u64, BTreeMap<String, PeerStatus>) {
+    pub fn version_and_local_module_statuses(&self) -> (u64, BTreeMap<String, PeerStatus>) {
         let inner = self.inner.lock();
         (
             inner.version,
@@ -521,7 +525,7 @@ impl StatusStore {
 
     /// Discards the state of a node whose server has been replaced.
     pub fn forget_node(&self, node: NodeId) {
-        self.lock_for_change().remote.remove(&node);
+        self.lock_and_count_change().remote.remove(&node);
     }
 
     /// Stores the state that `node` has advertised.

@@ -92,11 +92,11 @@ impl EngineArbiter {
 }
 
 impl Arbiter for EngineArbiter {
-    fn must_record_generation_intent(&self) -> bool {
+    fn requests_own_generation(&self) -> bool {
         self.group.is_leader()
     }
 
-    fn has_leading_replica_advanced(&self, identity: &Identity) -> bool {
+    fn is_module_generation_ahead(&self, identity: &Identity) -> bool {
         self.group.has_leader_advanced(identity)
     }
 
@@ -383,7 +383,7 @@ mod tests {
             (&ConsistencyGroup::Single, true)
         );
         assert_eq!(
-            coordinate_with_timeout(&group, &Identity::create("m"), Duration::ZERO),
+            coordinate_with_timeout(&group, &Identity::for_new_replica_set("m"), Duration::ZERO),
             GroupStep::Arbitrate
         );
     }
@@ -402,7 +402,7 @@ mod tests {
             Ok(json!({}))
         })
         .unwrap();
-        let identity = Identity::create("m");
+        let identity = Identity::for_new_replica_set("m");
         // The third engine is not running.
         let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 0);
         assert_eq!(
@@ -423,7 +423,7 @@ mod tests {
         let refuse = |_: Value| Err(Failure::new(FailureKind::Refused, "no", "", ""));
         let _wal = ControlServer::start(temp.path(), "m:wal", refuse).unwrap();
         let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 0);
-        let identity = Identity::create("m");
+        let identity = Identity::for_new_replica_set("m");
         assert_eq!(
             coordinate_with_timeout(&group, &identity, Duration::from_millis(30)),
             GroupStep::TimedOut("m:wal".into())
@@ -437,7 +437,11 @@ mod tests {
     #[test]
     fn members_join_generation_of_leader() {
         let temp = tempfile::tempdir().unwrap();
-        let (local, between, next) = (Identity::create("m:wal"), Uuid::new_v4(), Uuid::new_v4());
+        let (local, between, next) = (
+            Identity::for_new_replica_set("m:wal"),
+            Uuid::new_v4(),
+            Uuid::new_v4(),
+        );
         let (from, calls) = (local.current, AtomicUsize::new(0));
         let _first = ControlServer::start(temp.path(), "m", move |request: Request| {
             assert_eq!(request, Request::Renew { from });
@@ -466,7 +470,7 @@ mod tests {
         };
         let _first = ControlServer::start(temp.path(), "m", refused).unwrap();
         let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 2);
-        let step = coordinate_with_timeout(&group, &Identity::create("m:logs"), LONG);
+        let step = coordinate_with_timeout(&group, &Identity::for_new_replica_set("m:logs"), LONG);
         assert_eq!(
             step,
             GroupStep::Refused(Cause::Superseded, "b serves".into())
@@ -477,7 +481,7 @@ mod tests {
     fn member_times_out_without_leader() {
         let temp = tempfile::tempdir().unwrap();
         let group = ConsistencyGroup::for_engine(temp.path(), &sample_engine_names(), 1);
-        let identity = Identity::create("m:wal");
+        let identity = Identity::for_new_replica_set("m:wal");
         assert_eq!(
             coordinate_with_timeout(&group, &identity, Duration::from_millis(30)),
             GroupStep::TimedOut("m".into())
@@ -488,7 +492,7 @@ mod tests {
     #[test]
     fn leader_has_advanced_if_history_contains_local_generation() {
         let temp = tempfile::tempdir().unwrap();
-        let local = Identity::create("m:wal");
+        let local = Identity::for_new_replica_set("m:wal");
         let mut first = local.clone();
         let served = Arc::new(Mutex::new(first.clone()));
         let serving = served.clone();
@@ -505,7 +509,7 @@ mod tests {
         *served.lock().unwrap() = first;
         assert!(group.has_leader_advanced(&local));
         assert!(
-            !group.has_leader_advanced(&Identity::create("m:wal")),
+            !group.has_leader_advanced(&Identity::for_new_replica_set("m:wal")),
             "an unrelated history must not count as an advance"
         );
     }

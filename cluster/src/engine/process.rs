@@ -156,7 +156,7 @@ impl Engine {
         fs::create_dir_all(&paths.run).map_err(|err| build_start_error(&module, err))?;
         let text =
             serde_json::to_vec_pretty(spec).map_err(|err| build_start_error(&module, err))?;
-        remove_exit_record(&paths.run, &module);
+        remove_exit_reason_file(&paths.run, &module);
         let (path, stdin) = write_spec(&paths.spec_file(&module), &text)
             .map_err(|err| build_start_error(&module, err))?;
         let log =
@@ -195,7 +195,7 @@ impl Engine {
             exited: Arc::default(),
         };
         engine
-            .spawn_watcher(Some(child), on_event)
+            .spawn_status_and_exit_watcher(Some(child), on_event)
             .map_err(|err| build_start_error(spec.name(), err))?;
         Ok(engine)
     }
@@ -213,7 +213,7 @@ impl Engine {
             pid: view.pid,
             exited: Arc::default(),
         };
-        engine.spawn_watcher(None, on_event).ok()?;
+        engine.spawn_status_and_exit_watcher(None, on_event).ok()?;
         Some((engine, view))
     }
 
@@ -237,7 +237,7 @@ impl Engine {
         &self.module
     }
 
-    fn spawn_watcher(
+    fn spawn_status_and_exit_watcher(
         &self,
         child: Option<Child>,
         on_event: impl Fn(ProcessEvent) + Send + 'static,
@@ -289,7 +289,7 @@ impl Engine {
     }
 
     fn poll_exit(&self, child: &mut Option<Child>) -> Option<EngineExit> {
-        let recorded_exit = || read_exit_record(&self.run, &self.module, self.pid);
+        let recorded_exit = || read_exit_reason_file(&self.run, &self.module, self.pid);
         match child {
             Some(child) => {
                 match child.try_wait() {
@@ -310,7 +310,7 @@ impl Engine {
     }
 
     fn is_alive(&self) -> bool {
-        pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok()) && !is_zombie(self.pid)
+        to_pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok()) && !is_zombie(self.pid)
     }
 
     /// Requests a clean shutdown with SIGTERM.
@@ -325,7 +325,7 @@ impl Engine {
 
     fn send_signal(&self, signal: Signal) {
         if !self.has_exited()
-            && let Some(pid) = pid(self.pid)
+            && let Some(pid) = to_pid(self.pid)
         {
             let _ = kill_process(pid, signal);
         }
@@ -350,7 +350,7 @@ impl Engine {
     }
 }
 
-fn pid(raw_pid: u32) -> Option<Pid> {
+fn to_pid(raw_pid: u32) -> Option<Pid> {
     i32::try_from(raw_pid).ok().and_then(Pid::from_raw)
 }
 
@@ -437,12 +437,12 @@ struct ExitRecord {
     reason: String,
 }
 
-fn exit_record_path(run: &Path, engine: &str) -> PathBuf {
+fn exit_reason_file_path(run: &Path, engine: &str) -> PathBuf {
     run.join(format!("{engine}.engine.end"))
 }
 
 /// Records the reason for the engine's exit. The engine calls this as its last action.
-pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
+pub fn write_exit_reason_file(run: &Path, engine: &str, failure: &Failure) {
     let record = ExitRecord {
         schema: 1,
         pid: std::process::id(),
@@ -450,7 +450,7 @@ pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
         reason: failure.to_string(),
     };
     let (path, temp_path) = (
-        exit_record_path(run, engine),
+        exit_reason_file_path(run, engine),
         run.join(format!("{engine}.engine.end.new")),
     );
     let written = serde_json::to_vec(&record)
@@ -468,15 +468,15 @@ pub fn write_exit_record(run: &Path, engine: &str, failure: &Failure) {
 }
 
 /// Removes the exit record. Call it before starting the next engine.
-pub fn remove_exit_record(run: &Path, engine: &str) {
+pub fn remove_exit_reason_file(run: &Path, engine: &str) {
     // A missing file is not an error.
-    let _ = fs::remove_file(exit_record_path(run, engine));
+    let _ = fs::remove_file(exit_reason_file_path(run, engine));
 }
 
 /// Returns the exit reason that process `pid` recorded, if any.
-pub fn read_exit_record(run: &Path, engine: &str, pid: u32) -> Option<EngineExit> {
+pub fn read_exit_reason_file(run: &Path, engine: &str, pid: u32) -> Option<EngineExit> {
     let record: ExitRecord =
-        serde_json::from_slice(&fs::read(exit_record_path(run, engine)).ok()?).ok()?;
+        serde_json::from_slice(&fs::read(exit_reason_file_path(run, engine)).ok()?).ok()?;
     (record.pid == pid).then_some(EngineExit::Failed(record.cause, record.reason))
 }
 
@@ -524,9 +524,9 @@ mod tests {
             "",
         )
         .with_cause(Cause::Superseded);
-        write_exit_record(run.path(), "m", &refused);
+        write_exit_reason_file(run.path(), "m", &refused);
         assert_eq!(
-            read_exit_record(run.path(), "m", me),
+            read_exit_reason_file(run.path(), "m", me),
             Some(EngineExit::Failed(
                 Cause::Superseded,
                 "cannot continue degraded: b serves".into()
@@ -534,12 +534,12 @@ mod tests {
         );
         assert_eq!(
             (
-                read_exit_record(run.path(), "m", me + 1),
-                read_exit_record(run.path(), "m:wal", me)
+                read_exit_reason_file(run.path(), "m", me + 1),
+                read_exit_reason_file(run.path(), "m:wal", me)
             ),
             (None, None)
         );
-        remove_exit_record(run.path(), "m");
-        assert_eq!(read_exit_record(run.path(), "m", me), None);
+        remove_exit_reason_file(run.path(), "m");
+        assert_eq!(read_exit_reason_file(run.path(), "m", me), None);
     }
 }

@@ -27,11 +27,11 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
     run_in_specified_role(&spec, dirs, report)
-        .inspect_err(|failure| super::process::write_exit_record(&run, spec.name(), failure))
+        .inspect_err(|failure| super::process::write_exit_reason_file(&run, spec.name(), failure))
 }
 
 fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
-    let write_order = attach_write_order_memory(spec)
+    let write_order = attach_write_order_shared_memory(spec)
         .map_err(|err| super::process::build_start_error(spec.name(), err))?;
     let keys = load_key_ring(&spec.key_file)?;
     let auth = Auth::Keys(keys.clone());
@@ -54,7 +54,7 @@ fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter)
     }
 }
 
-fn attach_write_order_memory(spec: &EngineSpec) -> io::Result<WriteOrder> {
+fn attach_write_order_shared_memory(spec: &EngineSpec) -> io::Result<WriteOrder> {
     if !spec.write_order {
         return Ok(WriteOrder::default());
     }
@@ -116,8 +116,8 @@ fn build_arbiter(
         .clone()
         .map(|fence| Fencer::new(fence, &dirs.run, &spec.module, spec.me, peer));
     Ok(ClusterArbiter::new(ArbiterSettings {
-        local: NodeIdentity::node(&spec.cluster, spec.me, &spec.me_name)
-            .with_serial(spec.me_serial),
+        local: NodeIdentity::for_cluster_node(&spec.cluster, spec.me, &spec.me_name)
+            .with_server_serial(spec.me_serial),
         peer: spec.peer,
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),

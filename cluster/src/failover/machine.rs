@@ -66,8 +66,8 @@ pub struct Machine {
 impl Machine {
     /// Creates the machine for a stopped module. `peer_name` is used in messages.
     pub fn new(node: NodeId, peer_name: &str, policy: Policy, now: Moment) -> Machine {
-        Machine::with_rows(
-            table::collect_all_rows().into(),
+        Machine::with_transition_table(
+            table::build_transition_table().into(),
             node,
             peer_name,
             policy,
@@ -76,7 +76,7 @@ impl Machine {
     }
 
     /// Like `new`, with a custom table. Tests use it to run tables with known defects.
-    pub fn with_rows(
+    pub fn with_transition_table(
         rows: Arc<[Row]>,
         node: NodeId,
         peer_name: &str,
@@ -122,13 +122,13 @@ impl Machine {
     }
 
     /// Returns the state that guards are evaluated against.
-    pub fn view(&self) -> &View {
+    pub fn decision_inputs(&self) -> &View {
         &self.view
     }
 
     /// Gives tests access to the state, so that they can start in any phase.
     #[cfg(test)]
-    pub(super) fn view_mut(&mut self) -> &mut View {
+    pub(super) fn decision_inputs_mut(&mut self) -> &mut View {
         &mut self.view
     }
 
@@ -138,7 +138,7 @@ impl Machine {
     }
 
     /// Returns the reason for the current state, and its stable code.
-    pub fn reason(&self) -> (&str, &'static str) {
+    pub fn reason_and_code(&self) -> (&str, &'static str) {
         (&self.reason, self.code)
     }
 
@@ -219,17 +219,21 @@ impl Machine {
                 view.in_sync = false;
                 Some(Trigger::Degraded)
             }
-            Event::Refused(reason) => self.store_reason_for_trigger(reason, Trigger::Refused),
+            Event::Refused(reason) => {
+                self.store_reason_and_return_trigger(reason, Trigger::Refused)
+            }
             Event::SuspendTimeout => Some(Trigger::SuspendTimeout),
-            Event::FenceFailed(err) => self.store_reason_for_trigger(err, Trigger::FenceFailed),
+            Event::FenceFailed(err) => {
+                self.store_reason_and_return_trigger(err, Trigger::FenceFailed)
+            }
             Event::EngineUp => Some(Trigger::EngineUp),
             Event::EngineDied(reason) => {
                 view.replication = false;
                 view.was_in_sync = false;
-                self.store_reason_for_trigger(reason, Trigger::EngineDied)
+                self.store_reason_and_return_trigger(reason, Trigger::EngineDied)
             }
             Event::SessionRefused(reason) => {
-                self.store_reason_for_trigger(reason, Trigger::SessionRefused)
+                self.store_reason_and_return_trigger(reason, Trigger::SessionRefused)
             }
             Event::Quiesced => {
                 view.replication = false;
@@ -239,7 +243,9 @@ impl Machine {
             Event::Consented => Some(Trigger::Consented),
             Event::PeerClean => Some(Trigger::PeerClean),
             Event::AppStarted => Some(Trigger::AppStarted),
-            Event::AppFailed(reason) => self.store_reason_for_trigger(reason, Trigger::AppFailed),
+            Event::AppFailed(reason) => {
+                self.store_reason_and_return_trigger(reason, Trigger::AppFailed)
+            }
             Event::AppStopped => Some(Trigger::AppStopped),
             Event::CheckFailed(name, on_failure) => {
                 let trigger = match on_failure {
@@ -250,7 +256,7 @@ impl Machine {
                 if on_failure == OnFailure::Wait {
                     view.blocking_check = Some(name.clone());
                 }
-                self.store_reason_for_trigger(name, trigger)
+                self.store_reason_and_return_trigger(name, trigger)
             }
             Event::ChecksPassed => {
                 view.blocking_check = None;
@@ -279,7 +285,7 @@ impl Machine {
     /// Tracks the last failure. It is kept until it is resolved or the operator issues another
     /// command, because the reasons of subsequent transitions would otherwise hide it.
     fn track_last_failure(&mut self, event: &Event) {
-        let is_departing = self.view.phase.is_departing();
+        let is_departing = self.view.phase.is_stopping_or_handing_over();
         let last_failure = &mut self.view.last_failure;
         let trouble = |component: FailedComponent, reason: &str| {
             Some(LastFailure {
@@ -329,7 +335,11 @@ impl Machine {
         }
     }
 
-    fn store_reason_for_trigger(&mut self, reason: String, trigger: Trigger) -> Option<Trigger> {
+    fn store_reason_and_return_trigger(
+        &mut self,
+        reason: String,
+        trigger: Trigger,
+    ) -> Option<Trigger> {
         self.view.last_reason = reason;
         Some(trigger)
     }
@@ -443,7 +453,7 @@ impl Machine {
                 Action::Backoff => self.view.backoff_until = now + self.view.policy.retry_backoff(),
                 Action::ThenStop => self.view.stop_requested = true,
                 Action::StartTimer(Timer::RestartDelay) => {
-                    self.deadline = Some(self.view.restart_budget.next_start_at())
+                    self.deadline = Some(self.view.restart_budget.earliest_restart_time())
                 }
                 Action::StartTimer(timer) => {
                     self.deadline = Some(now + self.view.policy.timer_duration(*timer))
@@ -458,7 +468,7 @@ impl Machine {
         let accept_name = |accept: Option<Accept>| accept.map_or("nothing", Accept::as_str);
         let pause = view
             .restart_budget
-            .next_start_at()
+            .earliest_restart_time()
             .saturating_sub(view.now)
             .as_secs_f64()
             .ceil();
@@ -496,12 +506,12 @@ impl Machine {
     }
 
     /// Returns true if the guard currently holds. Used for `can_fail_over` and dry runs.
-    pub fn guard_holds(&self, guard: view::Guard) -> bool {
+    pub fn is_transition_guard_satisfied(&self, guard: view::Guard) -> bool {
         (guard.test)(&self.view)
     }
 
     /// Returns the reachability of the peer.
-    pub fn presence(&self) -> Presence {
+    pub fn peer_reachability(&self) -> Presence {
         self.view.presence
     }
 }

@@ -15,7 +15,7 @@ mod view;
 
 pub use event::{Accept, Action, AdvertisedState, Command, Event, OnFailure, Timer, Trigger};
 pub use machine::{Machine, Step};
-pub use table::{Row, render_document};
+pub use table::{Row, render_transition_table_markdown};
 pub use view::{FailedComponent, Guard, LastFailure, View};
 
 use crate::heartbeat::Profile;
@@ -202,7 +202,7 @@ impl Phase {
 
     /// Returns true if the module is stopped, stopping or handing over, and therefore would not
     /// accept promotion.
-    pub fn is_departing(self) -> bool {
+    pub fn is_stopping_or_handing_over(self) -> bool {
         use Phase::{HandOffer, HandSeal, HandStop, Leaving, StopApp, StopSeal, Stopped};
         matches!(
             self,
@@ -243,7 +243,7 @@ pub struct Policy {
 
 impl Policy {
     /// Adjusts a node's replica state for comparison with that of the other node.
-    pub fn adjust_for_comparison(&self, mut replica: Replica) -> Replica {
+    pub fn normalize_replica_for_comparison(&self, mut replica: Replica) -> Replica {
         if self.is_async && replica.role == Role::Primary {
             // With `ack = async`, only the primary's disk is certain to have all flushed data, so
             // even a power cut on the primary does not make the secondary's copy preferable.
@@ -273,12 +273,12 @@ impl Policy {
     /// Returns true if split brain is resolved automatically, in favour of the last common primary.
     /// That applies when the quorum does not record its grants, so that both partitioned nodes may
     /// continue.
-    pub fn resolves_split_brain(&self) -> bool {
-        !self.kind.keeps_records()
+    pub fn auto_resolves_split_brain(&self) -> bool {
+        !self.kind.persists_grants()
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead
-    /// ([`RestartBudget::next_start_at`]).
+    /// ([`RestartBudget::earliest_restart_time`]).
     pub fn timer_duration(&self, timer: Timer) -> Duration {
         match timer {
             Timer::Start => self.start_timeout,
@@ -335,7 +335,7 @@ impl RestartBudget {
 
     /// Returns the earliest time at which the application may be restarted. After a first failure,
     /// there is no delay.
-    pub fn next_start_at(&self) -> Moment {
+    pub fn earliest_restart_time(&self) -> Moment {
         let Some(&last) = self.failures.last() else {
             return Moment::ZERO;
         };

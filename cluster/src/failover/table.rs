@@ -314,7 +314,7 @@ const WAIT_ROWS: &[Row] = rows_of![
 ];
 
 /// Returns all rows, in order.
-pub fn collect_all_rows() -> Vec<Row> {
+pub fn build_transition_table() -> Vec<Row> {
     [
         REPLACED_ROWS,
         COMMAND_ROWS,
@@ -327,7 +327,7 @@ pub fn collect_all_rows() -> Vec<Row> {
 }
 
 /// Renders `docs/failover.md`. A test checks that the file is up to date.
-pub fn render_document(rows: &[Row]) -> String {
+pub fn render_transition_table_markdown(rows: &[Row]) -> String {
     let mut text = String::from(DOCUMENT_HEADER);
     text.push_str("## Phases\n\n| phase | state |\n|---|---|\n");
     for phase in Phase::ALL {

@@ -96,7 +96,7 @@ fn collect_actions(steps: &[Step]) -> Vec<Action> {
 #[test]
 fn failover_document_matches_the_transition_table() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/failover.md");
-    let current = render_document(&table::collect_all_rows());
+    let current = render_transition_table_markdown(&table::build_transition_table());
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         std::fs::write(path, &current).unwrap();
     }
@@ -108,8 +108,8 @@ fn failover_document_matches_the_transition_table() {
 }
 
 #[test]
-fn rows_are_unique_and_every_phase_is_entered_and_left() {
-    let rows = table::collect_all_rows();
+fn transitions_are_unique_and_every_phase_is_entered_and_left() {
+    let rows = table::build_transition_table();
     let mut seen = BTreeSet::new();
     for row in &rows {
         assert!(!row.because.is_empty() && !row.code.is_empty());
@@ -136,8 +136,8 @@ fn rows_are_unique_and_every_phase_is_entered_and_left() {
 }
 
 #[test]
-fn unconditional_rows_shadow_no_later_rows() {
-    let rows = table::collect_all_rows();
+fn unconditional_transitions_shadow_no_later_ones() {
+    let rows = table::build_transition_table();
     for (at, row) in rows
         .iter()
         .enumerate()
@@ -160,8 +160,8 @@ fn unconditional_rows_shadow_no_later_rows() {
 }
 
 #[test]
-fn only_a_grant_or_an_operator_promotes() {
-    for row in table::collect_all_rows()
+fn promotion_requires_arbiter_grant_or_operator_command() {
+    for row in table::build_transition_table()
         .iter()
         .filter(|row| row.to == Some(Phase::Promoting))
     {
@@ -173,7 +173,7 @@ fn only_a_grant_or_an_operator_promotes() {
             row.code
         );
     }
-    for row in table::collect_all_rows()
+    for row in table::build_transition_table()
         .iter()
         .filter(|row| row.actions.contains(&Action::RequestPromotion))
     {
@@ -197,7 +197,7 @@ fn fencing_actions_are_in_the_required_order() {
         Action::StopEngine => 6,
         _ => 0,
     };
-    for row in table::collect_all_rows()
+    for row in table::build_transition_table()
         .iter()
         .filter(|row| row.to == Some(Phase::Fencing))
     {
@@ -220,12 +220,12 @@ fn secondary_of_idle_peer_waits_and_can_be_promoted() {
     let mut machine = make_secondary_machine(QuorumKind::None);
     let (mut stale, _) = make_in_sync_replicas();
     stale.current = Some(Uuid::from_u128(0));
-    let mut local = machine.view().replica.clone();
+    let mut local = machine.decision_inputs().replica.clone();
     local.history = vec![crate::replica::PastGeneration {
         generation: Uuid::from_u128(0),
         was_primary: false,
     }];
-    local.yield_to(Uuid::from_u128(2));
+    local.consent_to_generation(Uuid::from_u128(2));
     machine.handle_event(moment_at_ms(100), Event::Replica(local));
     machine.handle_event(moment_at_ms(110), Event::Replication(false));
     machine.handle_event(
@@ -233,7 +233,7 @@ fn secondary_of_idle_peer_waits_and_can_be_promoted() {
         Event::Peer(make_advertised_state(1, &stale, State::Wait)),
     );
     assert_eq!(
-        (machine.phase(), machine.reason().1),
+        (machine.phase(), machine.reason_and_code().1),
         (Phase::Waiting, "unusable")
     );
     machine.handle_event(
@@ -259,7 +259,7 @@ fn two_primaries_report_split_brain() {
         Event::Peer(make_advertised_state(2, &other, State::Alone)),
     );
     assert_eq!(
-        (machine.phase(), machine.reason().1),
+        (machine.phase(), machine.reason_and_code().1),
         (Phase::Alone, "split_serving")
     );
     let steps = machine.handle_event(
@@ -294,12 +294,12 @@ fn old_primary_does_not_request_promotion_after_handover() {
     let next = Uuid::from_u128(2);
     let mut machine = make_primary_machine(QuorumKind::Witness);
     let (_, mut other) = make_in_sync_replicas();
-    other.record_intent(next);
+    other.record_intended_generation(next);
     machine.handle_event(moment_at_ms(100), Event::Command(Command::Swap));
     machine.handle_event(moment_at_ms(110), Event::AppStopped);
     machine.handle_event(moment_at_ms(120), Event::Quiesced);
-    let mut local = machine.view().replica.clone();
-    local.yield_to(next);
+    let mut local = machine.decision_inputs().replica.clone();
+    local.consent_to_generation(next);
     machine.handle_event(moment_at_ms(130), Event::Replica(local.clone()));
     machine.handle_event(moment_at_ms(130), Event::Consented);
     machine.handle_event(
@@ -321,7 +321,7 @@ fn old_primary_does_not_request_promotion_after_handover() {
     successor.handle_event(moment_at_ms(121), Event::Presence(Presence::Lost));
     successor.handle_event(moment_at_ms(121), Event::Replica(other));
     assert_eq!(successor.phase(), Phase::Asking);
-    old_primary.yield_to(next);
+    old_primary.consent_to_generation(next);
     successor.handle_event(
         moment_at_ms(130),
         Event::Peer(make_advertised_state(1, &old_primary, State::Wait)),
@@ -376,14 +376,14 @@ fn promotion_needs_the_loss_of_replication_and_of_all_heartbeats() {
 #[test]
 fn secondary_that_consented_never_requests_promotion() {
     let mut machine = make_secondary_machine(QuorumKind::None);
-    let mut local = machine.view().replica.clone();
-    local.yield_to(Uuid::from_u128(2));
+    let mut local = machine.decision_inputs().replica.clone();
+    local.consent_to_generation(Uuid::from_u128(2));
     assert_eq!(local.data, DataState::Outdated);
     machine.handle_event(moment_at_ms(900), Event::Replica(local));
     machine.handle_event(moment_at_ms(1000), Event::Replication(false));
     machine.handle_event(moment_at_ms(1500), Event::Presence(Presence::Lost));
     assert_eq!(machine.phase(), Phase::Waiting);
-    assert_eq!(machine.reason().1, "outdated");
+    assert_eq!(machine.reason_and_code().1, "outdated");
 }
 
 #[test]
@@ -399,8 +399,8 @@ fn switchover_proceeds_in_steps_and_can_be_aborted() {
     machine.handle_event(moment_at_ms(300), Event::Quiesced);
     assert!(machine.advertised_state().offers && !machine.advertised_state().candidate.willing);
     let mut given_up = machine.clone();
-    let mut local = machine.view().replica.clone();
-    local.yield_to(Uuid::from_u128(2));
+    let mut local = machine.decision_inputs().replica.clone();
+    local.consent_to_generation(Uuid::from_u128(2));
     machine.handle_event(moment_at_ms(310), Event::Replica(local));
     machine.handle_event(moment_at_ms(310), Event::Consented);
     assert_eq!(machine.phase(), Phase::Waiting);
@@ -418,7 +418,7 @@ fn switchover_proceeds_in_steps_and_can_be_aborted() {
 fn make_primary_after_switchover(policy: Policy) -> Machine {
     let mut machine = make_secondary_machine(policy.kind);
     let (old_primary, _) = make_in_sync_replicas();
-    machine.view_mut().policy = policy;
+    machine.decision_inputs_mut().policy = policy;
     let mut offer = AdvertisedState {
         offers: true,
         ..make_advertised_state(1, &old_primary, State::Wait)
@@ -438,7 +438,7 @@ fn make_primary_after_switchover(policy: Policy) -> Machine {
 }
 
 #[test]
-fn failed_switchover_returns_once_old_primary_is_in_sync() {
+fn failed_switchover_is_reverted_once_old_primary_is_in_sync() {
     let policy = Policy {
         max_restarts: 0,
         ..Policy::new(QuorumKind::Witness, Profile::LAN)
@@ -497,7 +497,7 @@ fn failed_switchover_returns_once_old_primary_is_in_sync() {
 }
 
 #[test]
-fn only_a_switchover_returns_to_a_willing_peer() {
+fn role_is_handed_back_only_after_switchover_from_eligible_peer() {
     let policy = Policy {
         max_restarts: 0,
         ..Policy::new(QuorumKind::Witness, Profile::LAN)
@@ -509,7 +509,7 @@ fn only_a_switchover_returns_to_a_willing_peer() {
     unwilling.handle_event(moment_at_ms(150), Event::Peer(given_up));
     unwilling.handle_event(moment_at_ms(200), Event::AppFailed("exit 1".into()));
     assert_eq!(
-        (unwilling.phase(), unwilling.reason().1),
+        (unwilling.phase(), unwilling.reason_and_code().1),
         (Phase::StopApp, "exhausted")
     );
 
@@ -519,7 +519,7 @@ fn only_a_switchover_returns_to_a_willing_peer() {
     assert_eq!(off.phase(), Phase::StopApp);
 
     let mut taken = make_secondary_machine(QuorumKind::Witness);
-    taken.view_mut().policy = policy;
+    taken.decision_inputs_mut().policy = policy;
     taken.handle_event(moment_at_ms(100), Event::Replication(false));
     taken.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
     taken.handle_event(moment_at_ms(120), Event::Granted);
@@ -539,7 +539,7 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
     let mut primary_node = make_primary_machine(QuorumKind::None);
     let steps = primary_node.handle_event(moment_at_ms(100), replaced());
     assert_eq!(
-        (primary_node.phase(), primary_node.reason().0),
+        (primary_node.phase(), primary_node.reason_and_code().0),
         (Phase::Fencing, "this server was replaced")
     );
     assert_eq!(
@@ -548,13 +548,13 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
     );
     primary_node.handle_event(moment_at_ms(110), Event::AppStopped);
     assert_eq!(
-        (primary_node.phase(), primary_node.reason()),
+        (primary_node.phase(), primary_node.reason_and_code()),
         (Phase::Waiting, ("this server was replaced", "replaced"))
     );
     for wait in [200, 5_000, 100_000] {
         primary_node.handle_event(moment_at_ms(wait), Event::Presence(Presence::Lost));
         assert_eq!(
-            (primary_node.phase(), primary_node.reason().1),
+            (primary_node.phase(), primary_node.reason_and_code().1),
             (Phase::Waiting, "replaced"),
             "even when the peer is unreachable"
         );
@@ -579,7 +579,7 @@ fn replaced_server_stops_serving_and_refuses_promotion() {
     requesting_node.handle_event(moment_at_ms(100), Event::Presence(Presence::Lost));
     requesting_node.handle_event(moment_at_ms(110), replaced());
     assert_eq!(
-        (requesting_node.phase(), requesting_node.reason().1),
+        (requesting_node.phase(), requesting_node.reason_and_code().1),
         (Phase::Waiting, "replaced")
     );
 }
@@ -601,14 +601,14 @@ fn failures_escalate_from_restart_to_failover_to_stop() {
     let mut alone = machine.clone();
     machine.handle_event(moment_at_ms(180_000), Event::AppFailed("exit 1".into()));
     assert_eq!(
-        (machine.phase(), machine.reason().1),
+        (machine.phase(), machine.reason_and_code().1),
         (Phase::HandStop, "application_failed")
     );
     alone.handle_event(moment_at_ms(180_000), Event::Suspended("silent".into()));
     alone.handle_event(moment_at_ms(180_010), Event::Degraded);
     alone.handle_event(moment_at_ms(180_020), Event::AppFailed("exit 1".into()));
     assert_eq!(
-        (alone.phase(), alone.reason().1),
+        (alone.phase(), alone.reason_and_code().1),
         (Phase::StopApp, "exhausted")
     );
     let mut later = make_primary_machine(QuorumKind::Witness);
@@ -636,7 +636,11 @@ fn restart_backoff_outlasts_a_transient_failure() {
     let (mut now, mut starts) = (moment_at_ms(100), Vec::new());
     machine.handle_event(now, Event::AppFailed("the port is taken".into()));
     while machine.phase() != Phase::Prim {
-        assert!(now < moment_at_ms(60_000), "{:?}", machine.reason());
+        assert!(
+            now < moment_at_ms(60_000),
+            "{:?}",
+            machine.reason_and_code()
+        );
         now += moment_at_ms(10);
         let event = match machine.phase() {
             Phase::Restarting => Event::AppStopped,
@@ -650,11 +654,11 @@ fn restart_backoff_outlasts_a_transient_failure() {
         }
         if machine.phase() == Phase::Pausing {
             assert!(
-                machine.reason().0.starts_with(
+                machine.reason_and_code().0.starts_with(
                     "the application failed again (the port is taken); restarting it in "
                 ),
                 "{:?}",
-                machine.reason()
+                machine.reason_and_code()
             );
         }
     }
@@ -670,7 +674,7 @@ fn commands_interrupt_the_restart_backoff() {
             machine.handle_event(moment_at_ms(now + 10), Event::AppStopped);
         }
         assert_eq!(
-            (machine.phase(), machine.reason().1),
+            (machine.phase(), machine.reason_and_code().1),
             (Phase::Pausing, "restart_pause")
         );
         machine
@@ -712,7 +716,7 @@ fn joining_secondary_stops_promptly_once_the_session_ends() {
 }
 
 #[test]
-fn promotion_requires_the_matching_accept_value() {
+fn forced_promotion_requires_matching_accept_flag() {
     let mut machine = Machine::new(
         NodeId(2),
         "node1",
@@ -724,7 +728,7 @@ fn promotion_requires_the_matching_accept_value() {
     machine.handle_event(moment_at_ms(0), Event::Replica(local));
     machine.handle_event(moment_at_ms(0), Event::Command(Command::Start));
     machine.handle_event(moment_at_ms(5000), Event::Presence(Presence::Lost));
-    assert_eq!(machine.reason().1, "power_cut");
+    assert_eq!(machine.reason_and_code().1, "power_cut");
     for wrong in [None, Some(Accept::First), Some(Accept::Split)] {
         let steps =
             machine.handle_event(moment_at_ms(6000), Event::Command(Command::Promote(wrong)));
@@ -733,7 +737,7 @@ fn promotion_requires_the_matching_accept_value() {
         assert!(
             wrong == Some(Accept::First)
                 || (reason == "promoting this node may lose data"
-                    && machine.view().required_accept_override() == Some(Accept::Outdated)),
+                    && machine.decision_inputs().required_accept_flag() == Some(Accept::Outdated)),
             "{reason}"
         );
     }
@@ -764,7 +768,7 @@ fn the_first_start_waits_for_the_operator_on_both_sides() {
         moment_at_ms(10),
         Event::Peer(make_advertised_state(2, &Replica::default(), State::Wait)),
     );
-    assert_eq!(machine.reason().1, "first_start");
+    assert_eq!(machine.reason_and_code().1, "first_start");
     let steps = machine.handle_event(
         moment_at_ms(20),
         Event::Command(Command::Promote(Some(Accept::First))),
@@ -779,20 +783,20 @@ fn the_first_start_waits_for_the_operator_on_both_sides() {
 fn first_restart_is_immediate_and_later_ones_back_off() {
     let at = Duration::from_secs;
     let mut restart_budget = RestartBudget::default();
-    assert_eq!(restart_budget.next_start_at(), at(0));
+    assert_eq!(restart_budget.earliest_restart_time(), at(0));
     let mut now = at(1000);
     for pause in [0, 2, 4, 8, 16, 30, 30, 30] {
         restart_budget.record_failure(now);
-        assert_eq!(restart_budget.next_start_at(), now + at(pause));
-        now = restart_budget.next_start_at();
+        assert_eq!(restart_budget.earliest_restart_time(), now + at(pause));
+        now = restart_budget.earliest_restart_time();
     }
     // After a long healthy run, the backoff restarts from zero, although the failure still counts.
     restart_budget.record_failure(now + at(3600));
-    assert_eq!(restart_budget.next_start_at(), now + at(3600));
+    assert_eq!(restart_budget.earliest_restart_time(), now + at(3600));
     assert_eq!(
         restart_budget.failures_within(now + at(3600), at(24 * 3600)),
         9
     );
     restart_budget.reset();
-    assert_eq!(restart_budget.next_start_at(), at(0));
+    assert_eq!(restart_budget.earliest_restart_time(), at(0));
 }

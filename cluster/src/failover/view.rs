@@ -5,10 +5,10 @@ use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
 use crate::heartbeat::Presence;
 use crate::quorum::QuorumKind;
-use crate::quorum::fence::{Requirement, requirement_to_continue_alone};
+use crate::quorum::fence::{Requirement, requirement_to_run_without_peer};
 use crate::replica::{
     Candidate, DataState, Election, LeaseHolder, NoWinnerReason, Relation, Replica, Role,
-    compare_histories, elect_primary,
+    compare_generation_histories, elect_primary,
 };
 use crate::{Moment, NodeId};
 use schemars::JsonSchema;
@@ -131,18 +131,20 @@ impl View {
     /// Returns true if a promotion request made now counts as late
     /// ([`crate::quorum::LeadRequest::new`]): the peer was not lost within the last five heartbeat
     /// intervals, so it may have entered degraded mode long ago.
-    pub fn is_promotion_request_late(&self) -> bool {
+    pub fn is_long_after_peer_loss(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
         })
     }
 
     /// Returns this node as a candidate for the primary role.
-    pub fn to_candidate(&self) -> Candidate {
+    pub fn to_primary_candidate(&self) -> Candidate {
         Candidate {
             node: self.node,
-            replica: self.policy.adjust_for_comparison(self.replica.clone()),
-            willing: !self.phase.is_departing()
+            replica: self
+                .policy
+                .normalize_replica_for_comparison(self.replica.clone()),
+            willing: !self.phase.is_stopping_or_handing_over()
                 && !self.has_exhausted_restarts()
                 && self.blocking_check.is_none()
                 && self.replaced.is_none(),
@@ -153,10 +155,10 @@ impl View {
     /// Returns the state that this node advertises to its peer.
     pub fn advertised_state(&self) -> AdvertisedState {
         AdvertisedState {
-            candidate: self.to_candidate(),
+            candidate: self.to_primary_candidate(),
             state: self.phase.state(self.in_sync),
             offers: self.phase == Phase::HandOffer,
-            stops_all: self.stops_all && self.phase.is_departing(),
+            stops_all: self.stops_all && self.phase.is_stopping_or_handing_over(),
         }
     }
 
@@ -174,18 +176,19 @@ impl View {
     }
 
     /// Compares this node's data with the peer's. Returns `None` if the peer is unreachable.
-    pub fn compare_with_peer(&self) -> Option<Relation> {
-        self.reachable_peer()
-            .map(|peer_state| compare_histories(&self.replica, &peer_state.candidate.replica))
+    pub fn compare_data_with_peer(&self) -> Option<Relation> {
+        self.reachable_peer().map(|peer_state| {
+            compare_generation_histories(&self.replica, &peer_state.candidate.replica)
+        })
     }
 
     /// Returns the result of the election between both nodes, or `None` if the peer is unreachable.
     pub fn elect_primary(&self) -> Option<Election> {
         self.reachable_peer().map(|peer_state| {
             elect_primary(
-                &self.to_candidate(),
+                &self.to_primary_candidate(),
                 &peer_state.candidate,
-                self.policy.resolves_split_brain(),
+                self.policy.auto_resolves_split_brain(),
             )
         })
     }
@@ -204,7 +207,7 @@ impl View {
 
     /// Returns true if the peer is a reachable, in-sync secondary that is willing to become
     /// primary.
-    pub fn is_peer_ready(&self) -> bool {
+    pub fn is_peer_ready_for_promotion(&self) -> bool {
         let ready = |peer_state: &AdvertisedState| {
             peer_state.state == State::Second && peer_state.candidate.willing
         };
@@ -216,7 +219,7 @@ impl View {
     /// Returns true if the peer is reachable and would take the primary role back once it is in
     /// sync. A peer that has stopped serving and is still waiting for this node to take over counts
     /// as willing.
-    pub fn can_return_to_peer(&self) -> bool {
+    pub fn can_hand_primary_role_back(&self) -> bool {
         self.policy.failover
             && self
                 .reachable_peer()
@@ -226,9 +229,11 @@ impl View {
     /// Returns true if both nodes are primary in a split brain that automatic resolution decides
     /// for the peer, because it was the primary of the last common generation.
     pub fn peer_wins_split_brain(&self) -> bool {
-        let rule = self.policy.resolves_split_brain() && self.serving_peer().is_some();
-        rule && matches!(self.compare_with_peer(), Some(Relation::Diverged { .. }))
-            && self.elect_primary() == Some(Election::Peer)
+        let rule = self.policy.auto_resolves_split_brain() && self.serving_peer().is_some();
+        rule && matches!(
+            self.compare_data_with_peer(),
+            Some(Relation::Diverged { .. })
+        ) && self.elect_primary() == Some(Election::Peer)
     }
 
     /// Returns true if this node may request promotion while the peer is lost.
@@ -266,7 +271,7 @@ impl View {
             // Without a quorum that keeps records, this node cannot learn whether the primary
             // continued without it.
             DataState::Uptodate
-                if secondary && !self.policy.kind.keeps_records() && !self.was_in_sync =>
+                if secondary && !self.policy.kind.persists_grants() && !self.was_in_sync =>
             {
                 Some(PromotionBlocker::SecondaryWaits)
             }
@@ -279,13 +284,13 @@ impl View {
     /// consent.
     pub fn needs_peer_consent(&self) -> bool {
         self.policy.arbitrates_by_fencing
-            && requirement_to_continue_alone(&self.replica) == Requirement::Consent
+            && requirement_to_run_without_peer(&self.replica) == Requirement::Consent
     }
 
     /// Returns the `--accept` value that a promotion currently requires, or `None` if it needs
     /// none.
-    pub fn required_accept_override(&self) -> Option<Accept> {
-        match (self.reachable_peer(), self.compare_with_peer()) {
+    pub fn required_accept_flag(&self) -> Option<Accept> {
+        match (self.reachable_peer(), self.compare_data_with_peer()) {
             _ if self.replica.current.is_none() => Some(Accept::First),
             _ if self.replica.data == DataState::Inconsistent => Some(Accept::Inconsistent),
             (Some(_), Some(Relation::Diverged { .. } | Relation::Unrelated)) => Some(Accept::Split),
@@ -351,7 +356,7 @@ macro_rules! guards {
 
 fn can_replicate_from_peer(view: &View) -> bool {
     matches!(
-        view.compare_with_peer(),
+        view.compare_data_with_peer(),
         Some(Relation::Behind | Relation::Same | Relation::Empty)
     )
 }
@@ -379,7 +384,7 @@ fn has_peer_finished_replicating(view: &View) -> bool {
 }
 
 fn is_secondary_ready(view: &View) -> bool {
-    view.in_sync && view.is_peer_ready()
+    view.in_sync && view.is_peer_ready_for_promotion()
 }
 
 guards! {
@@ -390,7 +395,7 @@ guards! {
     EXHAUSTED "failed too often" View::has_exhausted_restarts;
     PEER_SERVES "peer is primary, its data is the same or newer" |view| view.serving_peer().is_some() && can_replicate_from_peer(view);
     PEER_SERVES_SPLIT "peer is primary after a split brain that is resolved automatically" |view| {
-        view.serving_peer().is_some() && view.policy.resolves_split_brain() && matches!(view.compare_with_peer(), Some(Relation::Diverged { .. }))
+        view.serving_peer().is_some() && view.policy.auto_resolves_split_brain() && matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. }))
     };
     PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_replicate_from_peer(view);
     LOCAL_ELECTED "peer reachable, this node is elected" |view| view.elect_primary() == Some(Election::Local);
@@ -424,26 +429,26 @@ guards! {
     IDLE "no session, peer is reachable but not primary" |view| {
         !view.replication && view.reachable_peer().is_some() && view.serving_peer().is_none()
     };
-    SUPERSEDED "peer has newer data" |view| view.compare_with_peer() == Some(Relation::Behind);
+    SUPERSEDED "peer has newer data" |view| view.compare_data_with_peer() == Some(Relation::Behind);
     LOSES_SPLIT "both are primary, automatic resolution selects the peer" View::peer_wins_split_brain;
     BOTH_SERVE "both are primary, no automatic resolution" |view| {
-        let has_diverged = matches!(view.compare_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
-        has_diverged && view.serving_peer().is_some() && !view.policy.resolves_split_brain()
+        let has_diverged = matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        has_diverged && view.serving_peer().is_some() && !view.policy.auto_resolves_split_brain()
     };
     IN_SYNC "in sync" |view| view.in_sync;
     RESTART_LEFT "restarts left" has_restarts_left;
-    PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.next_start_at();
+    PAUSE_DUE "restart backoff is active" |view| view.now < view.restart_budget.earliest_restart_time();
     PEER_DONE "no session; peer is degraded, stopped or lost" has_peer_finished_replicating;
     PEER_READY "secondary ready" is_secondary_ready;
     PEER_CONFIG_DIFFERS "secondary ready, but its configuration differs" |view| is_secondary_ready(view) && view.peer_config_differs;
     GAVE_UP "stopping after a failure, not by command" |view| view.last_failure.is_some() && !view.stop_requested;
     EXHAUSTED_HERE "failed too often, no stop requested" |view| view.has_exhausted_restarts() && !view.stop_requested;
     MAY_RETURN "the peer handed over, has not been in sync since, and would take the module back" |view| {
-        view.was_handed_over && !view.stop_requested && view.can_return_to_peer()
+        view.was_handed_over && !view.stop_requested && view.can_hand_primary_role_back()
     };
     RETURN_DUE "failed too often; the peer handed over, has not been in sync since, and would \
          take the module back" |view| {
-        view.has_exhausted_restarts() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_return_to_peer()
+        view.has_exhausted_restarts() && view.was_handed_over && !view.stop_requested && !is_secondary_ready(view) && view.can_hand_primary_role_back()
     };
     FAILOVER_READY "secondary ready, failover on" |view| is_secondary_ready(view) && view.policy.failover;
     STOP_REQUESTED "stop requested" |view| view.stop_requested;
@@ -454,17 +459,17 @@ guards! {
         preferred && view.policy.failback && view.policy.failover && view.peer_is_stable && is_secondary_ready(view) && !view.peer_config_differs && !view.is_verifying
     };
     ACCEPT_FIRST "--accept first; no data on either node, peer is not primary" |view| {
-        let nothing = view.compare_with_peer().is_none_or(|relation| relation == Relation::Empty);
+        let nothing = view.compare_data_with_peer().is_none_or(|relation| relation == Relation::Empty);
         view.accept == Some(Accept::First) && view.replica.current.is_none() && view.serving_peer().is_none() && nothing
     };
     ACCEPT_SPLIT_SERVING "--accept split; both are primary" |view| {
-        let has_diverged = matches!(view.compare_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
+        let has_diverged = matches!(view.compare_data_with_peer(), Some(Relation::Diverged { .. } | Relation::Unrelated));
         has_diverged && view.accept == Some(Accept::Split)
     };
     PEER_IS_PRIMARY "peer is primary" |view| view.serving_peer().is_some();
     ACCEPT_MATCHES "--accept matches the possible loss" |view| {
-        let needed = view.required_accept_override();
+        let needed = view.required_accept_flag();
         needed.is_some() && needed != Some(Accept::First) && view.accept == needed
     };
-    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept_override().is_none();
+    NO_ACCEPT_NEEDED "no --accept needed" |view| view.required_accept_flag().is_none();
 }

@@ -84,7 +84,7 @@ impl Default for IncidentDebouncer {
 impl IncidentDebouncer {
     /// Records the current state and returns the incident to report, if any. `serving_node` is
     /// empty if no node is serving.
-    pub fn observe(
+    pub fn update_and_detect_incident(
         &mut self,
         health: &HealthSummary,
         serving_node: &str,
@@ -139,7 +139,9 @@ mod tests {
     use super::*;
 
     /// Observes the timeline once per second and returns the time and name of each incident.
-    fn run_timeline(timeline: &[(u64, Level, &str, &str)]) -> Vec<(u64, &'static str)> {
+    fn collect_incidents_for_timeline(
+        timeline: &[(u64, Level, &str, &str)],
+    ) -> Vec<(u64, &'static str)> {
         let (mut debouncer, begin, mut second, mut reported) =
             (IncidentDebouncer::default(), Instant::now(), 0, Vec::new());
         for (seconds, level, code, serving_node) in timeline {
@@ -151,8 +153,11 @@ mod tests {
                 next_step: String::new(),
             };
             for _ in 0..*seconds {
-                let incident =
-                    debouncer.observe(&health, serving_node, begin + Duration::from_secs(second));
+                let incident = debouncer.update_and_detect_incident(
+                    &health,
+                    serving_node,
+                    begin + Duration::from_secs(second),
+                );
                 reported.extend(incident.map(|incident| (second, incident.as_str())));
                 second += 1;
             }
@@ -171,7 +176,10 @@ mod tests {
             (30, Warning, "catching_up", "b"),
             (60, Ok, "in_sync", "b"),
         ];
-        assert_eq!(run_timeline(&timeline), [(73, "moved"), (3703, "solved")]);
+        assert_eq!(
+            collect_incidents_for_timeline(&timeline),
+            [(73, "moved"), (3703, "solved")]
+        );
     }
 
     #[test]
@@ -182,9 +190,9 @@ mod tests {
             (2, Warning, "catching_up", "b"),
             (60, Ok, "in_sync", "b"),
         ];
-        assert_eq!(run_timeline(&swap), [(73, "moved")]);
+        assert_eq!(collect_incidents_for_timeline(&swap), [(73, "moved")]);
         assert_eq!(
-            run_timeline(&[
+            collect_incidents_for_timeline(&[
                 (60, Ok, "in_sync", "a"),
                 (8, Critical, "moving", ""),
                 (60, Ok, "in_sync", "a")
@@ -202,7 +210,7 @@ mod tests {
             (50, Ok, "in_sync", "a"),
         ];
         assert_eq!(
-            run_timeline(&timeline),
+            collect_incidents_for_timeline(&timeline),
             [(30, "down"), (129, "unprotected"), (179, "solved")]
         );
     }
@@ -210,7 +218,7 @@ mod tests {
     #[test]
     fn operator_stop_is_ignored_and_flapping_is_reported() {
         assert_eq!(
-            run_timeline(&[
+            collect_incidents_for_timeline(&[
                 (20, Critical, "first_start", ""),
                 (50, Ok, "in_sync", "a"),
                 (99, Warning, "stopped", "")
@@ -223,6 +231,9 @@ mod tests {
         ]
         .repeat(10);
         flaps.insert(0, (20, Ok, "in_sync", "a"));
-        assert_eq!(run_timeline(&flaps)[0], (80, "unprotected"));
+        assert_eq!(
+            collect_incidents_for_timeline(&flaps)[0],
+            (80, "unprotected")
+        );
     }
 }

@@ -25,9 +25,9 @@ pub fn evaluate_module_health(
     now: SystemTime,
 ) -> HealthSummary {
     let (case, node, peer) = if module.is_mirror() {
-        classify_mirror(module)
+        classify_mirror_health(module)
     } else {
-        classify_unreplicated(module)
+        classify_unreplicated_module(module)
     };
     MessageRenderer {
         module,
@@ -63,7 +63,7 @@ pub fn evaluate_health_without_daemon(module: &str, is_serving: bool) -> HealthS
 
 type Classification<'a> = (Case, Option<&'a ModuleOnNode>, Option<&'a ModuleOnNode>);
 
-fn classify_mirror(module: &ModuleStatus) -> Classification<'_> {
+fn classify_mirror_health(module: &ModuleStatus) -> Classification<'_> {
     let is_blocked = |node_status: &&ModuleOnNode| {
         node_status.reachable && node_status.reason_code == "fence_failed"
     };
@@ -101,7 +101,7 @@ fn classify_running_mirror(
         // A connected engine proves that the peer's host is alive.
         _ if !peer.reachable && node.session == Some(true) => Case::PeerDaemonGone,
         _ if !peer.reachable => Case::PeerUnreachable,
-        _ if peer.has_given_up() => Case::PeerGaveUp,
+        _ if peer.is_stopped_after_failure() => Case::PeerGaveUp,
         // The peer's daemon has just started.
         "STOP" if peer.reason_code == "unknown" => Case::PeerWaits,
         "STOP" => Case::PeerStopped,
@@ -150,7 +150,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
                 {
                     pair(Case::DaemonGone, other?)
                 }
-                _ if node_status.has_given_up() => pair(Case::GaveUp, node_status),
+                _ if node_status.is_stopped_after_failure() => pair(Case::GaveUp, node_status),
                 _ if node_status.state == "STOP" => None,
                 _ if node_status.is_in_transition() && node_status.state != "SECOND" => {
                     pair(Case::Moving, node_status)
@@ -206,7 +206,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
     }
 }
 
-fn classify_unreplicated(module: &ModuleStatus) -> Classification<'_> {
+fn classify_unreplicated_module(module: &ModuleStatus) -> Classification<'_> {
     let is_drained = |node_status: &&ModuleOnNode| node_status.reason_code == "drained";
     let drained = module.nodes.iter().find(is_drained);
     let idle = module
@@ -219,10 +219,9 @@ fn classify_unreplicated(module: &ModuleStatus) -> Classification<'_> {
         (_, None) => (Case::Up, module.nodes.first(), None),
         (true, idle) => (Case::PartlyUp, idle, None),
         (false, _)
-            if module
-                .nodes
-                .iter()
-                .all(|node_status| node_status.state == "STOP" && !node_status.has_given_up()) =>
+            if module.nodes.iter().all(|node_status| {
+                node_status.state == "STOP" && !node_status.is_stopped_after_failure()
+            }) =>
         {
             (Case::Stopped, None, None)
         }
@@ -495,26 +494,26 @@ impl Findings {
 }
 
 /// Returns all findings for the cluster.
-pub fn collect_findings(status: &ClusterStatus) -> Vec<Finding> {
+pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
         found.module.clone_from(&module.name);
-        add_module_findings(module, &mut found);
+        add_module_issues(module, &mut found);
     }
     found.module.clear();
-    check_quorum_configured(status, &mut found);
+    warn_if_quorum_missing(status, &mut found);
     status.warnings.iter().for_each(|warning| {
         found.add_warning(&warning.code, format!("{}: {}", status.node, warning.text))
     });
-    add_node_findings(status, &mut found);
+    add_node_issues(status, &mut found);
     found.found
 }
 
-fn add_module_findings(module: &ModuleStatus, found: &mut Findings) {
+fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
     let name = &module.name;
-    check_config_digests(module, found);
-    check_engine_versions(module, found);
-    check_drift(module, found);
+    warn_about_config_mismatch(module, found);
+    warn_about_outdated_engines(module, found);
+    warn_about_drift_between_nodes(module, found);
     if !module.kept.is_empty() {
         let mut nodes: Vec<&str> = module
             .kept
@@ -659,7 +658,7 @@ fn add_module_findings(module: &ModuleStatus, found: &mut Findings) {
 }
 
 /// Reports drift between the nodes, so that it is fixed before a failover exposes it.
-fn check_drift(module: &ModuleStatus, found: &mut Findings) {
+fn warn_about_drift_between_nodes(module: &ModuleStatus, found: &mut Findings) {
     let known: Vec<&ModuleOnNode> = module
         .nodes
         .iter()
@@ -701,7 +700,7 @@ const MAX_LISTED_NAMES: usize = 3;
 
 /// Reports engines that still run the previous version, because they survive an upgrade of the
 /// daemon.
-fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
+fn warn_about_outdated_engines(module: &ModuleStatus, found: &mut Findings) {
     let outdated = module
         .nodes
         .iter()
@@ -732,7 +731,7 @@ fn check_engine_versions(module: &ModuleStatus, found: &mut Findings) {
 
 /// Warns that a cluster without a quorum risks split brain, unless `kind = "none"` is set
 /// explicitly.
-fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
+fn warn_if_quorum_missing(status: &ClusterStatus, found: &mut Findings) {
     let mirrors = status.modules.iter().any(ModuleStatus::is_mirror);
     if mirrors && status.quorum.kind == "none" && status.quorum.is_explicit == Some(false) {
         let text = "no quorum is configured, so a network partition causes split brain: both \
@@ -749,7 +748,7 @@ fn check_quorum_configured(status: &ClusterStatus, found: &mut Findings) {
     }
 }
 
-fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
+fn warn_about_config_mismatch(module: &ModuleStatus, found: &mut Findings) {
     let mut known = module.nodes.iter().filter_map(|node_status| {
         node_status
             .config_digest
@@ -770,7 +769,7 @@ fn check_config_digests(module: &ModuleStatus, found: &mut Findings) {
     }
 }
 
-fn add_node_findings(status: &ClusterStatus, found: &mut Findings) {
+fn add_node_issues(status: &ClusterStatus, found: &mut Findings) {
     for node in status.nodes.iter().filter(|node| node.node != status.node) {
         let name = &node.node;
         if !node.reachable {

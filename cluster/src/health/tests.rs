@@ -131,7 +131,7 @@ fn conflict_copy_replaces_the_no_loss_message() {
 /// Regression test: with node 1 stopped for maintenance and the application failing too often on
 /// node 2, the summary was only a warning about an operator's stop.
 #[test]
-fn a_module_that_gave_up_is_down() {
+fn module_stopped_after_repeated_failures_is_critical() {
     let stopped = with_node_fields(
         make_healthy_status(),
         0,
@@ -173,7 +173,7 @@ fn a_module_that_gave_up_is_down() {
 /// Regression test: a secondary that had exhausted its application restarts was shown as ready,
 /// although the line above said that it was not.
 #[test]
-fn exhausted_secondary_is_reported() {
+fn secondary_with_exhausted_restarts_is_reported() {
     let trouble = json!({ "of": "application", "why": "exit 1" });
     let mut module = with_node_fields(
         make_healthy_status(),
@@ -194,7 +194,7 @@ fn exhausted_secondary_is_reported() {
 /// Regression test: a primary whose daemon was down but whose engine was still connected was
 /// reported as a critical outage.
 #[test]
-fn connected_engine_proves_the_node_is_alive() {
+fn unreachable_daemon_with_connected_engine_is_only_a_warning() {
     let gone = json!({ "reachable": false, "readiness": "not_ready" });
     let leader = evaluate_status_json(&with_node_fields(make_healthy_status(), 0, &gone));
     assert_eq!(
@@ -279,8 +279,9 @@ fn a_missing_snapshot_is_a_warning_on_both_nodes() {
             "state": "given_up", "reason": "the file system is full", "budget_bytes": 0,
             "generation": uuid::Uuid::nil(), "since": "2026-11-23T17:44:00Z",
         });
-        let found =
-            collect_findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+        let found = collect_cluster_issues(
+            &serde_json::from_value(json!({ "modules": [module] })).unwrap(),
+        );
         assert_eq!(found[0].code, "state_given_up", "{key}");
     }
 }
@@ -292,7 +293,7 @@ fn outdated_engines_are_reported() {
     let outdated =
         json!({ "engine_outdated": true, "engine_version": "0.1.0", "version": "0.2.0" });
     let status = json!({ "modules": [with_node_fields(make_healthy_status(), 1, &outdated)] });
-    let found = super::collect_findings(&serde_json::from_value(status).unwrap());
+    let found = super::collect_cluster_issues(&serde_json::from_value(status).unwrap());
     assert_eq!(
         found[0].text,
         "the replication engine of pg is still running the version from before the upgrade on \
@@ -316,8 +317,9 @@ fn drift_and_unreachable_service_are_reported() {
         1,
         &json!({ "unreached": ["10.0.0.100:5432 accepts no connection: refused"] }),
     );
-    let found =
-        super::collect_findings(&serde_json::from_value(json!({ "modules": [module] })).unwrap());
+    let found = super::collect_cluster_issues(
+        &serde_json::from_value(json!({ "modules": [module] })).unwrap(),
+    );
     let codes: Vec<&str> = found.iter().map(|finding| finding.code.as_str()).collect();
     assert_eq!(codes, ["not_alike", "unreached"]);
     assert!(
@@ -337,7 +339,7 @@ fn drift_and_unreachable_service_are_reported() {
 }
 
 #[test]
-fn a_drained_server_hides_no_failed_one() {
+fn failed_server_is_reported_while_another_is_drained() {
     let up = json!({ "state": "UP" });
     let drained = json!({ "state": "UP", "readiness": "transient", "reason_code": "drained" });
     let mut farm = with_node_fields(with_node_fields(make_healthy_status(), 0, &drained), 1, &up);

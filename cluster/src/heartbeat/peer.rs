@@ -102,12 +102,12 @@ impl PeerMonitor {
     }
 
     /// Returns the peer's reachability.
-    pub fn presence(&self) -> Presence {
+    pub fn reachability(&self) -> Presence {
         self.presence
     }
 
     /// Returns the epoch of the peer's daemon, or `None` unless it is reachable.
-    pub fn epoch(&self) -> Option<u64> {
+    pub fn peer_daemon_epoch(&self) -> Option<u64> {
         self.current
             .filter(|_| self.presence == Presence::Reachable)
             .map(|(epoch, _)| epoch)
@@ -119,18 +119,18 @@ impl PeerMonitor {
             .iter()
             .zip(&self.states)
             .enumerate()
-            .map(|(at, (link, &state))| (at as u8, state, link.silence()))
+            .map(|(at, (link, &state))| (at as u8, state, link.time_since_last_heartbeat()))
     }
 
     /// Returns true if the peer has been reachable long enough for non-urgent actions such as
     /// failback.
-    pub fn is_stable(&mut self, now: Moment) -> bool {
-        self.presence == Presence::Reachable && self.damper.is_stable(now)
+    pub fn is_peer_stably_reachable(&mut self, now: Moment) -> bool {
+        self.presence == Presence::Reachable && self.damper.is_peer_stably_reachable(now)
     }
 
     /// Builds the next heartbeat from node `from` on `network`. Returns `None` if there is no such
     /// network.
-    pub fn next_heartbeat(
+    pub fn build_next_heartbeat(
         &mut self,
         from: NodeId,
         network: u8,
@@ -179,7 +179,7 @@ impl PeerMonitor {
         let is_in_sequence = last_accepted.is_some_and(|(epoch, seq)| {
             heartbeat.epoch == epoch && heartbeat.seq.saturating_add(MAX_NETWORK_LAG) > seq
         });
-        if !is_in_sequence && !self.is_fresh(heartbeat) {
+        if !is_in_sequence && !self.is_proven_not_replayed(heartbeat) {
             self.links[network].record_possible_replay(heartbeat);
             return changes;
         }
@@ -219,7 +219,7 @@ impl PeerMonitor {
         }
         if self.presence != Presence::Reachable {
             self.presence = Presence::Reachable;
-            self.damper.record_return(now);
+            self.damper.record_peer_reachable(now);
             changes.push(PeerChange::Presence(Presence::Reachable));
         }
         self.update_link_states(&mut changes);
@@ -228,13 +228,13 @@ impl PeerMonitor {
 
     /// Returns true if `heartbeat` echoes one that this node sent within the last `promote`
     /// timeout, which proves that it is not a replay.
-    fn is_fresh(&self, heartbeat: &Heartbeat) -> bool {
+    fn is_proven_not_replayed(&self, heartbeat: &Heartbeat) -> bool {
         let window =
             self.profile.promote.as_nanos() / self.profile.heartbeat_interval.as_nanos().max(1);
         let window = u64::try_from(window).unwrap_or(u64::MAX);
         self.links
             .iter()
-            .any(|link| link.is_fresh(heartbeat, self.local_epoch, window))
+            .any(|link| link.is_proven_not_replayed(heartbeat, self.local_epoch, window))
     }
 
     /// Updates the peer's state. Call this at every heartbeat interval; a late call indicates a
@@ -253,7 +253,7 @@ impl PeerMonitor {
             suspect: passed >= self.profile.degrade,
         });
         if stall.is_some() && self.presence == Presence::Reachable {
-            self.links.iter_mut().for_each(Link::reset_silence);
+            self.links.iter_mut().for_each(Link::reset_silence_timers);
         } else {
             self.links
                 .iter_mut()
@@ -265,7 +265,7 @@ impl PeerMonitor {
         let silent = self
             .links
             .iter()
-            .all(|link| link.silence() >= self.profile.promote);
+            .all(|link| link.time_since_last_heartbeat() >= self.profile.promote);
         let lost = match self.presence {
             Presence::Reachable => silent,
             Presence::Unknown => self.running_time >= self.profile.startup_wait,
@@ -273,7 +273,7 @@ impl PeerMonitor {
         };
         if lost {
             self.presence = Presence::Lost;
-            self.damper.record_loss(now);
+            self.damper.record_peer_lost(now);
             changes.push(PeerChange::Presence(Presence::Lost));
         }
         (changes, stall)
@@ -358,7 +358,12 @@ impl Link {
 
     /// Returns true if `heartbeat` echoes one of the last `window` heartbeats sent on this network,
     /// which proves that it is not a replay.
-    pub fn is_fresh(&self, heartbeat: &Heartbeat, local_epoch: u64, window: u64) -> bool {
+    pub fn is_proven_not_replayed(
+        &self,
+        heartbeat: &Heartbeat,
+        local_epoch: u64,
+        window: u64,
+    ) -> bool {
         let echoed_id = heartbeat.echoes.iter().find(|last_received| {
             last_received.network == self.network && last_received.epoch == local_epoch
         });
@@ -396,7 +401,7 @@ impl Link {
     }
 
     /// Returns the time without a heartbeat, excluding pauses of this process.
-    pub fn silence(&self) -> Duration {
+    pub fn time_since_last_heartbeat(&self) -> Duration {
         self.silence
     }
 
@@ -443,7 +448,7 @@ impl Link {
     }
 
     /// Resets the silence after a pause of this process.
-    pub fn reset_silence(&mut self) {
+    pub fn reset_silence_timers(&mut self) {
         self.challenge = self.unproven.take();
         self.silence = Duration::ZERO;
         self.unechoed = Duration::ZERO;
@@ -490,28 +495,28 @@ impl Damper {
     }
 
     /// Records that the peer was lost.
-    pub fn record_loss(&mut self, now: Moment) {
+    pub fn record_peer_lost(&mut self, now: Moment) {
         self.losses = (self.losses + 1).min(MAX_DOUBLINGS + 1);
         self.last = now;
         self.returned_at = None;
     }
 
     /// Records that the peer is reachable again.
-    pub fn record_return(&mut self, now: Moment) {
+    pub fn record_peer_reachable(&mut self, now: Moment) {
         self.returned_at = Some(now);
     }
 
     /// Returns how long the peer must stay reachable to count as stable.
-    pub fn hold_time(&self) -> Duration {
+    pub fn required_stable_duration(&self) -> Duration {
         self.base * (1 << self.losses.saturating_sub(1).min(MAX_DOUBLINGS))
     }
 
     /// Returns true if the peer has been reachable long enough for non-urgent actions.
-    pub fn is_stable(&mut self, now: Moment) -> bool {
+    pub fn is_peer_stably_reachable(&mut self, now: Moment) -> bool {
         let Some(returned_at) = self.returned_at else {
             return false;
         };
-        let stable = now.saturating_sub(returned_at) >= self.hold_time();
+        let stable = now.saturating_sub(returned_at) >= self.required_stable_duration();
         if stable && now.saturating_sub(self.last) > self.base * (2 << MAX_DOUBLINGS) {
             self.losses = 0;
         }

@@ -5,7 +5,7 @@ use uuid::Uuid;
 
 const LAN: Profile = Profile::LAN;
 
-fn ms(ms: u64) -> Moment {
+fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
@@ -16,7 +16,7 @@ fn new_peer_monitor(node: u16, epoch: u64) -> PeerMonitor {
         LAN,
         epoch,
         Uuid::from_u128(u128::from(node) << 64 | u128::from(epoch)),
-        ms(0),
+        moment_at_ms(0),
     )
 }
 
@@ -44,18 +44,24 @@ impl Pair {
         for _ in 0..heartbeats {
             self.now += 100;
             for network in 0..2 {
-                let from_two = self.two.next_heartbeat(NodeId(2), network, 0).unwrap();
-                let from_one = self.one.next_heartbeat(NodeId(1), network, 0).unwrap();
+                let from_two = self
+                    .two
+                    .build_next_heartbeat(NodeId(2), network, 0)
+                    .unwrap();
+                let from_one = self
+                    .one
+                    .build_next_heartbeat(NodeId(1), network, 0)
+                    .unwrap();
                 if delivers(network, true) {
                     self.changes
-                        .extend(self.one.handle_heartbeat(&from_two, ms(self.now)));
+                        .extend(self.one.handle_heartbeat(&from_two, moment_at_ms(self.now)));
                 }
                 if delivers(network, false) {
-                    self.two.handle_heartbeat(&from_one, ms(self.now));
+                    self.two.handle_heartbeat(&from_one, moment_at_ms(self.now));
                 }
             }
-            self.changes.extend(self.one.tick(ms(self.now)).0);
-            self.two.tick(ms(self.now));
+            self.changes.extend(self.one.tick(moment_at_ms(self.now)).0);
+            self.two.tick(moment_at_ms(self.now));
         }
     }
 
@@ -69,10 +75,13 @@ fn profiles_are_valid_and_match_documented_timings() {
     for profile in [Profile::FAST, Profile::LAN, Profile::VIRTUAL, Profile::WAN] {
         assert_eq!(profile.validation_error(), None, "{profile:?}");
     }
-    assert_eq!((LAN.degrade, LAN.promote), (ms(1000), ms(1500)));
-    assert!(Profile::FAST.promote < ms(500));
+    assert_eq!(
+        (LAN.degrade, LAN.promote),
+        (moment_at_ms(1000), moment_at_ms(1500))
+    );
+    assert!(Profile::FAST.promote < moment_at_ms(500));
     assert!(
-        Profile::VIRTUAL.degrade > ms(10_000),
+        Profile::VIRTUAL.degrade > moment_at_ms(10_000),
         "a pause of 10 s must not count as a failure"
     );
     assert!(
@@ -88,22 +97,22 @@ fn profiles_are_valid_and_match_documented_timings() {
 }
 
 #[test]
-fn one_network_suffices_and_link_loss_is_reported() {
+fn peer_stays_reachable_and_single_link_loss_is_reported() {
     let mut pair = Pair::new();
     pair.exchange_heartbeats(20, |_, _| true);
-    assert_eq!(pair.one.presence(), Presence::Reachable);
+    assert_eq!(pair.one.reachability(), Presence::Reachable);
     pair.take_changes();
     pair.exchange_heartbeats(50, |network, _| network == 1);
-    assert_eq!(pair.one.presence(), Presence::Reachable);
+    assert_eq!(pair.one.reachability(), Presence::Reachable);
     assert_eq!(pair.take_changes(), [PeerChange::Link(0, LinkState::Down)]);
     pair.exchange_heartbeats(14, |_, _| false);
     assert_eq!(
-        pair.one.presence(),
+        pair.one.reachability(),
         Presence::Reachable,
         "not lost before the promote timeout"
     );
     pair.exchange_heartbeats(1, |_, _| false);
-    assert_eq!(pair.one.presence(), Presence::Lost);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
 }
 
 #[test]
@@ -113,7 +122,7 @@ fn receiving_side_detects_a_one_way_link() {
     pair.take_changes();
     pair.exchange_heartbeats(30, |_, to_one| to_one);
     assert_eq!(
-        pair.one.presence(),
+        pair.one.reachability(),
         Presence::Reachable,
         "a peer whose heartbeats arrive is alive"
     );
@@ -124,7 +133,7 @@ fn receiving_side_detects_a_one_way_link() {
             PeerChange::Link(1, LinkState::Deaf)
         ]
     );
-    assert_eq!(pair.two.presence(), Presence::Lost);
+    assert_eq!(pair.two.reachability(), Presence::Lost);
 }
 
 #[test]
@@ -133,45 +142,45 @@ fn local_pause_does_not_change_peer_reachability() {
     pair.exchange_heartbeats(20, |_, _| true);
     pair.exchange_heartbeats(10, |_, _| false);
     pair.now += 60_000;
-    let (changes, stall) = pair.one.tick(ms(pair.now));
+    let (changes, stall) = pair.one.tick(moment_at_ms(pair.now));
     assert_eq!(
-        pair.one.presence(),
+        pair.one.reachability(),
         Presence::Reachable,
         "a late tick must not declare the peer lost: {changes:?}"
     );
     assert_eq!(
         stall,
         Some(Stall {
-            late: ms(59_900),
+            late: moment_at_ms(59_900),
             suspect: true
         })
     );
     pair.exchange_heartbeats(14, |_, _| false);
     assert_eq!(
-        pair.one.presence(),
+        pair.one.reachability(),
         Presence::Reachable,
         "the timeout restarts after a local pause"
     );
     pair.exchange_heartbeats(1, |_, _| false);
-    assert_eq!(pair.one.presence(), Presence::Lost);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
     pair.now += 60_000;
-    pair.one.tick(ms(pair.now));
+    pair.one.tick(moment_at_ms(pair.now));
     assert_eq!(
-        pair.one.presence(),
+        pair.one.reachability(),
         Presence::Lost,
         "a local pause must not revive a lost peer"
     );
 }
 
 #[test]
-fn many_short_pauses_do_not_hide_a_loss() {
+fn short_local_pauses_do_not_hide_peer_loss() {
     let mut pair = Pair::new();
     pair.exchange_heartbeats(20, |_, _| true);
     for _ in 0..8 {
         pair.now += 250;
-        pair.one.tick(ms(pair.now));
+        pair.one.tick(moment_at_ms(pair.now));
     }
-    assert_eq!(pair.one.presence(), Presence::Lost);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
 }
 
 #[test]
@@ -179,27 +188,31 @@ fn replayed_and_old_epoch_heartbeats_are_ignored() {
     let mut pair = Pair::new();
     pair.two = new_peer_monitor(1, 7);
     pair.exchange_heartbeats(5, |_, _| true);
-    assert_eq!(pair.one.epoch(), Some(7));
+    assert_eq!(pair.one.peer_daemon_epoch(), Some(7));
     let recorded: Vec<Heartbeat> = (0..2)
-        .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
+        .map(|network| {
+            pair.two
+                .build_next_heartbeat(NodeId(2), network, 0)
+                .unwrap()
+        })
         .collect();
     recorded
         .iter()
-        .for_each(|heartbeat| drop(pair.one.handle_heartbeat(heartbeat, ms(pair.now))));
+        .for_each(|heartbeat| drop(pair.one.handle_heartbeat(heartbeat, moment_at_ms(pair.now))));
     for _ in 0..15 {
         pair.now += 100;
-        recorded
-            .iter()
-            .for_each(|heartbeat| drop(pair.one.handle_heartbeat(heartbeat, ms(pair.now))));
-        pair.one.tick(ms(pair.now));
+        recorded.iter().for_each(|heartbeat| {
+            drop(pair.one.handle_heartbeat(heartbeat, moment_at_ms(pair.now)))
+        });
+        pair.one.tick(moment_at_ms(pair.now));
     }
     assert_eq!(
-        (pair.one.presence(), pair.one.epoch()),
+        (pair.one.reachability(), pair.one.peer_daemon_epoch()),
         (Presence::Lost, None),
         "replayed heartbeats count as silence"
     );
     pair.take_changes();
-    pair.two = PeerMonitor::new(NodeId(1), 2, LAN, 8, Uuid::from_u128(9), ms(0));
+    pair.two = PeerMonitor::new(NodeId(1), 2, LAN, 8, Uuid::from_u128(9), moment_at_ms(0));
     pair.exchange_heartbeats(3, |_, _| true);
     let changes = pair.take_changes();
     assert!(
@@ -208,11 +221,11 @@ fn replayed_and_old_epoch_heartbeats_are_ignored() {
     );
     let mut old = new_peer_monitor(1, 7);
     let old: Vec<Heartbeat> = (0..50)
-        .map(|_| old.next_heartbeat(NodeId(2), 0, 0).unwrap())
+        .map(|_| old.build_next_heartbeat(NodeId(2), 0, 0).unwrap())
         .collect();
     assert!(old.iter().all(|heartbeat| {
         pair.one
-            .handle_heartbeat(heartbeat, ms(pair.now))
+            .handle_heartbeat(heartbeat, moment_at_ms(pair.now))
             .is_empty()
     }));
 }
@@ -226,19 +239,22 @@ fn heartbeats_recorded_before_local_restart_are_ignored() {
     let mut recorded = Vec::new();
     for _ in 0..60 {
         pair.exchange_heartbeats(1, |_, to_one| !to_one);
-        recorded
-            .extend((0..2).map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap()));
+        recorded.extend((0..2).map(|network| {
+            pair.two
+                .build_next_heartbeat(NodeId(2), network, 0)
+                .unwrap()
+        }));
     }
     // The other node is dead, and this node's daemon has restarted.
     let mut one = new_peer_monitor(2, 2);
     for (at, heartbeats) in (1..=60).zip(recorded.chunks(2)) {
-        heartbeats
-            .iter()
-            .for_each(|heartbeat| assert_eq!(one.handle_heartbeat(heartbeat, ms(at * 100)), []));
-        one.tick(ms(at * 100));
-        (0..2).for_each(|network| drop(one.next_heartbeat(NodeId(1), network, 0)));
+        heartbeats.iter().for_each(|heartbeat| {
+            assert_eq!(one.handle_heartbeat(heartbeat, moment_at_ms(at * 100)), [])
+        });
+        one.tick(moment_at_ms(at * 100));
+        (0..2).for_each(|network| drop(one.build_next_heartbeat(NodeId(1), network, 0)));
     }
-    assert_eq!(one.presence(), Presence::Lost);
+    assert_eq!(one.reachability(), Presence::Lost);
 }
 
 /// Heartbeats recorded on a disconnected network never arrived, so each appears new. Replaying them
@@ -250,16 +266,17 @@ fn replay_from_disconnected_network_does_not_hide_loss() {
     let mut recorded = Vec::new();
     for _ in 0..60 {
         pair.exchange_heartbeats(1, |network, _| network == 0);
-        recorded.push(pair.two.next_heartbeat(NodeId(2), 1, 0).unwrap());
-        pair.two.next_heartbeat(NodeId(2), 0, 0).unwrap();
+        recorded.push(pair.two.build_next_heartbeat(NodeId(2), 1, 0).unwrap());
+        pair.two.build_next_heartbeat(NodeId(2), 0, 0).unwrap();
     }
     for heartbeat in recorded {
         pair.now += 100;
-        pair.one.handle_heartbeat(&heartbeat, ms(pair.now));
-        (0..2).for_each(|network| drop(pair.one.next_heartbeat(NodeId(1), network, 0)));
-        pair.one.tick(ms(pair.now));
+        pair.one
+            .handle_heartbeat(&heartbeat, moment_at_ms(pair.now));
+        (0..2).for_each(|network| drop(pair.one.build_next_heartbeat(NodeId(1), network, 0)));
+        pair.one.tick(moment_at_ms(pair.now));
     }
-    assert_eq!(pair.one.presence(), Presence::Lost);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
 }
 
 #[test]
@@ -267,25 +284,32 @@ fn restarted_daemon_is_reachable_after_one_round_trip() {
     let mut pair = Pair::new();
     pair.exchange_heartbeats(2, |_, _| true);
     assert_eq!(
-        (pair.one.presence(), pair.two.presence()),
+        (pair.one.reachability(), pair.two.reachability()),
         (Presence::Reachable, Presence::Reachable)
     );
     for epoch in 2..5 {
         pair.two = new_peer_monitor(1, epoch);
         pair.exchange_heartbeats(2, |_, _| true);
-        assert_eq!((pair.one.epoch(), pair.two.epoch()), (Some(epoch), Some(1)));
+        assert_eq!(
+            (pair.one.peer_daemon_epoch(), pair.two.peer_daemon_epoch()),
+            (Some(epoch), Some(1))
+        );
     }
 }
 
 /// Regression test: a peer with a restored disk had a lower epoch and stayed unreachable until the
 /// local daemon restarted.
 #[test]
-fn lower_epoch_is_accepted_once_proven_fresh() {
+fn lower_epoch_is_accepted_once_proven_not_replayed() {
     let mut pair = Pair::new();
     pair.two = new_peer_monitor(1, 7);
     pair.exchange_heartbeats(20, |_, _| true);
     let recorded: Vec<Heartbeat> = (0..2)
-        .map(|network| pair.two.next_heartbeat(NodeId(2), network, 0).unwrap())
+        .map(|network| {
+            pair.two
+                .build_next_heartbeat(NodeId(2), network, 0)
+                .unwrap()
+        })
         .collect();
     pair.two = new_peer_monitor(1, 3);
     pair.exchange_heartbeats(5, |_, _| true);
@@ -294,17 +318,17 @@ fn lower_epoch_is_accepted_once_proven_fresh() {
         "the daemon with the higher epoch may still be alive"
     );
     pair.exchange_heartbeats(20, |_, to_one| !to_one);
-    assert_eq!(pair.one.presence(), Presence::Lost);
+    assert_eq!(pair.one.reachability(), Presence::Lost);
     pair.exchange_heartbeats(2, |_, _| true);
     assert!(pair.take_changes().contains(&PeerChange::Restarted));
-    assert_eq!(pair.one.presence(), Presence::Reachable);
+    assert_eq!(pair.one.reachability(), Presence::Reachable);
     pair.exchange_heartbeats(20, |_, to_one| !to_one);
     pair.two = new_peer_monitor(1, 9);
     pair.exchange_heartbeats(2, |_, _| true);
     pair.exchange_heartbeats(20, |_, to_one| !to_one);
     for heartbeat in &recorded {
         assert_eq!(
-            pair.one.handle_heartbeat(heartbeat, ms(pair.now)),
+            pair.one.handle_heartbeat(heartbeat, moment_at_ms(pair.now)),
             [],
             "recorded heartbeats echo only old ones"
         );
@@ -315,34 +339,34 @@ fn lower_epoch_is_accepted_once_proven_fresh() {
 fn peer_is_not_lost_before_the_startup_wait() {
     let mut one = new_peer_monitor(2, 1);
     for now in (100..5000).step_by(100) {
-        one.tick(ms(now));
-        assert_eq!(one.presence(), Presence::Unknown);
+        one.tick(moment_at_ms(now));
+        assert_eq!(one.reachability(), Presence::Unknown);
     }
-    one.tick(ms(5000));
-    assert_eq!(one.presence(), Presence::Lost);
+    one.tick(moment_at_ms(5000));
+    assert_eq!(one.reachability(), Presence::Lost);
 }
 
 #[test]
-fn hold_time_doubles_while_the_peer_flaps() {
-    let mut damper = Damper::new(ms(1000));
+fn required_stable_duration_doubles_while_peer_flaps() {
+    let mut damper = Damper::new(moment_at_ms(1000));
     let mut now = 0;
     let mut holds = Vec::new();
     for _ in 0..8 {
-        damper.record_loss(ms(now));
-        damper.record_return(ms(now + 10));
-        holds.push(damper.hold_time().as_millis());
+        damper.record_peer_lost(moment_at_ms(now));
+        damper.record_peer_reachable(moment_at_ms(now + 10));
+        holds.push(damper.required_stable_duration().as_millis());
         now += 20;
     }
     assert_eq!(
         holds,
         [1000, 2000, 4000, 8000, 16_000, 32_000, 32_000, 32_000]
     );
-    assert!(!damper.is_stable(ms(now + 31_000)));
-    assert!(damper.is_stable(ms(now + 33_000)));
-    assert!(damper.is_stable(ms(now + 70_000)));
+    assert!(!damper.is_peer_stably_reachable(moment_at_ms(now + 31_000)));
+    assert!(damper.is_peer_stably_reachable(moment_at_ms(now + 33_000)));
+    assert!(damper.is_peer_stably_reachable(moment_at_ms(now + 70_000)));
     assert_eq!(
-        damper.hold_time(),
-        ms(1000),
+        damper.required_stable_duration(),
+        moment_at_ms(1000),
         "the hold time is reset after a quiet period"
     );
 }
@@ -350,7 +374,7 @@ fn hold_time_doubles_while_the_peer_flaps() {
 #[test]
 fn heartbeats_round_trip_and_malformed_input_is_rejected() {
     let mut two = new_peer_monitor(1, 7);
-    let heartbeat = two.next_heartbeat(NodeId(2), 1, 5).unwrap();
+    let heartbeat = two.build_next_heartbeat(NodeId(2), 1, 5).unwrap();
     assert_eq!(
         Heartbeat::decode(&heartbeat.encode()),
         Ok(heartbeat.clone())

@@ -127,7 +127,7 @@ impl CodeVerifier {
 ///
 /// Each exchange lets the guest test one guess of the invitation code, and `allow_attempt` decides
 /// whether it may. Once it has returned true, every failure is [`ExchangeError::WrongCode`].
-pub fn accept_guest(
+pub fn authenticate_joining_node(
     stream: TcpStream,
     verifier: &CodeVerifier,
     allow_attempt: impl FnOnce() -> bool,
@@ -174,7 +174,7 @@ pub fn accept_guest(
         let mut finalization = [0; FINALIZATION_LEN];
         timed.read_exact(&mut finalization).ok()?;
         let proof = CredentialFinalization::deserialize(&finalization).ok()?;
-        Some(derive_auth(
+        Some(derive_connection_key(
             &server_start
                 .state
                 .finish(proof, parameters())
@@ -192,7 +192,7 @@ pub fn accept_guest(
 }
 
 /// Runs the guest's side of the exchange. Returns the connection and the host's hello.
-pub fn connect_to_host(
+pub fn authenticate_to_inviting_node(
     stream: TcpStream,
     code: &Code,
     deadline: Instant,
@@ -224,7 +224,7 @@ pub fn connect_to_host(
     timed.write_all(&client_finish.message.serialize())?;
     Ok(SecureConnection::connect(
         stream,
-        &derive_auth(&client_finish.session_key),
+        &derive_connection_key(&client_finish.session_key),
         Channel::Control,
         &[],
         deadline,
@@ -232,7 +232,7 @@ pub fn connect_to_host(
 }
 
 /// Derives the key of this connection from the OPAQUE session key.
-fn derive_auth(session: &[u8]) -> Auth {
+fn derive_connection_key(session: &[u8]) -> Auth {
     let secret = blake3::derive_key("understudy invitation 1: secret", session);
     let id_material = blake3::derive_key("understudy invitation 1: id", session);
     let id = *id_material

@@ -60,7 +60,7 @@ pub enum Joined {
     },
 }
 
-fn join_error(
+fn build_join_failure(
     kind: FailureKind,
     reason: impl std::fmt::Display,
     hint: impl Into<String>,
@@ -74,9 +74,9 @@ fn join_error(
 /// Fails if the host is unreachable or refuses, the code is wrong, this machine already belongs to
 /// a cluster, or the files cannot be written.
 pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
-    let (mut secure, hello) = connect_and_prove_code(options.to, &options.code)?;
+    let (mut secure, hello) = connect_with_invitation_code(options.to, &options.code)?;
     let version_error = |cause: String| {
-        join_error(
+        build_join_failure(
             FailureKind::Failed,
             cause,
             "use the same version of understudy on both machines",
@@ -84,7 +84,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
     };
     let host: InviteHello =
         rmp_serde::from_slice(&hello).map_err(|cause| version_error(cause.to_string()))?;
-    check_destination_is_free(options, &host)?;
+    ensure_no_existing_cluster_files(options, &host)?;
     let request = JoinRequest {
         name: options.name.clone(),
         host: super::host_name(),
@@ -96,7 +96,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
     };
     let deadline = Instant::now() + limits::JOIN_TIMEOUT;
     let exchange_error = |cause: ExchangeError| {
-        join_error(
+        build_join_failure(
             FailureKind::Failed,
             format!("{cause}; nothing was written on this machine"),
             "create a new invitation",
@@ -111,7 +111,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
             reason: cause,
             hint,
         } => {
-            return Err(join_error(
+            return Err(build_join_failure(
                 FailureKind::Refused,
                 format!("{}: {cause}", host.node),
                 format!("{hint}; the code is still valid"),
@@ -134,7 +134,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
 /// A connection that is closed without a response is retried, because the inviting node may have
 /// dropped it to make room for other clients. Such an attempt does not count as a guess at the
 /// code.
-fn connect_and_prove_code(
+fn connect_with_invitation_code(
     at: SocketAddr,
     code: &Code,
 ) -> Result<(SecureConnection, Vec<u8>), Failure> {
@@ -147,9 +147,13 @@ fn connect_and_prove_code(
                 at.ip(),
                 at.port()
             );
-            join_error(FailureKind::Unreachable, err, hint)
+            build_join_failure(FailureKind::Unreachable, err, hint)
         })?;
-        match exchange::connect_to_host(stream, code, Instant::now() + limits::PROOF_TIMEOUT) {
+        match exchange::authenticate_to_inviting_node(
+            stream,
+            code,
+            Instant::now() + limits::PROOF_TIMEOUT,
+        ) {
             Err(err) if is_closed_without_response(&err) && tries.next().is_some() => {
                 std::thread::sleep(RETRY_DELAY)
             }
@@ -167,26 +171,29 @@ fn is_closed_without_response(err: &ExchangeError) -> bool {
 fn explain_exchange_error(err: &ExchangeError, at: SocketAddr) -> Failure {
     let retry_hint = format!("run `understudy invite` on {} for a new code", at.ip());
     match err {
-        ExchangeError::WrongCode => join_error(
+        ExchangeError::WrongCode => build_join_failure(
             FailureKind::Refused,
             "the code is wrong, or the connection is being intercepted",
             "check the code; the invitation is closed after a few wrong attempts",
         ),
-        ExchangeError::Closed => join_error(FailureKind::Refused, err, retry_hint),
-        _ if is_closed_without_response(err) => join_error(
+        ExchangeError::Closed => build_join_failure(FailureKind::Refused, err, retry_hint),
+        _ if is_closed_without_response(err) => build_join_failure(
             FailureKind::Refused,
             format!(
                 "no invitation is open at {at}: it has ended, or was created on another machine"
             ),
             retry_hint,
         ),
-        _ => join_error(FailureKind::Failed, err, retry_hint),
+        _ => build_join_failure(FailureKind::Failed, err, retry_hint),
     }
 }
 
 /// Checks that this machine has no cluster file or witness key yet, unless it may be replaced. This
 /// avoids requesting files that could not be installed.
-fn check_destination_is_free(options: &JoinOptions, host: &InviteHello) -> Result<(), Failure> {
+fn ensure_no_existing_cluster_files(
+    options: &JoinOptions,
+    host: &InviteHello,
+) -> Result<(), Failure> {
     let path = match host.role {
         InvitedAs::Node => options.config.join(CLUSTER_FILE),
         InvitedAs::Witness => options
@@ -201,7 +208,7 @@ fn check_destination_is_free(options: &JoinOptions, host: &InviteHello) -> Resul
         "{} already exists; nothing was changed, and the code is still valid",
         path.display()
     );
-    Err(join_error(
+    Err(build_join_failure(
         FailureKind::Refused,
         reason,
         "to replace it, repeat the command with --replace; the old files are kept as a backup",
@@ -215,7 +222,7 @@ fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
         .map(|to| super::source_address_for(*to))
         .collect();
     let found = found.map_err(|cause| {
-        join_error(
+        build_join_failure(
             FailureKind::Failed,
             format!("no route to a network of the cluster ({cause})"),
             "specify this machine's addresses with --address",
@@ -232,7 +239,7 @@ fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
                 at + 1,
                 networks[at]
             );
-            Err(join_error(
+            Err(build_join_failure(
                 FailureKind::Refused,
                 cause,
                 "configure one, or specify the addresses with --address",
@@ -249,7 +256,7 @@ fn install_received_files(
     welcome: Welcome,
 ) -> Result<Joined, Failure> {
     let failed = |cause: String| {
-        join_error(
+        build_join_failure(
             FailureKind::Failed,
             format!("{cause}; the existing configuration is unchanged"),
             format!(

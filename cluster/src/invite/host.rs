@@ -54,7 +54,7 @@ pub enum InvitationEvent {
 
 impl InvitationEvent {
     /// For a failed attempt, returns a stable reason code, the client's address and a message.
-    pub fn failed_attempt(&self) -> Option<(&'static str, IpAddr, String)> {
+    pub fn failed_attempt_details(&self) -> Option<(&'static str, IpAddr, String)> {
         match self {
             InvitationEvent::WrongCode { from, remaining } => Some((
                 "wrong_code",
@@ -97,7 +97,7 @@ struct Attempts {
 impl Attempts {
     /// Reserves one guess at the invitation code. Returns false if the invitation is used or no
     /// guesses remain.
-    fn try_reserve_guess(&mut self) -> bool {
+    fn try_reserve_code_attempt(&mut self) -> bool {
         let allowed = !self.used && self.guesses > 0;
         if allowed {
             self.guesses -= 1;
@@ -108,7 +108,7 @@ impl Attempts {
 
     /// Finishes an attempt, refunding the guess if the code was proved. Returns the remaining
     /// guesses, including those in progress.
-    fn finish_guess(&mut self, proved: bool) -> u32 {
+    fn finish_code_attempt(&mut self, proved: bool) -> u32 {
         self.in_progress -= 1;
         self.guesses += u32::from(proved);
         self.guesses + self.in_progress
@@ -139,7 +139,7 @@ pub struct Host {
     _server: Option<Server>,
 }
 
-fn invite_error(reason: impl std::fmt::Display, hint: &str) -> Failure {
+fn build_invite_failure(reason: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
         "cannot invite a machine",
@@ -161,7 +161,7 @@ fn identify_local_node<'a>(
         .ok_or_else(|| {
             let reason =
                 "the addresses on this machine do not match exactly one node in cluster.toml";
-            invite_error(
+            build_invite_failure(
                 reason,
                 "correct the addresses in that file, or start the daemon with --node first",
             )
@@ -177,7 +177,7 @@ impl Host {
     /// # Errors
     /// Fails if the configuration or its keys cannot be read, if this machine is not a node of the
     /// cluster, or if connections cannot be accepted.
-    pub fn open(
+    pub fn open_invitation(
         config: &Path,
         run: &Path,
         role: InvitedAs,
@@ -196,10 +196,11 @@ impl Host {
         let me = identify_local_node(&cluster, node)?;
         // Fail before showing a code if the keys could not be sent to a guest.
         read_shared_key_files(config, &cluster)
-            .map_err(|err| invite_error(err, "run `understudy config check`"))?;
+            .map_err(|err| build_invite_failure(err, "run `understudy config check`"))?;
         let code = Code::generate();
-        let verifier = CodeVerifier::new(&code)
-            .map_err(|err| invite_error(err, "check the system's random number generator"))?;
+        let verifier = CodeVerifier::new(&code).map_err(|err| {
+            build_invite_failure(err, "check the system's random number generator")
+        })?;
         let networks: Vec<IpAddr> = me
             .networks
             .iter()
@@ -213,9 +214,10 @@ impl Host {
             networks,
         });
         std::fs::create_dir_all(run)
-            .map_err(|err| invite_error(err, "specify another directory with --run"))?;
-        let receiver = handoff::Receiver::bind(run, INVITATION_ENDPOINT)
-            .map_err(|err| invite_error(err, "make sure that the run directory is writable"))?;
+            .map_err(|err| build_invite_failure(err, "specify another directory with --run"))?;
+        let receiver = handoff::Receiver::bind(run, INVITATION_ENDPOINT).map_err(|err| {
+            build_invite_failure(err, "make sure that the run directory is writable")
+        })?;
         let (sender, events) = bounded(EVENT_QUEUE_LEN);
         let handler = Arc::new(JoinHandler {
             config: config.to_owned(),
@@ -243,12 +245,12 @@ impl Host {
             handler.clone(),
             receiver
                 .try_clone()
-                .map_err(|err| invite_error(err, "try again"))?,
+                .map_err(|err| build_invite_failure(err, "try again"))?,
         );
         let thread = std::thread::Builder::new().name("invitation".into());
         thread
             .spawn(move || worker.run_accept_loop(&acceptor))
-            .map_err(|err| invite_error(err, "try again"))?;
+            .map_err(|err| build_invite_failure(err, "try again"))?;
         Ok(Host {
             code,
             address,
@@ -260,7 +262,7 @@ impl Host {
     }
 
     /// Returns the code that the guest must enter.
-    pub fn code(&self) -> &Code {
+    pub fn invitation_code(&self) -> &Code {
         &self.code
     }
 
@@ -375,7 +377,8 @@ fn listen_without_daemon(
         reason: "the daemon is not running on this node yet; only an invitation is open".into(),
     };
     let handler = Arc::new(move |_: &_, _| no_daemon.encode());
-    let identity = NodeIdentity::node(&cluster.name, me.id, &me.name).with_serial(me.serial);
+    let identity = NodeIdentity::for_cluster_node(&cluster.name, me.id, &me.name)
+        .with_server_serial(me.serial);
     Server::start(
         &me.bind_addresses(cluster.ports.control),
         &[],
@@ -385,7 +388,7 @@ fn listen_without_daemon(
         replication,
     )
     .map_err(|err| {
-        invite_error(
+        build_invite_failure(
             err,
             "stop the process that holds the port, or start the daemon",
         )
@@ -420,20 +423,20 @@ impl JoinHandler {
 
     fn handle_connection(&self, stream: TcpStream, from: IpAddr) {
         let deadline = Instant::now() + limits::PROOF_TIMEOUT;
-        match exchange::accept_guest(
+        match exchange::authenticate_joining_node(
             stream,
             &self.verifier,
-            || self.attempts.lock().try_reserve_guess(),
+            || self.attempts.lock().try_reserve_code_attempt(),
             &self.hello,
             deadline,
         ) {
             Ok(secure) => {
                 {
                     let mut attempts = self.attempts.lock();
-                    attempts.finish_guess(true);
+                    attempts.finish_code_attempt(true);
                     attempts.guests += 1;
                 }
-                if let Err(err) = self.serve_guest(secure, from) {
+                if let Err(err) = self.serve_join_requests(secure, from) {
                     tracing::debug!(%from, %err, "a joining machine disconnected");
                 }
                 self.attempts.lock().guests -= 1;
@@ -441,7 +444,7 @@ impl JoinHandler {
             Err(ExchangeError::WrongCode) => {
                 let (attempts, is_busy) = {
                     let mut all = self.attempts.lock();
-                    (all.finish_guess(false), all.used || all.guests > 0)
+                    (all.finish_code_attempt(false), all.used || all.guests > 0)
                 };
                 // Wrong codes must not close the invitation while a guest with the right code is
                 // being admitted.
@@ -463,12 +466,16 @@ impl JoinHandler {
     }
 
     /// Handles a guest that has proved the code.
-    fn serve_guest(&self, mut secure: SecureConnection, from: IpAddr) -> Result<(), ExchangeError> {
+    fn serve_join_requests(
+        &self,
+        mut secure: SecureConnection,
+        from: IpAddr,
+    ) -> Result<(), ExchangeError> {
         let request: JoinRequest =
             exchange::receive_message(&mut secure, Instant::now() + limits::JOIN_TIMEOUT)?;
         let joined = {
             let _guard = self.admission_lock.lock();
-            let mut response = self.admit_guest(&request);
+            let mut response = self.admit_node_or_witness(&request);
             let mut bytes = encode_message(&response);
             if bytes.len() > limits::MAX_MESSAGE_BYTES {
                 let reason = format!(
@@ -517,7 +524,7 @@ impl JoinHandler {
         Ok(())
     }
 
-    fn admit_guest(&self, request: &JoinRequest) -> JoinResponse {
+    fn admit_node_or_witness(&self, request: &JoinRequest) -> JoinResponse {
         if self.attempts.lock().used {
             return JoinResponse::Refused {
                 reason: "the invitation was used by another machine".into(),
@@ -548,13 +555,13 @@ const WITNESS_KEY: &str = "witness.key";
 /// The reason for a refusal, and a hint for the operator.
 type JoinRefusal = (String, String);
 
-fn join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
+fn build_join_refusal(reason: impl std::fmt::Display, hint: impl Into<String>) -> JoinRefusal {
     (reason.to_string(), hint.into())
 }
 
 fn load_cluster_or_refuse(dir: &Path) -> Result<Cluster, JoinRefusal> {
     config::load_cluster(dir).map_err(|problems| {
-        join_refusal(
+        build_join_refusal(
             Problem::summarize(&problems),
             "correct the configuration on the inviting node",
         )
@@ -569,7 +576,7 @@ pub fn read_shared_key_files(dir: &Path, cluster: &Cluster) -> Result<Vec<FileIm
     };
     std::iter::once(&cluster.key_file)
         .chain(witness)
-        .map(|path| push::read_key_image(dir, path))
+        .map(|path| push::read_key_file_for_transfer(dir, path))
         .collect()
 }
 
@@ -588,14 +595,14 @@ pub(super) fn admit_node(
     };
     let name = match cluster.nodes.iter().find(has_address) {
         Some(node) if node.id == me => {
-            return Err(join_refusal(
+            return Err(build_join_refusal(
                 format!("the request comes from an address of {} itself", node.name),
                 "run `understudy join` on the other machine, with --address if it has several \
                  addresses",
             ));
         }
         Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {
-            return Err(join_refusal(
+            return Err(build_join_refusal(
                 format!("its address belongs to node {} in cluster.toml", node.name),
                 "omit --name",
             ));
@@ -610,7 +617,7 @@ pub(super) fn admit_node(
                     host.name,
                     host.networks.len()
                 );
-                return Err(join_refusal(
+                return Err(build_join_refusal(
                     cause,
                     "specify one address per network with --address, in the same order",
                 ));
@@ -624,7 +631,7 @@ pub(super) fn admit_node(
                     "{address} is not an address at which {} could reach another machine",
                     host.name
                 );
-                return Err(join_refusal(
+                return Err(build_join_refusal(
                     cause,
                     "use --address to specify the address at which other machines reach it",
                 ));
@@ -632,13 +639,14 @@ pub(super) fn admit_node(
             let name = choose_node_name(&cluster, request)?;
             let like = &host.networks;
             config::edit::add_node(dir, &name, &request.addresses, like).map_err(|cause| {
-                join_refusal(cause, "correct the configuration on the inviting node")
+                build_join_refusal(cause, "correct the configuration on the inviting node")
             })?;
             name
         }
     };
-    let invite_error =
-        |cause: PushError| join_refusal(cause, "correct the configuration on the inviting node");
+    let invite_error = |cause: PushError| {
+        build_join_refusal(cause, "correct the configuration on the inviting node")
+    };
     let cluster = load_cluster_or_refuse(dir)?;
     Ok(Welcome {
         name,
@@ -667,7 +675,7 @@ fn is_remote_address(address: IpAddr, host: &NodeConfig) -> bool {
 fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, JoinRefusal> {
     if let Some(name) = &request.name {
         return match cluster.node(name) {
-            Some(_) => Err(join_refusal(
+            Some(_) => Err(build_join_refusal(
                 format!("node {name} already exists with other addresses"),
                 "choose another --name, or use `understudy node replace` to replace that node",
             )),
@@ -686,7 +694,7 @@ fn choose_node_name(cluster: &Cluster, request: &JoinRequest) -> Result<String, 
 pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome, JoinRefusal> {
     let cluster = load_cluster_or_refuse(dir)?;
     let address = request.addresses.first().ok_or_else(|| {
-        join_refusal(
+        build_join_refusal(
             "the witness specified no address",
             "specify one with --address",
         )
@@ -694,7 +702,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
     let host = cluster
         .nodes
         .first()
-        .ok_or_else(|| join_refusal("the cluster has no node", "correct cluster.toml"))?;
+        .ok_or_else(|| build_join_refusal("the cluster has no node", "correct cluster.toml"))?;
     if !is_remote_address(*address, host)
         || cluster.nodes.iter().any(|node| {
             node.networks
@@ -702,7 +710,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
                 .any(|network| network.advertise == *address)
         })
     {
-        return Err(join_refusal(
+        return Err(build_join_refusal(
             format!(
                 "{address} belongs to a node of the cluster, or cannot belong to another machine"
             ),
@@ -716,7 +724,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
         }) if known.ip() == *address => key_file.clone(),
         Some(_) => {
             let hint = format!("remove [quorum] from {CLUSTER_FILE} on the inviting node first");
-            return Err(join_refusal(
+            return Err(build_join_refusal(
                 "cluster.toml already specifies another quorum",
                 hint,
             ));
@@ -725,7 +733,7 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             let file = dir.join(WITNESS_KEY);
             if !file.exists() {
                 KeyRing::generate_file(&file).map_err(|err| {
-                    join_refusal(
+                    build_join_refusal(
                         err,
                         "make sure that the configuration directory is writable",
                     )
@@ -733,13 +741,13 @@ pub(super) fn admit_witness(dir: &Path, request: &JoinRequest) -> Result<Welcome
             }
             let listens = SocketAddr::new(*address, WITNESS_PORT);
             config::edit::add_witness(dir, listens, WITNESS_KEY).map_err(|err| {
-                join_refusal(err, "correct the configuration on the inviting node")
+                build_join_refusal(err, "correct the configuration on the inviting node")
             })?;
             file
         }
     };
-    let key = push::read_key_image(dir, &file)
-        .map_err(|err| join_refusal(err, "correct the configuration on the inviting node"))?;
+    let key = push::read_key_file_for_transfer(dir, &file)
+        .map_err(|err| build_join_refusal(err, "correct the configuration on the inviting node"))?;
     let path = format!("{}.key", cluster.name);
     Ok(Welcome {
         name: format!("the witness at {address}"),

@@ -65,7 +65,7 @@ impl Pair {
     fn open_invitation(&self, role: InvitedAs) -> Host {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            match Host::open(
+            match Host::open_invitation(
                 &self.path("a"),
                 &self.path("run"),
                 role,
@@ -153,7 +153,7 @@ fn codes_parse_with_or_without_separators() {
 fn node_receives_all_files_and_code_is_single_use() {
     let pair = Pair::new(1);
     let host = pair.open_invitation(InvitedAs::Node);
-    let joined = guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    let joined = guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();
     assert_eq!(
         joined,
         Joined::Node {
@@ -196,7 +196,7 @@ fn node_receives_all_files_and_code_is_single_use() {
         config: pair.path("c"),
         addresses: vec![pair.host_ip(3)],
         name: None,
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(
         refusal_message(guest::join_cluster(&again)).contains("the invitation is no longer valid")
@@ -211,13 +211,13 @@ fn node_receives_all_files_and_code_is_single_use() {
 fn rejoining_node_keeps_its_name_and_gets_a_backup() {
     let pair = Pair::new(2);
     let host = pair.open_invitation(InvitedAs::Node);
-    guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();
     host.wait_for_join(TIMEOUT, |_| ()).unwrap();
     drop(host);
     let host = pair.open_invitation(InvitedAs::Node);
     let mut options = JoinOptions {
         name: None,
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(
         refusal_message(guest::join_cluster(&options)).contains("--replace"),
@@ -237,36 +237,36 @@ fn rejoining_node_keeps_its_name_and_gets_a_backup() {
 }
 
 #[test]
-fn refused_guest_can_retry() {
+fn refused_join_can_be_retried() {
     let pair = Pair::new(3);
     let host = pair.open_invitation(InvitedAs::Node);
     let taken = JoinOptions {
         name: Some("alpha".into()),
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(refusal_message(guest::join_cluster(&taken)).contains("node alpha already exists"));
     let itself = JoinOptions {
         addresses: vec![pair.host_ip(1)],
         name: None,
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(refusal_message(guest::join_cluster(&itself)).contains("an address of alpha itself"));
     let many = JoinOptions {
         addresses: vec![pair.host_ip(2), pair.host_ip(3)],
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(refusal_message(guest::join_cluster(&many)).contains("alpha has 1"));
     // If this were admitted, two nodes would be on one machine and its daemon would exit.
     let nowhere = JoinOptions {
         addresses: vec![Ipv4Addr::BROADCAST.into()],
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     };
     assert!(
         refusal_message(guest::join_cluster(&nowhere))
             .contains("not an address at which alpha could reach another machine")
     );
     assert!(!pair.path("b").exists());
-    guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();
     let mut refusals = 0;
     host.wait_for_join(TIMEOUT, |event| {
         refusals += u32::from(matches!(event, InvitationEvent::Refused { .. }))
@@ -281,7 +281,7 @@ fn wrong_codes_are_counted_and_end_the_invitation() {
     let host = pair.open_invitation(InvitedAs::Node);
     let guess = || {
         refusal_message(guest::join_cluster(
-            &pair.join_options(&make_wrong_code(host.code())),
+            &pair.join_options(&make_wrong_code(host.invitation_code())),
         ))
     };
     // An operator mistypes the code.
@@ -301,8 +301,10 @@ fn wrong_codes_are_counted_and_end_the_invitation() {
     assert!(refusal_message(ended).contains("5 wrong codes"));
     assert_eq!(remaining, [4, 3, 2, 1, 0]);
     assert!(
-        refusal_message(guest::join_cluster(&pair.join_options(host.code())))
-            .contains("the invitation is no longer valid"),
+        refusal_message(guest::join_cluster(
+            &pair.join_options(host.invitation_code())
+        ))
+        .contains("the invitation is no longer valid"),
         "even the right code is refused"
     );
     assert!(!pair.path("b").exists() && load_cluster(&pair.path("a")).unwrap().nodes.len() == 1);
@@ -312,7 +314,7 @@ fn wrong_codes_are_counted_and_end_the_invitation() {
 fn invitation_expires() {
     let pair = Pair::new(5);
     let host = pair.open_invitation(InvitedAs::Node);
-    let options = pair.join_options(host.code());
+    let options = pair.join_options(host.invitation_code());
     assert_eq!(
         host.wait_for_join(Duration::from_millis(1), |_| ())
             .unwrap_err()
@@ -330,7 +332,7 @@ fn invitation_expires() {
 
 /// Invalid data and idle connections consume neither the invitation nor a guess.
 #[test]
-fn garbage_and_floods_do_not_block_a_guest() {
+fn garbage_and_connection_floods_do_not_block_joining() {
     let pair = Pair::new(6);
     let host = pair.open_invitation(InvitedAs::Node);
     let at = SocketAddr::new(pair.host_ip(1), 7400);
@@ -366,7 +368,7 @@ fn garbage_and_floods_do_not_block_a_guest() {
             Some(stream)
         })
         .collect();
-    guest::join_cluster(&pair.join_options(host.code())).unwrap();
+    guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();
     host.wait_for_join(TIMEOUT, |event| {
         assert!(
             !matches!(event, InvitationEvent::WrongCode { .. }),
@@ -425,7 +427,7 @@ fn tampering_with_any_message_fails_the_join() {
         let host = pair.open_invitation(InvitedAs::Node);
         let outcome = guest::join_cluster(&JoinOptions {
             to,
-            ..pair.join_options(host.code())
+            ..pair.join_options(host.invitation_code())
         });
         assert!(outcome.is_err(), "up: {up}, byte {at}: {outcome:?}");
         assert!(!pair.path("b").exists(), "up: {up}, byte {at}");
@@ -433,12 +435,12 @@ fn tampering_with_any_message_fails_the_join() {
 }
 
 #[test]
-fn a_witness_gets_a_key_that_only_votes() {
+fn joining_witness_receives_only_the_witness_key() {
     let pair = Pair::new(8);
     let host = pair.open_invitation(InvitedAs::Witness);
     let joined = guest::join_cluster(&JoinOptions {
         name: None,
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     })
     .unwrap();
     let listen = SocketAddr::new(pair.host_ip(2), 7409);
@@ -463,7 +465,7 @@ fn a_witness_gets_a_key_that_only_votes() {
     guest::join_cluster(&JoinOptions {
         addresses: vec![pair.host_ip(3)],
         config: pair.path("c"),
-        ..pair.join_options(host.code())
+        ..pair.join_options(host.invitation_code())
     })
     .unwrap();
     assert!(KeyRing::load(&pair.path("c/witness.key")).unwrap() == witness);

@@ -8,7 +8,7 @@
 //! through a pidfd or after both have been checked.
 
 use super::limits;
-use fsrepl::sys::configure_as_service;
+use fsrepl::sys::configure_clean_child_process;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -145,7 +145,7 @@ pub fn signal_session(leader: ProcessIdentity, signal: Signal) {
 /// Fence agents that log in through a pseudo-terminal run their client in a session of its own. If
 /// it survived, it could power the peer off long after the attempt was reported as failed. A
 /// process that has left its session and whose parent has already exited cannot be found.
-fn kill_tree(leader: ProcessIdentity) {
+fn kill_process_tree(leader: ProcessIdentity) {
     /// Bounds the search if processes are created faster than they are stopped.
     const MAX_DEPTH: usize = 16;
     let mut leaders = vec![leader];
@@ -232,7 +232,7 @@ impl CommandSpec {
         command
             .envs(self.environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null());
-        configure_as_service(&mut command);
+        configure_clean_child_process(&mut command);
         Ok(command)
     }
 
@@ -247,7 +247,7 @@ impl CommandSpec {
 
     /// Runs the command and returns an error message unless it succeeds within `timeout`. `label`
     /// names the command in that message.
-    pub fn run_checked(&self, label: &str, timeout: Duration) -> Result<(), String> {
+    pub fn run_and_require_success(&self, label: &str, timeout: Duration) -> Result<(), String> {
         let result = self.run(None, timeout)?;
         match result.exit {
             Some(exit) if exit.success() => Ok(()),
@@ -284,7 +284,7 @@ impl CommandSpec {
         let mut process = Process::from_child(child).map_err(fail)?;
         let (exit, output) = process.collect_output(&mut reader, Instant::now() + timeout);
         if exit.is_none() {
-            kill_tree(process.identity);
+            kill_process_tree(process.identity);
             process.wait(None);
         }
         Ok(RunOutput { exit, output })
@@ -389,7 +389,7 @@ impl Process {
     }
 
     /// Begins monitoring a process that is not our child. Returns `None` if it has exited.
-    pub fn adopt(identity: ProcessIdentity) -> Option<Process> {
+    pub fn monitor_non_child_process(identity: ProcessIdentity) -> Option<Process> {
         let fd = pidfd_open(to_pid(identity.pid)?, PidfdFlags::empty()).ok()?;
         identity.is_alive().then_some(Process {
             child: None,
@@ -609,7 +609,7 @@ mod tests {
     }
 
     #[test]
-    fn input_is_passed_and_may_be_ignored() {
+    fn child_receives_stdin_and_may_ignore_it() {
         assert_eq!(
             shell_command("cat")
                 .run(Some(b"hello"), LONG)
@@ -760,7 +760,7 @@ mod tests {
         assert!(
             !other.is_alive()
                 && list_session_members(other).is_empty()
-                && Process::adopt(other).is_none()
+                && Process::monitor_non_child_process(other).is_none()
         );
     }
 

@@ -95,16 +95,18 @@ impl Inspector {
     ///
     /// # Errors
     /// The probe script or `systemctl` failed or timed out.
-    pub fn inspect(&self) -> Result<Findings, StaleError> {
+    pub fn find_units_and_instances(&self) -> Result<Findings, StaleError> {
         let (mut names, instances) = match &self.application.probe {
-            Some(script) => parse_probe_output(&self.run_probe(script)?),
+            Some(script) => parse_probe_output(&self.run_probe_script(script)?),
             None => (self.list_mirror_template_units(), Vec::new()),
         };
         if let Launch::Unit(unit) = &self.application.launch {
             names.push(unit.clone());
         }
         let units = match &self.context.systemd {
-            Some(systemd) => resolve_units(systemd, &names).map_err(StaleError::Inspection)?,
+            Some(systemd) => {
+                query_units_and_their_parts(systemd, &names).map_err(StaleError::Inspection)?
+            }
             None => Vec::new(),
         };
         Ok(Findings { units, instances })
@@ -118,12 +120,12 @@ impl Inspector {
     /// # Errors
     /// The inspection failed, or an instance is still running after [`limits::STALE_EXIT_TIMEOUT`].
     pub fn kill_stale_instances(&self, report: impl Fn(&str)) -> Result<(), StaleError> {
-        let mut found = self.inspect()?;
+        let mut found = self.find_units_and_instances()?;
         if found.is_running() {
             report(&found.to_string());
             self.kill_units_and_instances(&found);
             found = self.wait_for_exit()?;
-        } else if let Some(evidence) = self.describe_passing_checks() {
+        } else if let Some(evidence) = self.describe_local_checks_if_all_pass() {
             // A health check may observe something that the module does not control, so a passing
             // check justifies a stop but never a refusal to start.
             report(&evidence);
@@ -152,7 +154,7 @@ impl Inspector {
         let deadline = Instant::now() + limits::STALE_EXIT_TIMEOUT;
         let mut pause = limits::PROCESS_POLL_MIN;
         loop {
-            let found = self.inspect()?;
+            let found = self.find_units_and_instances()?;
             if !found.is_running() {
                 return Ok(found);
             }
@@ -164,7 +166,7 @@ impl Inspector {
         }
     }
 
-    fn run_probe(&self, script: &Path) -> Result<String, StaleError> {
+    fn run_probe_script(&self, script: &Path) -> Result<String, StaleError> {
         let spec = self.build_script_command(script, "probe", false);
         run_and_capture_output(&spec, limits::PROBE_SCRIPT_TIMEOUT).map_err(StaleError::Inspection)
     }
@@ -230,7 +232,7 @@ impl Inspector {
     ///
     /// The stop script is not called without such evidence, because it might signal a process ID
     /// from a PID file that was replicated from the other node.
-    fn describe_passing_checks(&self) -> Option<String> {
+    fn describe_local_checks_if_all_pass(&self) -> Option<String> {
         let has_scripts = matches!(self.application.launch, Launch::Scripts { .. });
         if !has_scripts || self.application.probe.is_some() {
             return None;
@@ -289,7 +291,7 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 
 /// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
 /// is part of `postgresql.service`.
-fn resolve_units(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
+fn query_units_and_their_parts(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
     let query = |name: &str| {
         let show = systemd
             .build_systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);

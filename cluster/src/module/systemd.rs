@@ -107,7 +107,7 @@ impl Systemd {
             working_dir: "/".into(),
             ..CommandSpec::default()
         }
-        .run_checked("busctl", limits::SYSTEMD_TIMEOUT)
+        .run_and_require_success("busctl", limits::SYSTEMD_TIMEOUT)
     }
 
     /// Kills all processes that remain in the application's scope, including those that have left

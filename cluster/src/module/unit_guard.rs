@@ -21,7 +21,7 @@ const SUFFIX: &str = ".conf";
 ///
 /// Nodes with other directories may share the machine, and with it systemd, the process table and a
 /// container engine.
-pub fn is_system_node(config: &Path, state: &Path, run: &Path) -> bool {
+pub fn uses_default_system_directories(config: &Path, state: &Path, run: &Path) -> bool {
     config == Path::new("/etc/understudy")
         && state == Path::new("/var/lib/understudy")
         && run == Path::new("/run/understudy")
@@ -37,10 +37,15 @@ pub struct DropIns {
 impl DropIns {
     /// Returns `None` unless this node uses the default system directories and systemd is its init
     /// process.
-    pub fn for_system_node(config: &Path, state: &Path, run: &Path) -> Option<DropIns> {
+    pub fn for_system_wide_installation(
+        config: &Path,
+        state: &Path,
+        run: &Path,
+    ) -> Option<DropIns> {
         // A PID namespace may see the /run and /etc of a systemd that does not manage it.
         let is_init = || fs::read("/proc/1/comm").is_ok_and(|name| name == b"systemd\n");
-        let systemd = Systemd::detect().filter(|_| is_system_node(config, state, run) && is_init());
+        let systemd = Systemd::detect()
+            .filter(|_| uses_default_system_directories(config, state, run) && is_init());
         Some(DropIns {
             directory: UNIT_DIRECTORY.into(),
             systemd: systemd?,
@@ -116,7 +121,7 @@ impl DropIns {
             working_dir: "/".into(),
             ..CommandSpec::default()
         };
-        plan.run_checked("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
+        plan.run_and_require_success("systemctl daemon-reload", limits::SYSTEMD_TIMEOUT)
     }
 
     /// Returns the module name and path of every drop-in.
@@ -211,13 +216,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_default_directories_belong_to_the_system_node() {
+    fn only_default_directories_count_as_system_wide_installation() {
         let defaults = ["/etc/understudy", "/var/lib/understudy", "/run/understudy"].map(Path::new);
-        assert!(is_system_node(defaults[0], defaults[1], defaults[2]));
+        assert!(uses_default_system_directories(
+            defaults[0],
+            defaults[1],
+            defaults[2]
+        ));
         for changed in 0..3 {
             let mut paths = defaults;
             paths[changed] = Path::new("/srv/node1");
-            assert!(!is_system_node(paths[0], paths[1], paths[2]));
+            assert!(!uses_default_system_directories(
+                paths[0], paths[1], paths[2]
+            ));
         }
     }
 
@@ -228,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn drop_ins_follow_the_units_of_their_module() {
+    fn drop_ins_are_updated_when_module_units_change() {
         let root = tempfile::tempdir().unwrap();
         let drop_ins = DropIns {
             directory: root.path().into(),

@@ -35,11 +35,11 @@ impl Client {
         addresses: Vec<SocketAddr>,
         keys: SharedKeys,
     ) -> Client {
-        Client::with_serials(me, peer, addresses, keys, Serials::default())
+        Client::with_replaced_server_check(me, peer, addresses, keys, Serials::default())
     }
 
     /// Like [`Client::new`], but rejects servers that have been replaced according to `serials`.
-    pub fn with_serials(
+    pub fn with_replaced_server_check(
         me: NodeIdentity,
         peer: Option<NodeId>,
         addresses: Vec<SocketAddr>,
@@ -54,21 +54,27 @@ impl Client {
     /// Sends a request and waits at most `timeout` for the response.
     ///
     /// The request is sent at most once. [`CallError`] indicates whether it may have been executed.
-    pub fn call(&self, request: &[u8], timeout: Duration) -> Result<Vec<u8>, CallError> {
-        self.pool.call(request, timeout)
+    pub fn send_raw_request(
+        &self,
+        request: &[u8],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, CallError> {
+        self.pool.send_raw_request(request, timeout)
     }
 
-    /// Like [`Client::call`], with typed messages. A failure on the remote node is returned as `Ok`
-    /// with [`Message::Error`].
-    pub fn request(&self, message: &Message, timeout: Duration) -> Result<Message, CallError> {
-        let response = self.call(&message.encode(), timeout)?;
+    /// Like [`Client::send_raw_request`], with typed messages. A failure on the remote node is
+    /// returned as `Ok` with [`Message::Error`].
+    pub fn send_request(&self, message: &Message, timeout: Duration) -> Result<Message, CallError> {
+        let response = self.send_raw_request(&message.encode(), timeout)?;
         Message::decode(&response).map_err(|err| CallError::Malformed(err.to_string()))
     }
 
     /// Checks that the node's daemon responds on an authenticated connection within `timeout`.
     pub fn ping(&self, timeout: Duration) -> Result<(), CallError> {
         let kinds = (MessageKind::Ping, MessageKind::Pong);
-        self.pool.round_trip(kinds, &[], timeout).map(drop)
+        self.pool
+            .send_and_await_response(kinds, &[], timeout)
+            .map(drop)
     }
 
     /// Returns the node's addresses.
@@ -236,18 +242,22 @@ impl ConnectionPool {
     }
 
     /// Sends a request and waits at most `timeout` for the response.
-    pub fn call(&self, request: &[u8], timeout: Duration) -> Result<Vec<u8>, CallError> {
+    pub fn send_raw_request(
+        &self,
+        request: &[u8],
+        timeout: Duration,
+    ) -> Result<Vec<u8>, CallError> {
         if request.len() > limits::MAX_MESSAGE_BYTES {
             return Err(CallError::TooLong(request.len()));
         }
-        self.round_trip(
+        self.send_and_await_response(
             (MessageKind::Request, MessageKind::Response),
             request,
             timeout,
         )
     }
 
-    fn round_trip(
+    fn send_and_await_response(
         &self,
         kinds: (MessageKind, MessageKind),
         request: &[u8],
@@ -277,7 +287,7 @@ impl ConnectionPool {
                 last_used,
             } = self.idle.lock().pop()?;
             let idle_for = last_used.elapsed();
-            if idle_for >= limits::CLIENT_IDLE_TIMEOUT || !secure.is_idle() {
+            if idle_for >= limits::CLIENT_IDLE_TIMEOUT || !secure.is_open_with_no_pending_data() {
                 continue;
             }
             if idle_for < limits::PROBE_AFTER_IDLE {
@@ -376,14 +386,19 @@ fn open_connection(
     let stream = TcpStream::connect_timeout(&address, remaining)?;
     let deadline = deadline.min(Instant::now() + limits::HANDSHAKE_TIMEOUT);
     match purpose {
-        PoolPurpose::Witness => {
-            Ok(SecureConnection::connect(stream, &keys.auth(), Channel::Witness, &[], deadline)?.0)
-        }
+        PoolPurpose::Witness => Ok(SecureConnection::connect(
+            stream,
+            &keys.handshake_keys(),
+            Channel::Witness,
+            &[],
+            deadline,
+        )?
+        .0),
         PoolPurpose::Control { me, peer, serials } => {
             Preface::Control.write(&stream, limits::PREFACE_TIMEOUT)?;
             let (secure, hello) = SecureConnection::connect(
                 stream,
-                &keys.auth(),
+                &keys.handshake_keys(),
                 Channel::Control,
                 &me.encode(),
                 deadline,

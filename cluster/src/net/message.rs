@@ -154,7 +154,10 @@ impl Message {
 
     /// Decodes `request`, passes it to `handler` and encodes the response. An invalid request gets
     /// an error response.
-    pub fn respond(request: &[u8], handler: impl FnOnce(Message) -> Message) -> Vec<u8> {
+    pub fn respond_to_encoded_request(
+        request: &[u8],
+        handler: impl FnOnce(Message) -> Message,
+    ) -> Vec<u8> {
         match Message::decode(request) {
             Ok(message) => handler(message),
             Err(err) => Message::error(err.code(), err.to_string()),
@@ -322,7 +325,7 @@ mod tests {
             (newer, "version"),
             (vec![], "unknown_message"),
         ] {
-            let answer = Message::decode(&Message::respond(&bytes, |_| {
+            let answer = Message::decode(&Message::respond_to_encoded_request(&bytes, |_| {
                 panic!("the handler must not be called")
             }))
             .expect("a valid response");
@@ -331,7 +334,7 @@ mod tests {
                 "{expected}"
             );
         }
-        let answer = Message::respond(&message.encode(), |message| message);
+        let answer = Message::respond_to_encoded_request(&message.encode(), |message| message);
         assert_eq!(Message::decode(&answer), Ok(message));
     }
 
@@ -345,7 +348,7 @@ mod tests {
         }
     }
 
-    fn read(bytes: &[u8]) -> (Result<Preface, PrefaceError>, usize) {
+    fn read_preface_and_count_bytes(bytes: &[u8]) -> (Result<Preface, PrefaceError>, usize) {
         let mut source = bytes;
         let preface = Preface::read_from(&mut source);
         (preface, bytes.len() - source.len())
@@ -362,14 +365,19 @@ mod tests {
             let mut bytes = preface.encode().expect("valid");
             let length = bytes.len();
             bytes.extend_from_slice(b"the handshake");
-            let (read, consumed) = read(&bytes);
+            let (read, consumed) = read_preface_and_count_bytes(&bytes);
             assert_eq!((read.expect("valid"), consumed), (preface, length));
         }
     }
 
     #[test]
     fn invalid_prefaces_are_rejected_with_a_reason() {
-        let error_text = |bytes: &[u8]| read(bytes).0.expect_err("refused").to_string();
+        let error_text = |bytes: &[u8]| {
+            read_preface_and_count_bytes(bytes)
+                .0
+                .expect_err("refused")
+                .to_string()
+        };
         assert!(error_text(b"GET / HTTP/1.1").contains("unknown protocol"));
         assert!(error_text(b"USTY\x09\x01\0\0").contains("version 9"));
         assert!(error_text(b"USTY\x01\x07\0\0").contains("unknown kind"));
@@ -385,7 +393,10 @@ mod tests {
                 "{name:?}"
             );
         }
-        assert!(matches!(read(b"").0, Err(PrefaceError::Empty)));
+        assert!(matches!(
+            read_preface_and_count_bytes(b"").0,
+            Err(PrefaceError::Empty)
+        ));
         assert!(
             Preface::Replication {
                 module: "a/b".into()
@@ -409,7 +420,7 @@ mod tests {
                 bytes[..6].copy_from_slice(b"USTY\x01\x02");
                 bytes[7] = 0;
             }
-            let (_, consumed) = read(&bytes);
+            let (_, consumed) = read_preface_and_count_bytes(&bytes);
             prop_assert!(consumed <= PREFACE_HEADER_LEN + limits::MAX_NAME_LEN);
         }
     }

@@ -57,13 +57,13 @@ impl SharedKeys {
     }
 
     /// Returns the current keys.
-    pub fn ring(&self) -> KeyRing {
+    pub fn key_ring(&self) -> KeyRing {
         self.0.read().clone()
     }
 
     /// Returns the current keys for a handshake.
-    pub fn auth(&self) -> Auth {
-        Auth::Keys(self.ring())
+    pub fn handshake_keys(&self) -> Auth {
+        Auth::Keys(self.key_ring())
     }
 }
 
@@ -90,7 +90,11 @@ pub struct NodeIdentity {
 
 impl NodeIdentity {
     /// Creates the identity of a cluster node.
-    pub fn node(cluster: impl Into<String>, node: NodeId, name: impl Into<String>) -> NodeIdentity {
+    pub fn for_cluster_node(
+        cluster: impl Into<String>,
+        node: NodeId,
+        name: impl Into<String>,
+    ) -> NodeIdentity {
         NodeIdentity {
             cluster: cluster.into(),
             node: Some(node),
@@ -101,7 +105,7 @@ impl NodeIdentity {
 
     /// Sets the serial number.
     #[must_use]
-    pub fn with_serial(self, serial: u32) -> NodeIdentity {
+    pub fn with_server_serial(self, serial: u32) -> NodeIdentity {
         NodeIdentity { serial, ..self }
     }
 
@@ -129,7 +133,7 @@ impl NodeIdentity {
             ));
         }
         let node = other.node?;
-        serials.raise_serial(node, other.serial);
+        serials.raise_server_serial(node, other.serial);
         let current = serials.get(node);
         (other.serial < current).then(|| format_replaced_server_message(&other.name, current))
     }
@@ -158,7 +162,7 @@ impl Serials {
     }
 
     /// Raises the serial number of `node`. The value must come from an authenticated peer.
-    pub fn raise_serial(&self, node: NodeId, serial: u32) {
+    pub fn raise_server_serial(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);
         }
@@ -166,7 +170,7 @@ impl Serials {
 }
 
 /// Returns the serial number for a replacement made now. It is greater than `previous`.
-pub fn next_serial(previous: u32) -> u32 {
+pub fn serial_for_replacement_server(previous: u32) -> u32 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
@@ -175,7 +179,7 @@ pub fn next_serial(previous: u32) -> u32 {
 }
 
 /// Returns the time of the replacement that `serial` stands for (RFC 3339).
-pub fn format_serial_date(serial: u32) -> String {
+pub fn format_server_replacement_date(serial: u32) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(serial.into())).to_string()
 }
 
@@ -188,7 +192,7 @@ pub fn format_replaced_server_message(name: &str, serial: u32) -> String {
          {name}` on another node, copy the configuration from that node, move .understudy out of \
          the replicated directories (it contains the conflict copies), remove `replicas` from \
          the state directory on this server, and start the daemon",
-        format_serial_date(serial)
+        format_server_replacement_date(serial)
     )
 }
 
@@ -281,7 +285,7 @@ pub struct DeadlineStream<'a> {
 }
 
 impl DeadlineStream<'_> {
-    fn remaining(&self) -> io::Result<Option<std::time::Duration>> {
+    fn time_until_deadline(&self) -> io::Result<Option<std::time::Duration>> {
         let remaining = self.deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             Err(io::ErrorKind::TimedOut.into())
@@ -293,14 +297,14 @@ impl DeadlineStream<'_> {
 
 impl Read for DeadlineStream<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream.set_read_timeout(self.remaining()?)?;
+        self.stream.set_read_timeout(self.time_until_deadline()?)?;
         (&*self.stream).read(buffer)
     }
 }
 
 impl Write for DeadlineStream<'_> {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
-        self.stream.set_write_timeout(self.remaining()?)?;
+        self.stream.set_write_timeout(self.time_until_deadline()?)?;
         (&*self.stream).write(buffer)
     }
 

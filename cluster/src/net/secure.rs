@@ -187,7 +187,7 @@ impl SecureConnection {
     pub fn recv(&mut self, deadline: Instant) -> Result<ReceivedMessage, SecureError> {
         let mut partial: Option<ReceivedMessage> = None;
         loop {
-            while let Some(frame) = self.reader.next()? {
+            while let Some(frame) = self.reader.next_frame()? {
                 let kind = MessageKind::from_u8(frame.header.kind)
                     .ok_or(SecureError::Malformed("unknown message kind"))?;
                 let number = frame.header.seq.get();
@@ -219,7 +219,7 @@ impl SecureConnection {
                 return Err(SecureError::Timeout);
             }
             self.stream.set_read_timeout(Some(remaining))?;
-            self.reader.fill()?;
+            self.reader.fill_buffer()?;
         }
     }
 
@@ -240,7 +240,7 @@ impl SecureConnection {
     }
 
     /// Returns true if the peer has neither closed the connection nor sent unsolicited data.
-    pub fn is_idle(&self) -> bool {
+    pub fn is_open_with_no_pending_data(&self) -> bool {
         if self.reader.has_frame() || self.stream.set_nonblocking(true).is_err() {
             return false;
         }

@@ -112,7 +112,7 @@ impl Dispatcher {
                     self.serve(secure, &caller, slot)
                 }
                 Ok((_, caller)) => {
-                    if let Some(suppressed) = self.refusal_log.try_log() {
+                    if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
                         tracing::warn!(
                             ?caller,
                             suppressed,
@@ -121,7 +121,7 @@ impl Dispatcher {
                     }
                 }
                 Err(err) => {
-                    if let Some(suppressed) = self.refusal_log.try_log() {
+                    if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
                         tracing::warn!(%from, suppressed, "refused a connection: {err}");
                     }
                 }
@@ -134,7 +134,7 @@ impl Dispatcher {
             // at once and connected on another one first.
             Err(PrefaceError::Empty) => {}
             Err(err) => {
-                if let Some(suppressed) = self.invalid_log.try_log() {
+                if let Some(suppressed) = self.invalid_log.try_acquire_permit() {
                     tracing::warn!(%from, suppressed, "closed a connection: {err}");
                 }
             }
@@ -150,7 +150,7 @@ impl Dispatcher {
         let mut caller = None;
         let (secure, _) = SecureConnection::accept(
             stream,
-            &self.keys.auth(),
+            &self.keys.handshake_keys(),
             Channel::Control,
             deadline,
             |hello| {
@@ -183,7 +183,7 @@ impl Dispatcher {
                 tracing::debug!(?caller, %error, "a control connection closed")
             }
             error => {
-                if let Some(suppressed) = self.refusal_log.try_log() {
+                if let Some(suppressed) = self.refusal_log.try_acquire_permit() {
                     tracing::warn!(?caller, suppressed, "closed a control connection: {error}");
                 }
             }
@@ -412,7 +412,7 @@ fn accept_loop(
         }
         for listener in listeners {
             match listener.accept() {
-                Ok((stream, from)) => spawn_connection(table, stream, from, on_connection),
+                Ok((stream, from)) => spawn_connection_thread(table, stream, from, on_connection),
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -420,7 +420,7 @@ fn accept_loop(
                     ) => {}
                 Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
-                    if let Some(suppressed) = table.overload_log.try_log() {
+                    if let Some(suppressed) = table.overload_log.try_acquire_permit() {
                         tracing::warn!(%error, suppressed, "failed to accept a connection");
                     }
                     std::thread::sleep(ACCEPT_BACKOFF);
@@ -430,14 +430,14 @@ fn accept_loop(
     }
 }
 
-fn spawn_connection(
+fn spawn_connection_thread(
     table: &Arc<ConnectionTable>,
     stream: TcpStream,
     from: SocketAddr,
     on_connection: &Arc<ConnectionHandler>,
 ) {
     let Some(unauthenticated_slot) = table.unauthenticated.acquire(from.ip(), &stream) else {
-        if let Some(suppressed) = table.overload_log.try_log() {
+        if let Some(suppressed) = table.overload_log.try_acquire_permit() {
             tracing::warn!(
                 %from,
                 suppressed,
@@ -458,7 +458,7 @@ fn spawn_connection(
     if let Err(error) = std::thread::Builder::new()
         .name("connection".into())
         .spawn(move || on_connection(connection))
-        && let Some(suppressed) = table.overload_log.try_log()
+        && let Some(suppressed) = table.overload_log.try_acquire_permit()
     {
         tracing::warn!(
             %error,

@@ -23,7 +23,7 @@ fn test_keys(numbers: &[u8]) -> SharedKeys {
 }
 
 fn node_identity(number: u16) -> NodeIdentity {
-    NodeIdentity::node("demo", NodeId(number), format!("node{number}"))
+    NodeIdentity::for_cluster_node("demo", NodeId(number), format!("node{number}"))
 }
 
 /// Returns a handler that echoes the request after a delay. The first byte gives the delay in
@@ -85,7 +85,7 @@ fn concurrent_calls_get_matching_responses() {
                 for round in 0..20u8 {
                     let request = [(thread + round) % 3, thread, round];
                     assert_eq!(
-                        client.call(&request, LONG_TIMEOUT).unwrap(),
+                        client.send_raw_request(&request, LONG_TIMEOUT).unwrap(),
                         [b"node0:", &request[..]].concat()
                     );
                 }
@@ -107,45 +107,60 @@ fn message_size_limit_is_enforced() {
         limits::MAX_MESSAGE_BYTES - 6,
     ] {
         assert_eq!(
-            client.call(&vec![0; length], LONG_TIMEOUT).unwrap().len(),
+            client
+                .send_raw_request(&vec![0; length], LONG_TIMEOUT)
+                .unwrap()
+                .len(),
             length + 6,
             "{length}"
         );
     }
     assert_eq!(
-        client.call(&vec![0; limits::MAX_MESSAGE_BYTES + 1], LONG_TIMEOUT),
+        client.send_raw_request(&vec![0; limits::MAX_MESSAGE_BYTES + 1], LONG_TIMEOUT),
         Err(CallError::TooLong(limits::MAX_MESSAGE_BYTES + 1))
     );
     // The response exceeds the limit, so the connection is closed and the next call opens a new
     // one.
     assert!(matches!(
-        client.call(&vec![0; limits::MAX_MESSAGE_BYTES], LONG_TIMEOUT),
+        client.send_raw_request(&vec![0; limits::MAX_MESSAGE_BYTES], LONG_TIMEOUT),
         Err(CallError::Interrupted(_))
     ));
-    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+    assert_eq!(
+        client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+        b"node0:\0"
+    );
 }
 
 #[test]
 fn late_response_is_discarded() {
     let server = start_server(&["127.0.0.2:0"], &[1]);
     let client = create_client(server.addresses(), &[1]);
-    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
     assert_eq!(
-        client.call(b"\xff late", Duration::from_millis(50)),
+        client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+        b"node0:\0"
+    );
+    assert_eq!(
+        client.send_raw_request(b"\xff late", Duration::from_millis(50)),
         Err(CallError::Timeout)
     );
-    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+    assert_eq!(
+        client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+        b"node0:\0"
+    );
 }
 
 #[test]
-fn dead_network_does_not_block_working_one() {
+fn unreachable_network_does_not_block_working_one() {
     let server = start_server(&["127.0.0.3:0"], &[1]);
     let (_silent, dead) = bind_silent_listener();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
     let started = Instant::now();
     let client = create_client(&[dead, closed, server.addresses()[0]], &[1]);
     for _ in 0..3 {
-        assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+        assert_eq!(
+            client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+            b"node0:\0"
+        );
         client.close_idle_connections();
     }
     assert!(started.elapsed() < LONG_TIMEOUT);
@@ -153,7 +168,7 @@ fn dead_network_does_not_block_working_one() {
 
 /// Starts a proxy to `to` that silently drops all data once the returned flag is set, like an
 /// unplugged cable.
-fn start_cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
+fn start_proxy_with_blackhole_switch(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
     let listener = TcpListener::bind("127.0.0.4:0").unwrap();
     let (address, cut) = (
         listener.local_addr().unwrap(),
@@ -185,16 +200,22 @@ fn start_cuttable_proxy(to: SocketAddr) -> (SocketAddr, Arc<AtomicBool>) {
 }
 
 #[test]
-fn request_avoids_connection_on_cut_network() {
+fn request_skips_pooled_connection_on_failed_network() {
     let server = start_server(&["127.0.0.3:0"], &[1]);
     let direct = server.addresses()[0];
-    let (first, cut) = start_cuttable_proxy(direct);
+    let (first, cut) = start_proxy_with_blackhole_switch(direct);
     let client = create_client(&[first, direct], &[1]);
-    assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+    assert_eq!(
+        client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+        b"node0:\0"
+    );
     cut.store(true, Ordering::SeqCst);
     std::thread::sleep(limits::PROBE_AFTER_IDLE);
     for _ in 0..3 {
-        assert_eq!(client.call(b"\0", LONG_TIMEOUT).unwrap(), b"node0:\0");
+        assert_eq!(
+            client.send_raw_request(b"\0", LONG_TIMEOUT).unwrap(),
+            b"node0:\0"
+        );
     }
 }
 
@@ -203,7 +224,7 @@ fn unreachable_error_lists_every_address() {
     let (_silent, dead) = bind_silent_listener();
     let closed: SocketAddr = "127.0.0.5:9".parse().unwrap();
     let Err(CallError::Unreachable(message)) =
-        create_client(&[dead, closed], &[1]).call(b"x", Duration::from_millis(400))
+        create_client(&[dead, closed], &[1]).send_raw_request(b"x", Duration::from_millis(400))
     else {
         panic!("unreachable");
     };
@@ -212,7 +233,7 @@ fn unreachable_error_lists_every_address() {
         "{message}"
     );
     assert!(matches!(
-        create_client(&[], &[1]).call(b"x", LONG_TIMEOUT),
+        create_client(&[], &[1]).send_raw_request(b"x", LONG_TIMEOUT),
         Err(CallError::Unreachable(_))
     ));
 }
@@ -222,22 +243,26 @@ fn client_reconnects_after_peer_restart() {
     let first = start_server(&["127.0.0.2:0"], &[1]);
     let address = first.addresses()[0];
     let client = create_client(&[address], &[1]);
-    assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(client.send_raw_request(b"\0", LONG_TIMEOUT).is_ok());
     drop(first);
-    assert!(client.call(b"\0", Duration::from_millis(300)).is_err());
+    assert!(
+        client
+            .send_raw_request(b"\0", Duration::from_millis(300))
+            .is_err()
+    );
     let _second = start_server(&[&address.to_string()], &[1]);
-    assert!(client.call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(client.send_raw_request(b"\0", LONG_TIMEOUT).is_ok());
 }
 
 #[test]
 fn wrong_cluster_node_or_key_is_refused_with_reason() {
     let server = start_server(&["127.0.0.2:0"], &[1]);
-    let refusal = |client: Client| match client.call(b"x", LONG_TIMEOUT) {
+    let refusal = |client: Client| match client.send_raw_request(b"x", LONG_TIMEOUT) {
         Err(CallError::Refused(reason)) => reason,
         other => panic!("{other:?}"),
     };
     let to = server.addresses().to_vec();
-    let foreign_identity = NodeIdentity::node("prod", NodeId(0), "other");
+    let foreign_identity = NodeIdentity::for_cluster_node("prod", NodeId(0), "other");
     let message = refusal(Client::new(
         foreign_identity,
         Some(NodeId(1)),
@@ -257,7 +282,11 @@ fn wrong_cluster_node_or_key_is_refused_with_reason() {
     assert!(message.contains("node node1 responded at"), "{message}");
     let message = refusal(create_client(&to, &[2]));
     assert!(message.contains("different keys"), "{message}");
-    assert!(create_client(&to, &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(
+        create_client(&to, &[1])
+            .send_raw_request(b"\0", LONG_TIMEOUT)
+            .is_ok()
+    );
 }
 
 #[test]
@@ -286,11 +315,11 @@ fn keys_rotate_without_interruption() {
         (&[2, 1], &[2]),
         (&[2], &[2]),
     ] {
-        client_ring.replace(test_keys(client_keys).ring());
-        ring.replace(test_keys(server_keys).ring());
+        client_ring.replace(test_keys(client_keys).key_ring());
+        ring.replace(test_keys(server_keys).key_ring());
         client.close_idle_connections();
         assert_eq!(
-            client.call(b"\0", LONG_TIMEOUT).is_ok(),
+            client.send_raw_request(b"\0", LONG_TIMEOUT).is_ok(),
             server_keys.contains(&client_keys[0]),
             "{client_keys:?} {server_keys:?}"
         );
@@ -314,7 +343,7 @@ fn replication_connection_is_handed_over_before_its_handshake() {
         let (module, stream) = taken.recv_timeout(LONG_TIMEOUT).unwrap();
         let handshake = wire::accept(
             &stream,
-            &test_keys(&[1]).auth(),
+            &test_keys(&[1]).handshake_keys(),
             Instant::now() + LONG_TIMEOUT,
             |_, hello| Ok(hello.to_vec()),
         )
@@ -323,7 +352,7 @@ fn replication_connection_is_handed_over_before_its_handshake() {
     });
     let handshake = wire::connect(
         &stream,
-        &test_keys(&[1]).auth(),
+        &test_keys(&[1]).handshake_keys(),
         Channel::Ordered,
         b"hello",
         Instant::now() + LONG_TIMEOUT,
@@ -369,7 +398,11 @@ fn garbage_closes_only_its_own_connection() {
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let _ = stream.read_to_end(&mut Vec::new());
     }
-    assert!(create_client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(
+        create_client(&[to], &[1])
+            .send_raw_request(b"\0", LONG_TIMEOUT)
+            .is_ok()
+    );
 }
 
 #[test]
@@ -382,7 +415,7 @@ fn witness_channel_and_unsolicited_responses_are_rejected() {
             .unwrap();
         SecureConnection::connect(
             stream,
-            &test_keys(&[1]).auth(),
+            &test_keys(&[1]).handshake_keys(),
             channel,
             &node_identity(0).encode(),
             Instant::now() + LONG_TIMEOUT,
@@ -422,7 +455,11 @@ fn silent_connections_are_limited_and_time_out() {
         silent.iter().all(closed),
         "every connection must be closed, immediately or after its timeout"
     );
-    assert!(create_client(&[to], &[1]).call(b"\0", LONG_TIMEOUT).is_ok());
+    assert!(
+        create_client(&[to], &[1])
+            .send_raw_request(b"\0", LONG_TIMEOUT)
+            .is_ok()
+    );
 }
 
 #[test]
@@ -463,13 +500,16 @@ fn identity_with_invalid_name_is_rejected() {
 }
 
 #[test]
-fn serial_is_monotonic_and_encodes_its_date() {
-    let now = next_serial(0);
+fn server_serial_is_monotonic_and_encodes_replacement_date() {
+    let now = serial_for_replacement_server(0);
     assert!(
         now > 1_700_000_000
-            && next_serial(now + 500) == now + 501
-            && next_serial(u32::MAX) == u32::MAX
+            && serial_for_replacement_server(now + 500) == now + 501
+            && serial_for_replacement_server(u32::MAX) == u32::MAX
     );
-    assert_eq!(format_serial_date(1_764_261_836), "2025-11-27T16:43:56Z");
+    assert_eq!(
+        format_server_replacement_date(1_764_261_836),
+        "2025-11-27T16:43:56Z"
+    );
     assert!(format_replaced_server_message("b", 1_764_261_836).contains("node b on 2025-11-27T"));
 }

@@ -32,10 +32,10 @@ pub enum Requirement {
 }
 
 /// Returns what `replica` needs before it may continue alone.
-pub fn requirement_to_continue_alone(replica: &Replica) -> Requirement {
+pub fn requirement_to_run_without_peer(replica: &Replica) -> Requirement {
     match replica.lease_holder {
         LeaseHolder::Here => Requirement::Nothing,
-        LeaseHolder::Quorum if !replica.rebooted && !is_released_secondary(replica) => {
+        LeaseHolder::Quorum if !replica.rebooted && !is_cleanly_disconnected_secondary(replica) => {
             Requirement::Fence
         }
         LeaseHolder::Quorum | LeaseHolder::Peer => Requirement::Consent,
@@ -43,8 +43,8 @@ pub fn requirement_to_continue_alone(replica: &Replica) -> Requirement {
 }
 
 /// Returns true for a secondary whose primary ended the session cleanly. Such a secondary never
-/// continues without consent, which [`may_reclaim_lease`] relies on.
-fn is_released_secondary(replica: &Replica) -> bool {
+/// continues without consent, which [`may_reclaim_failover_lease`] relies on.
+fn is_cleanly_disconnected_secondary(replica: &Replica) -> bool {
     replica.role != Role::Primary && replica.clean
 }
 
@@ -55,12 +55,12 @@ fn is_released_secondary(replica: &Replica) -> bool {
 /// This requires the secondary to have recorded a clean end of the session. The primary's own
 /// `clean` flag is no evidence, because it is also set when the secondary never received the end of
 /// the session.
-pub fn may_reclaim_lease(local: &Replica, peer: &Replica) -> bool {
+pub fn may_reclaim_failover_lease(local: &Replica, peer: &Replica) -> bool {
     local.role == Role::Primary
         && local.data == DataState::Uptodate
         && local.lease_holder == LeaseHolder::Quorum
         && local.current == peer.current
-        && is_released_secondary(peer)
+        && is_cleanly_disconnected_secondary(peer)
 }
 
 /// Returns the part of the configured fencing delay that applies to `local`: all of it on the node
@@ -137,7 +137,7 @@ impl FenceWait {
         }
     }
 
-    pub(super) fn resumed_after_pause(self, now: Moment) -> FenceWait {
+    pub(super) fn with_silence_timer_restarted(self, now: Moment) -> FenceWait {
         FenceWait {
             listening_since: now,
             ..self

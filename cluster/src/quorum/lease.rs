@@ -132,7 +132,7 @@ impl FailoverLease {
 
     /// Returns true if the quorum holds the lease and both nodes have recorded that, so that either
     /// node may fail.
-    pub fn is_armed(&self) -> bool {
+    pub fn allows_either_node_to_fail(&self) -> bool {
         self.stage == Stage::Armed
     }
 
@@ -148,7 +148,7 @@ impl FailoverLease {
     /// Handles a failed [`LeaseAction::Record`], after which the disk may name either the old or
     /// the new lease holder. After a delay, the secondary releases its claim and the protocol
     /// restarts.
-    pub fn on_record_failed(&mut self, now: Moment) {
+    pub fn on_persist_holder_failed(&mut self, now: Moment) {
         self.begin_return_to_primary(now, &mut Vec::new());
     }
 

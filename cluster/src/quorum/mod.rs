@@ -4,7 +4,7 @@
 //! ([`crate::replica::LeaseHolder`]). It is either the primary, or the quorum, which grants it to
 //! one node. The lease is always released before it is acquired elsewhere ([`lease`]). A node
 //! requests permission with a [`LeadRequest`], and its peer gives it irrevocably with
-//! [`decide_consent`].
+//! [`decide_consent_to_peer_request`].
 
 pub mod fence;
 pub mod lease;
@@ -15,7 +15,7 @@ pub mod witness;
 
 pub use request::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
-    LeadRefusal, LeadRequest, build_witness_notice, decide_consent,
+    LeadRefusal, LeadRequest, build_claim_to_inform_witness, decide_consent_to_peer_request,
 };
 
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub enum QuorumKind {
 impl QuorumKind {
     /// Returns true if the quorum records its grants, and therefore grants only one of two
     /// competing claims.
-    pub fn keeps_records(self) -> bool {
+    pub fn persists_grants(self) -> bool {
         self == QuorumKind::Witness
     }
 

@@ -5,15 +5,15 @@
 //! makes it for every start as primary. The peer's consent is preferred. If the peer does not
 //! respond, the holder of the failover lease decides.
 //!
-//! This module also contains the peer's side, [`decide_consent`]. Consent is irrevocable, and is
-//! durable before it is sent.
+//! This module also contains the peer's side, [`decide_consent_to_peer_request`]. Consent is
+//! irrevocable, and is durable before it is sent.
 
-use super::fence::{FenceQuery, FenceWait, Requirement, requirement_to_continue_alone};
+use super::fence::{FenceQuery, FenceWait, Requirement, requirement_to_run_without_peer};
 use super::{QuorumKind, witness};
 use crate::heartbeat::Profile;
 use crate::replica::{
-    Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica, compare_histories,
-    elect_primary,
+    Candidate, DataState, Election, Generation, LeaseHolder, Relation, Replica,
+    compare_generation_histories, elect_primary,
 };
 use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
@@ -98,11 +98,14 @@ enum WitnessResponse {
 ///
 /// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
 /// learns that it is outdated.
-pub fn build_witness_notice(by: NodeId, replica: &Replica) -> Option<witness::WitnessRequest> {
+pub fn build_claim_to_inform_witness(
+    by: NodeId,
+    replica: &Replica,
+) -> Option<witness::WitnessRequest> {
     let next = replica.current?;
     Some(witness::WitnessRequest::Claim {
         by,
-        lineage: replica.lineage(),
+        lineage: replica.current_and_past_generations(),
         next,
     })
 }
@@ -171,7 +174,9 @@ impl LeadRequest {
     /// proves nothing.
     pub fn restart_after_pause(&self, now: Moment) -> LeadRequest {
         LeadRequest {
-            fence: self.fence.map(|fence| fence.resumed_after_pause(now)),
+            fence: self
+                .fence
+                .map(|fence| fence.with_silence_timer_restarted(now)),
             ..LeadRequest::new(
                 self.kind,
                 self.profile,
@@ -210,7 +215,7 @@ impl LeadRequest {
                 self.on_peer_response(now, response)
             }
             ArbitrationEvent::Witness(reply) => self.on_witness_reply(now, &reply),
-            ArbitrationEvent::Pong => self.on_tiebreaker_pong(now),
+            ArbitrationEvent::Pong => self.on_tiebreaker_ping_reply(now),
             ArbitrationEvent::PeerHeartbeat => {
                 self.peer_seen = true;
                 if let Some(fence) = &mut self.fence {
@@ -223,7 +228,7 @@ impl LeadRequest {
                 .for_each(FenceWait::record_peer_fenced),
             ArbitrationEvent::Peer(..) | ArbitrationEvent::Tick => {}
         }
-        let decision = self.evaluate_decision(now);
+        let decision = self.decide_grant_or_refusal(now);
         let messages = if decision.is_some() {
             Vec::new()
         } else {
@@ -270,7 +275,7 @@ impl LeadRequest {
         }
     }
 
-    fn on_tiebreaker_pong(&mut self, now: Moment) {
+    fn on_tiebreaker_ping_reply(&mut self, now: Moment) {
         let is_stale = |last: Moment| now.saturating_sub(last) >= self.profile.promote;
         self.pongs = match self.pongs {
             Some((first, last)) if !is_stale(last) => Some((first, now)),
@@ -329,10 +334,10 @@ impl LeadRequest {
     /// have been rolled back, so the witness must confirm if there is one.
     fn holds_valid_lease(&self) -> bool {
         self.lease_holder() == LeaseHolder::Here
-            && !(self.consent_request.from.replica.rebooted && self.kind.keeps_records())
+            && !(self.consent_request.from.replica.rebooted && self.kind.persists_grants())
     }
 
-    fn evaluate_decision(&self, now: Moment) -> Option<LeadDecision> {
+    fn decide_grant_or_refusal(&self, now: Moment) -> Option<LeadDecision> {
         if self.peer_decision.is_some() {
             return self.peer_decision.clone();
         }
@@ -400,7 +405,7 @@ impl LeadRequest {
                 QuorumKind::Witness => {
                     let Candidate { node, replica, .. } = &self.consent_request.from;
                     let lineage = replica
-                        .lineage()
+                        .current_and_past_generations()
                         .into_iter()
                         .chain(replica.abandoned_intents.iter().copied())
                         .collect();
@@ -420,7 +425,7 @@ impl LeadRequest {
     fn build_fence_query(&self, now: Moment) -> Option<FenceQuery> {
         let from = &self.consent_request.from;
         let fence = self.fence?;
-        (requirement_to_continue_alone(&from.replica) == Requirement::Fence)
+        (requirement_to_run_without_peer(&from.replica) == Requirement::Fence)
             .then(|| fence.build_query(now, &self.profile, from.serving))
     }
 
@@ -470,15 +475,15 @@ pub enum LeadRefusal {
 /// Decides whether this node consents to the peer's request.
 ///
 /// For every `Yes`, including a repeated one, the caller must call
-/// [`crate::replica::Identity::yield_to`], store the result and stop acknowledging operations of
-/// the peer's session before it responds.
-pub fn decide_consent(
+/// [`crate::replica::Identity::yield_to_peer_generation`], store the result and stop acknowledging
+/// operations of the peer's session before it responds.
+pub fn decide_consent_to_peer_request(
     local: &Candidate,
     consent_request: &ConsentRequest,
     resolves_split_brain: bool,
 ) -> ConsentResponse {
     let yes = || ConsentResponse::Yes {
-        abandoned: local.replica.requested_generations(),
+        abandoned: local.replica.ungranted_requested_generations(),
     };
     let peer = &consent_request.from;
     // Repeat a consent that was already given. Check `yielded_to` rather than the history, because
@@ -486,7 +491,7 @@ pub fn decide_consent(
     if local.replica.yielded_to == Some(consent_request.next) {
         return yes();
     }
-    match compare_histories(&local.replica, &peer.replica) {
+    match compare_generation_histories(&local.replica, &peer.replica) {
         Relation::Ahead => ConsentResponse::No(LeadRefusal::Newer),
         _ if local.serving => ConsentResponse::No(LeadRefusal::Serving),
         Relation::Same if peer.serving => yes(),

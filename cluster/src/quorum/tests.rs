@@ -14,7 +14,7 @@ fn numbered_generation(number: u128) -> Generation {
     Uuid::from_u128(number)
 }
 
-fn ms(ms: u64) -> Moment {
+fn moment_at_ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
@@ -78,7 +78,7 @@ fn claim_request(by: u16, lineage: &[u128], next: u128) -> WitnessRequest {
 }
 
 #[test]
-fn first_claim_wins_and_is_idempotent() {
+fn witness_grants_only_first_claim_and_is_idempotent() {
     let mut witness = registered_witness();
     for changed in [true, false] {
         assert_eq!(
@@ -99,7 +99,7 @@ fn first_claim_wins_and_is_idempotent() {
 }
 
 #[test]
-fn only_up_to_date_node_may_claim() {
+fn only_up_to_date_node_may_claim_primary_role() {
     let mut witness = registered_witness();
     witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert!(
@@ -160,7 +160,7 @@ fn registration_overrides_only_the_observed_record_version() {
 }
 
 #[test]
-fn empty_or_oversized_lineage_is_malformed() {
+fn empty_or_oversized_generation_history_is_malformed() {
     let mut witness = registered_witness();
     let lineage = vec![numbered_generation(1); witness::MAX_LINEAGE + 1];
     assert_eq!(
@@ -183,7 +183,9 @@ fn empty_or_oversized_lineage_is_malformed() {
 }
 
 fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequest {
-    let next = from.replica.record_intent(numbered_generation(next));
+    let next = from
+        .replica
+        .record_intended_generation(numbered_generation(next));
     LeadRequest::new(
         kind,
         LAN,
@@ -191,17 +193,19 @@ fn start_request(kind: QuorumKind, from: &mut Candidate, next: u128) -> LeadRequ
             from: from.clone(),
             next,
         },
-        ms(0),
+        moment_at_ms(0),
         false,
     )
 }
 
 #[test]
-fn secondary_consents_to_suspended_primary() {
+fn secondary_lets_suspended_primary_continue_alone() {
     let (mut primary, mut secondary) = in_sync_pair();
-    secondary.replica.record_intent(numbered_generation(3));
+    secondary
+        .replica
+        .record_intended_generation(numbered_generation(3));
     let mut request = start_request(QuorumKind::Witness, &mut primary, 2);
-    let (messages, decision) = request.handle_event(ms(0), ArbitrationEvent::Tick);
+    let (messages, decision) = request.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     assert!(decision.is_none());
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
@@ -210,24 +214,26 @@ fn secondary_consents_to_suspended_primary() {
         matches!(messages[1], ArbitrationMessage::Witness(_)),
         "a suspended primary must query the peer and the witness at once"
     );
-    let response = decide_consent(&secondary, consent_request, false);
+    let response = decide_consent_to_peer_request(&secondary, consent_request, false);
     assert_eq!(
         response,
         ConsentResponse::Yes {
             abandoned: vec![numbered_generation(3)]
         }
     );
-    secondary.replica.yield_to(consent_request.next);
+    secondary
+        .replica
+        .consent_to_generation(consent_request.next);
     assert_eq!(secondary.replica.data, DataState::Outdated);
     assert!(
         matches!(
-            decide_consent(&secondary, consent_request, false),
+            decide_consent_to_peer_request(&secondary, consent_request, false),
             ConsentResponse::Yes { .. }
         ),
         "a repeated request must get the same consent"
     );
     let (_, decision) = request.handle_event(
-        ms(10),
+        moment_at_ms(10),
         ArbitrationEvent::Peer(consent_request.next, response),
     );
     assert_eq!(
@@ -242,10 +248,10 @@ fn secondary_consents_to_suspended_primary() {
 /// Regression test from the simulator: a primary that had continued degraded, and had recorded the
 /// peer's requested generation as abandoned, still consented to that generation.
 #[test]
-fn abandoned_claim_gets_no_consent() {
+fn peer_refuses_consent_to_abandoned_generation() {
     let (mut primary, mut secondary) = in_sync_pair();
     let mut late = start_request(QuorumKind::Witness, &mut secondary, 3);
-    let (messages, _) = late.handle_event(ms(0), ArbitrationEvent::Tick);
+    let (messages, _) = late.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
     };
@@ -254,7 +260,7 @@ fn abandoned_claim_gets_no_consent() {
         .begin_generation(numbered_generation(2), &[numbered_generation(3)]);
     primary.serving = false;
     assert_eq!(
-        decide_consent(&primary, consent_request, false),
+        decide_consent_to_peer_request(&primary, consent_request, false),
         ConsentResponse::No(LeadRefusal::Newer)
     );
 }
@@ -263,23 +269,23 @@ fn abandoned_claim_gets_no_consent() {
 fn promotion_queries_peer_first_and_waits_for_live_peer() {
     let (primary, mut secondary) = in_sync_pair();
     let mut request = start_request(QuorumKind::Witness, &mut secondary, 3);
-    let (messages, _) = request.handle_event(ms(0), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(moment_at_ms(0), ArbitrationEvent::Tick);
     assert_eq!(messages.len(), 1);
     let ArbitrationMessage::Peer(consent_request) = &messages[0] else {
         panic!("{messages:?}")
     };
-    let response = decide_consent(&primary, consent_request, false);
+    let response = decide_consent_to_peer_request(&primary, consent_request, false);
     assert_eq!(response, ConsentResponse::No(LeadRefusal::Serving));
     request.handle_event(
-        ms(10),
+        moment_at_ms(10),
         ArbitrationEvent::Peer(consent_request.next, response),
     );
-    let (messages, _) = request.handle_event(ms(500), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(moment_at_ms(500), ArbitrationEvent::Tick);
     assert!(
         matches!(messages[..], [ArbitrationMessage::Peer(_)]),
         "no claim may be made while the primary responds: {messages:?}"
     );
-    let (messages, _) = request.handle_event(ms(1600), ArbitrationEvent::Tick);
+    let (messages, _) = request.handle_event(moment_at_ms(1600), ArbitrationEvent::Tick);
     assert!(
         matches!(
             messages[..],
@@ -290,7 +296,7 @@ fn promotion_queries_peer_first_and_waits_for_live_peer() {
 }
 
 #[test]
-fn refused_claim_waits_for_peer_response() {
+fn request_refused_by_witness_waits_for_peer_response() {
     let (mut primary, secondary) = in_sync_pair();
     let mut witness = registered_witness();
     witness.handle_request(MODULE, &claim_request(2, &[1], 3));
@@ -298,7 +304,7 @@ fn refused_claim_waits_for_peer_response() {
     let (reply, _) = witness.handle_request(MODULE, &claim_request(1, &[1], 2));
     assert_eq!(
         request
-            .handle_event(ms(5), ArbitrationEvent::Witness(reply.clone()))
+            .handle_event(moment_at_ms(5), ArbitrationEvent::Witness(reply.clone()))
             .1,
         None
     );
@@ -308,12 +314,17 @@ fn refused_claim_waits_for_peer_response() {
     };
     assert!(matches!(
         request
-            .handle_event(ms(20), ArbitrationEvent::Peer(numbered_generation(2), yes))
+            .handle_event(
+                moment_at_ms(20),
+                ArbitrationEvent::Peer(numbered_generation(2), yes)
+            )
             .1,
         Some(LeadDecision::Granted { .. })
     ));
     assert!(matches!(
-        later.handle_event(ms(300), ArbitrationEvent::Tick).1,
+        later
+            .handle_event(moment_at_ms(300), ArbitrationEvent::Tick)
+            .1,
         Some(LeadDecision::Refused { .. })
     ));
     drop(secondary);
@@ -331,20 +342,20 @@ fn local_lease_grants_unless_reboot_requires_witness_confirmation() {
     };
     assert_eq!(
         start_request(QuorumKind::Witness, &mut primary, 2)
-            .handle_event(ms(0), ArbitrationEvent::Tick)
+            .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
     primary.replica.rebooted = true;
     assert_eq!(
         start_request(QuorumKind::Witness, &mut primary, 2)
-            .handle_event(ms(0), ArbitrationEvent::Tick)
+            .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         None
     );
     assert_eq!(
         start_request(QuorumKind::None, &mut primary, 2)
-            .handle_event(ms(0), ArbitrationEvent::Tick)
+            .handle_event(moment_at_ms(0), ArbitrationEvent::Tick)
             .1,
         granted(Granter::LocalLease)
     );
@@ -361,7 +372,8 @@ fn only_peer_can_grant_while_it_holds_lease() {
     ] {
         let mut request = start_request(kind, &mut secondary, 3);
         for now in (0..20_000).step_by(100) {
-            let (messages, decision) = request.handle_event(ms(now), ArbitrationEvent::Pong);
+            let (messages, decision) =
+                request.handle_event(moment_at_ms(now), ArbitrationEvent::Pong);
             assert_eq!(decision, None, "{kind:?}");
             assert!(
                 messages
@@ -374,15 +386,19 @@ fn only_peer_can_grant_while_it_holds_lease() {
 }
 
 #[test]
-fn silent_peer_suffices_without_quorum() {
+fn without_quorum_request_is_granted_when_peer_is_silent() {
     let (mut primary, _) = in_sync_pair();
     let mut request = start_request(QuorumKind::None, &mut primary, 2);
     assert_eq!(
-        request.handle_event(ms(100), ArbitrationEvent::Tick).1,
+        request
+            .handle_event(moment_at_ms(100), ArbitrationEvent::Tick)
+            .1,
         None
     );
     assert!(matches!(
-        request.handle_event(ms(150), ArbitrationEvent::Tick).1,
+        request
+            .handle_event(moment_at_ms(150), ArbitrationEvent::Tick)
+            .1,
         Some(LeadDecision::Granted {
             by: Granter::NoQuorum,
             ..
@@ -399,7 +415,7 @@ fn run_until_granted(
 ) -> Option<u64> {
     (0..until).step_by(50).find(|now| {
         matches!(
-            request.handle_event(ms(*now), event(*now)).1,
+            request.handle_event(moment_at_ms(*now), event(*now)).1,
             Some(LeadDecision::Granted { .. })
         )
     })
@@ -435,7 +451,7 @@ fn late_tiebreaker_response_delays_grant() {
     assert_eq!(run_until_granted(&mut request, 4_000, late), None);
     let next = request.generation();
     let (_, decision) = request.handle_event(
-        ms(4_000),
+        moment_at_ms(4_000),
         ArbitrationEvent::Peer(next, ConsentResponse::No(LeadRefusal::Newer)),
     );
     assert!(
@@ -458,7 +474,7 @@ fn late_tiebreaker_response_delays_grant() {
     );
 
     let mut request =
-        start_request(QuorumKind::Tiebreaker, &mut primary, 2).restart_after_pause(ms(0));
+        start_request(QuorumKind::Tiebreaker, &mut primary, 2).restart_after_pause(moment_at_ms(0));
     assert_eq!(
         run_until_granted(&mut request, 4_000, |_| ArbitrationEvent::Pong),
         Some(1_500),
@@ -470,18 +486,18 @@ fn late_tiebreaker_response_delays_grant() {
 /// link returned, the tiebreaker responded to the old primary's new request before the peer became
 /// reachable.
 #[test]
-fn request_long_after_peer_loss_is_late() {
+fn request_long_after_peer_loss_is_marked_late() {
     use crate::failover::{Event, Machine, Policy};
     use crate::heartbeat::Presence;
     let mut machine = Machine::new(
         NodeId(1),
         "b",
         Policy::new(QuorumKind::Tiebreaker, LAN),
-        ms(0),
+        moment_at_ms(0),
     );
     let mut late = |now, event| {
-        machine.handle_event(ms(now), event);
-        machine.view().is_promotion_request_late()
+        machine.handle_event(moment_at_ms(now), event);
+        machine.decision_inputs().is_long_after_peer_loss()
     };
     assert!(
         late(100, Event::Presence(Presence::Lost)),
@@ -561,7 +577,7 @@ fn lease_is_released_before_it_is_acquired() {
         (NodeId(1), NodeId(2)),
         numbered_generation(1),
         0,
-        ms(0),
+        moment_at_ms(0),
     );
     let mut secondary_lease = SecondaryLease::default();
     let to_quorum = [
@@ -570,16 +586,21 @@ fn lease_is_released_before_it_is_acquired() {
         (2, LeaseHolder::Quorum),
     ];
     assert_eq!(
-        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(0)),
+        run_lease_protocol(
+            &mut lease,
+            &mut secondary_lease,
+            &mut witness,
+            moment_at_ms(0)
+        ),
         to_quorum
     );
-    assert!(lease.is_armed());
+    assert!(lease.allows_either_node_to_fail());
     // The witness is unreachable for longer than a restart would take.
     let mut sent = Vec::new();
     for now in (500..=4000).step_by(500) {
         sent.extend(
             lease
-                .handle_event(ms(now), &LeaseEvent::Tick)
+                .handle_event(moment_at_ms(now), &LeaseEvent::Tick)
                 .into_iter()
                 .filter(|action| !matches!(action, LeaseAction::Witness(_))),
         );
@@ -600,16 +621,21 @@ fn lease_is_released_before_it_is_acquired() {
         "a delayed message must be ignored"
     );
     assert_eq!(
-        lease.handle_event(ms(4100), &LeaseEvent::Message(given))[0],
+        lease.handle_event(moment_at_ms(4100), &LeaseEvent::Message(given))[0],
         LeaseAction::Record(LeaseHolder::Here)
     );
     // The witness returns without its records.
     let mut witness = Witness::without_records(Uuid::from_u128(6));
     assert_eq!(
-        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(6000)),
+        run_lease_protocol(
+            &mut lease,
+            &mut secondary_lease,
+            &mut witness,
+            moment_at_ms(6000)
+        ),
         to_quorum
     );
-    assert_eq!(witness.record(MODULE).unwrap().in_sync.len(), 2);
+    assert_eq!(witness.module_record(MODULE).unwrap().in_sync.len(), 2);
 }
 
 /// Regression test: a reply from before the registration was mistaken for a modified record, so the
@@ -624,25 +650,25 @@ fn reply_from_before_registration_keeps_lease_at_quorum() {
         (NodeId(1), NodeId(2)),
         numbered_generation(1),
         0,
-        ms(0),
+        moment_at_ms(0),
     );
     run_lease_protocol(
         &mut lease,
         &mut SecondaryLease::default(),
         &mut witness,
-        ms(500),
+        moment_at_ms(500),
     );
-    assert!(lease.is_armed());
+    assert!(lease.allows_either_node_to_fail());
     assert!(
         !lease
-            .handle_event(ms(499), &LeaseEvent::Witness(before.clone()))
+            .handle_event(moment_at_ms(499), &LeaseEvent::Witness(before.clone()))
             .iter()
             .any(|action| matches!(action, LeaseAction::Send(_)))
     );
-    assert!(lease.is_armed());
-    lease.handle_event(ms(500), &LeaseEvent::Witness(before));
+    assert!(lease.allows_either_node_to_fail());
+    lease.handle_event(moment_at_ms(500), &LeaseEvent::Witness(before));
     assert!(
-        !lease.is_armed(),
+        !lease.allows_either_node_to_fail(),
         "a later query shows that the witness has lost the record"
     );
 }
@@ -656,16 +682,26 @@ fn pair_registers_again_after_witness_loses_records() {
         (NodeId(1), NodeId(2)),
         numbered_generation(1),
         0,
-        ms(0),
+        moment_at_ms(0),
     );
     let mut secondary_lease = SecondaryLease::default();
-    run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(0));
+    run_lease_protocol(
+        &mut lease,
+        &mut secondary_lease,
+        &mut witness,
+        moment_at_ms(0),
+    );
     let mut witness = Witness::without_records(Uuid::from_u128(6));
     for now in [1000, 2000, 3000] {
-        run_lease_protocol(&mut lease, &mut secondary_lease, &mut witness, ms(now));
+        run_lease_protocol(
+            &mut lease,
+            &mut secondary_lease,
+            &mut witness,
+            moment_at_ms(now),
+        );
     }
-    assert!(lease.is_armed());
-    assert!(witness.record(MODULE).is_some());
+    assert!(lease.allows_either_node_to_fail());
+    assert!(witness.module_record(MODULE).is_some());
 }
 
 #[test]
@@ -677,13 +713,13 @@ fn lease_moves_to_quorum_immediately_without_witness() {
             (NodeId(1), NodeId(2)),
             numbered_generation(1),
             0,
-            ms(0),
+            moment_at_ms(0),
         );
         let holders = run_lease_protocol(
             &mut lease,
             &mut SecondaryLease::default(),
             &mut Witness::without_records(Uuid::nil()),
-            ms(0),
+            moment_at_ms(0),
         );
         assert_eq!(holders.last(), Some(&(2, LeaseHolder::Quorum)), "{kind:?}");
     }
@@ -699,17 +735,17 @@ fn lease_protocol_restarts_after_secondary_restart() {
         (NodeId(1), NodeId(2)),
         numbered_generation(1),
         0,
-        ms(0),
+        moment_at_ms(0),
     );
     assert_eq!(
-        lease.handle_event(ms(0), &LeaseEvent::Tick),
+        lease.handle_event(moment_at_ms(0), &LeaseEvent::Tick),
         [LeaseAction::Send(LeaseMessage::Give(1))]
     );
     let (_, given) = SecondaryLease::default()
         .handle_message(LeaseMessage::Give(1))
         .unwrap();
     assert_eq!(
-        lease.handle_event(ms(1), &LeaseEvent::Message(given)),
+        lease.handle_event(moment_at_ms(1), &LeaseEvent::Message(given)),
         [
             LeaseAction::Record(LeaseHolder::Quorum),
             LeaseAction::Send(LeaseMessage::Take(1))
@@ -721,8 +757,8 @@ fn lease_protocol_restarts_after_secondary_restart() {
             &mut lease,
             &mut secondary_lease,
             &mut Witness::without_records(Uuid::nil()),
-            ms(now),
+            moment_at_ms(now),
         );
     }
-    assert!(lease.is_armed());
+    assert!(lease.allows_either_node_to_fail());
 }

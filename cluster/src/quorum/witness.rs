@@ -137,12 +137,12 @@ impl Witness {
     }
 
     /// Returns the ID of this witness's storage.
-    pub fn incarnation(&self) -> Uuid {
+    pub fn storage_id(&self) -> Uuid {
         self.incarnation
     }
 
     /// Returns the record of a module, if there is one.
-    pub fn record(&self, module: Uuid) -> Option<&Record> {
+    pub fn module_record(&self, module: Uuid) -> Option<&Record> {
         self.modules.get(&module)
     }
 
@@ -180,7 +180,7 @@ impl Witness {
                 Some(record) if record.generation == *next && record.primary == *by => {
                     (granted_reply(*next), false)
                 }
-                Some(record) if may_claim(record, *by, lineage) => {
+                Some(record) if may_grant_primary_claim(record, *by, lineage) => {
                     self.update_record(module, *next, *by, vec![*by])
                 }
                 Some(record) => (
@@ -267,7 +267,7 @@ fn granted_reply(generation: Generation) -> Reply {
 /// Returns true if the claim may be granted. A node at the recorded generation must be in the
 /// record's in-sync set. A node at a descendant of that generation may always claim, because it has
 /// since continued with its peer's consent.
-fn may_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
+fn may_grant_primary_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
     match lineage
         .iter()
         .position(|&generation| generation == record.generation)

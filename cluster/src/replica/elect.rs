@@ -74,7 +74,7 @@ pub fn elect_primary(
     resolves_split_brain: bool,
 ) -> Election {
     let (local, remote) = (&local_candidate.replica, &peer.replica);
-    match compare_histories(local, remote) {
+    match compare_generation_histories(local, remote) {
         Relation::Empty => Election::NoWinner(NoWinnerReason::FirstStart),
         Relation::Unrelated => Election::NoWinner(NoWinnerReason::Unrelated),
         Relation::Ahead if local.data != DataState::Uptodate => {
@@ -97,9 +97,9 @@ pub fn elect_primary(
                 (true, false) => Election::Local,
                 (false, true) => Election::Peer,
                 (false, false) => Election::NoWinner(NoWinnerReason::Unusable),
-                (true, true) => elect_by_role(
+                (true, true) => elect_by_role_or_lowest_node_id(
                     was_primary,
-                    was_primary_at_divergence(remote, local),
+                    was_primary_of_last_common_generation(remote, local),
                     local_candidate,
                     peer,
                 ),
@@ -109,9 +109,9 @@ pub fn elect_primary(
     }
 }
 
-fn was_primary_at_divergence(local: &Replica, remote: &Replica) -> bool {
+fn was_primary_of_last_common_generation(local: &Replica, remote: &Replica) -> bool {
     matches!(
-        compare_histories(local, remote),
+        compare_generation_histories(local, remote),
         Relation::Diverged { was_primary: true }
     )
 }
@@ -138,8 +138,12 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
                 (false, false) => Election::NoWinner(NoWinnerReason::Unwilling),
                 // If one node has consented to the generation that the other intends to start, the
                 // other node wins.
-                (true, true) if has_yielded_to(local, remote) => Election::Peer,
-                (true, true) if has_yielded_to(remote, local) => Election::Local,
+                (true, true) if has_consented_to_pending_generation(local, remote) => {
+                    Election::Peer
+                }
+                (true, true) if has_consented_to_pending_generation(remote, local) => {
+                    Election::Local
+                }
                 // Prefer the node that has not rebooted, because the disk of a rebooted host may
                 // have been rolled back.
                 (true, true) if local.rebooted != remote.rebooted => {
@@ -149,7 +153,7 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
                         Election::Local
                     }
                 }
-                (true, true) => elect_by_role(
+                (true, true) => elect_by_role_or_lowest_node_id(
                     local.role == Role::Primary,
                     remote.role == Role::Primary,
                     local_candidate,
@@ -161,14 +165,14 @@ fn elect_in_same_generation(local_candidate: &Candidate, peer: &Candidate) -> El
 }
 
 /// Returns true if `local` has consented to the generation that `remote` still intends to start.
-fn has_yielded_to(local: &Replica, remote: &Replica) -> bool {
+fn has_consented_to_pending_generation(local: &Replica, remote: &Replica) -> bool {
     local.data == DataState::Outdated
         && remote.data == DataState::Uptodate
         && local.yielded_to.is_some()
         && local.yielded_to == remote.intent
 }
 
-fn elect_by_role(
+fn elect_by_role_or_lowest_node_id(
     local: bool,
     remote: bool,
     local_candidate: &Candidate,
@@ -203,7 +207,7 @@ pub enum Relation {
 }
 
 /// Compares two histories. Only generations are used, never timestamps.
-pub fn compare_histories(local: &Replica, remote: &Replica) -> Relation {
+pub fn compare_generation_histories(local: &Replica, remote: &Replica) -> Relation {
     let (local_generation, remote_generation) = match (local.current, remote.current) {
         (None, None) => return Relation::Empty,
         (None, Some(_)) => return Relation::Behind,
@@ -214,8 +218,8 @@ pub fn compare_histories(local: &Replica, remote: &Replica) -> Relation {
         return Relation::Same;
     }
     match (
-        is_in_history(remote, local_generation),
-        is_in_history(local, remote_generation),
+        is_generation_in_history(remote, local_generation),
+        is_generation_in_history(local, remote_generation),
     ) {
         (true, false) => Relation::Behind,
         (false, true) => Relation::Ahead,
@@ -224,7 +228,7 @@ pub fn compare_histories(local: &Replica, remote: &Replica) -> Relation {
         _ => match local
             .history
             .iter()
-            .find(|entry| is_in_history(remote, entry.generation))
+            .find(|entry| is_generation_in_history(remote, entry.generation))
         {
             Some(entry) => Relation::Diverged {
                 was_primary: entry.was_primary,
@@ -234,7 +238,7 @@ pub fn compare_histories(local: &Replica, remote: &Replica) -> Relation {
     }
 }
 
-fn is_in_history(replica: &Replica, generation: Generation) -> bool {
+fn is_generation_in_history(replica: &Replica, generation: Generation) -> bool {
     replica
         .history
         .iter()

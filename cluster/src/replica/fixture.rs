@@ -14,36 +14,38 @@ impl Replica {
         replica
     }
 
-    pub(crate) fn record_intent(&mut self, next: Generation) -> Generation {
-        self.with_identity(|identity| identity.record_intent(next))
+    pub(crate) fn record_intended_generation(&mut self, next: Generation) -> Generation {
+        self.modify_as_identity(|identity| identity.record_generation_intent(next))
     }
 
-    pub(crate) fn abandon_intent(&mut self) {
-        self.with_identity(Identity::abandon_intent);
+    pub(crate) fn abandon_intended_generation(&mut self) {
+        self.modify_as_identity(Identity::abandon_generation_intent);
     }
 
-    pub(crate) fn yield_to(&mut self, next: Generation) {
-        self.with_identity(|identity| identity.yield_to(next));
+    pub(crate) fn consent_to_generation(&mut self, next: Generation) {
+        self.modify_as_identity(|identity| identity.yield_to_peer_generation(next));
     }
 
     pub(crate) fn mark_superseded(&mut self) {
-        self.with_identity(Identity::mark_superseded);
+        self.modify_as_identity(Identity::mark_superseded);
     }
 
     pub(crate) fn begin_generation(&mut self, next: Generation, superseded: &[Generation]) {
-        self.with_identity(|identity| identity.begin_generation(next, superseded, BOOT.into()));
+        self.modify_as_identity(|identity| {
+            identity.begin_generation(next, superseded, BOOT.into())
+        });
     }
 
-    pub(crate) fn begin_receiving(&mut self) {
-        self.with_identity(|identity| identity.begin_receiving(BOOT.into()));
+    pub(crate) fn begin_receiving_resync(&mut self) {
+        self.modify_as_identity(|identity| identity.begin_receiving(BOOT.into()));
     }
 
     pub(crate) fn begin_mirroring(&mut self) {
-        self.with_identity(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
+        self.modify_as_identity(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
     }
 
     pub(crate) fn sync_from(&mut self, sender: &Replica) {
-        self.with_identity(|identity| {
+        self.modify_as_identity(|identity| {
             identity.begin_receiving(BOOT.into());
             identity.adopt_history(&sender.to_identity());
             identity.record_in_sync(Side::Secondary, BOOT.into());
@@ -62,7 +64,7 @@ impl Replica {
         *self = Replica::from_identity(&identity, BOOT, durable);
     }
 
-    fn with_identity<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
+    fn modify_as_identity<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
         let mut identity = self.to_identity();
         let result = change(&mut identity);
         *self = Replica::from_identity(&identity, BOOT, false);
@@ -92,7 +94,7 @@ impl Replica {
             abandoned_intents: self.abandoned_intents.clone(),
             yielded_to: self.yielded_to,
             lease_holder: self.lease_holder,
-            ..Identity::create("fixture")
+            ..Identity::for_new_replica_set("fixture")
         }
     }
 }

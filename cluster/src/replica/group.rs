@@ -144,7 +144,7 @@ fn merge_abandoned_intents(all: &[&Replica]) -> Vec<Generation> {
 #[cfg(test)]
 mod tests {
     use super::super::{
-        Candidate, Election, NoWinnerReason, Relation, compare_histories, elect_primary,
+        Candidate, Election, NoWinnerReason, Relation, compare_generation_histories, elect_primary,
     };
     use super::*;
     use crate::NodeId;
@@ -166,7 +166,7 @@ mod tests {
     /// Returns a fully synchronised secondary of the replica.
     fn secondary_of(source: &Replica) -> Replica {
         let mut replica = Replica::default();
-        replica.begin_receiving();
+        replica.begin_receiving_resync();
         replica.sync_from(source);
         replica
     }
@@ -181,7 +181,7 @@ mod tests {
     }
 
     fn compare_merged_histories(local: &[Replica], remote: &[Replica]) -> Relation {
-        compare_histories(&merge_replicas(local), &merge_replicas(remote))
+        compare_generation_histories(&merge_replicas(local), &merge_replicas(remote))
     }
 
     fn elect_after_merging(local: &[Replica], remote: &[Replica]) -> Election {
@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn single_directory_is_unchanged() {
         let mut replica = primary_at(&[1, 2]);
-        replica.record_intent(numbered_generation(9));
+        replica.record_intended_generation(numbered_generation(9));
         replica.abandoned_intents.push(numbered_generation(8));
         assert_eq!(merge_replicas(std::slice::from_ref(&replica)), replica);
         assert_eq!(merge_replicas(&[Replica::default()]), Replica::default());
@@ -299,7 +299,7 @@ mod tests {
     fn resync_of_one_directory_makes_module_inconsistent() {
         let primary = primary_at(&[1]);
         let mut syncing = secondary_of(&primary);
-        syncing.begin_receiving();
+        syncing.begin_receiving_resync();
         let copies = [secondary_of(&primary), syncing];
         assert_eq!(merge_replicas(&copies).data, DataState::Inconsistent);
         assert_eq!(
@@ -312,7 +312,7 @@ mod tests {
     fn consent_in_one_directory_outdates_module() {
         let primary = primary_at(&[1]);
         let mut yielded = secondary_of(&primary);
-        yielded.yield_to(numbered_generation(2));
+        yielded.consent_to_generation(numbered_generation(2));
         let merged = merge_replicas(&[secondary_of(&primary), yielded]);
         assert_eq!(
             (merged.data, merged.yielded_to),
@@ -326,7 +326,7 @@ mod tests {
     fn interrupted_promotion_is_consistent() {
         let primary = primary_at(&[1]);
         let mut other = secondary_of(&primary);
-        other.record_intent(numbered_generation(2));
+        other.record_intended_generation(numbered_generation(2));
         let mut first = other.clone();
         first.begin_generation(numbered_generation(2), &[]);
         for directories in [
@@ -370,7 +370,7 @@ mod tests {
     fn unsynced_directory_makes_module_inconsistent() {
         let primary = primary_at(&[1]);
         let mut joined = Replica::default();
-        joined.begin_receiving();
+        joined.begin_receiving_resync();
         joined.role = Role::Secondary;
         assert_eq!(
             merge_replicas(&[secondary_of(&primary), joined]).data,

@@ -9,7 +9,9 @@ mod group;
 #[cfg(test)]
 mod tests;
 
-pub use elect::{Candidate, Election, NoWinnerReason, Relation, compare_histories, elect_primary};
+pub use elect::{
+    Candidate, Election, NoWinnerReason, Relation, compare_generation_histories, elect_primary,
+};
 pub use fsrepl::node::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl::report::DataState;
 pub use group::merge_replicas;
@@ -104,7 +106,7 @@ impl Replica {
     }
 
     /// Returns the current generation and the previous ones, newest first.
-    pub fn lineage(&self) -> Vec<Generation> {
+    pub fn current_and_past_generations(&self) -> Vec<Generation> {
         self.current
             .into_iter()
             .chain(self.history.iter().map(|past| past.generation))
@@ -113,7 +115,7 @@ impl Replica {
 
     /// Returns every generation that this node has requested, and not obtained, since the current
     /// one started.
-    pub fn requested_generations(&self) -> Vec<Generation> {
+    pub fn ungranted_requested_generations(&self) -> Vec<Generation> {
         self.abandoned_intents
             .iter()
             .copied()
@@ -138,11 +140,11 @@ impl Replica {
                 identity.data_state()
             },
             role: identity.state.role(),
-            alone: identity.state.is_alone(),
-            clean: matches!(identity.state.activity(), Some(Activity::Clean(_))),
+            alone: identity.state.has_run_degraded(),
+            clean: matches!(identity.state.last_activity(), Some(Activity::Clean(_))),
             // A primary records the `ack` mode in which it ran, so a later change of the
             // configuration cannot hide lost writes.
-            has_all_acked_writes: !identity.has_lost_cache(boot)
+            has_all_acked_writes: !identity.has_lost_page_cache(boot)
                 || durable && identity.state.role() != Role::Primary,
             rebooted: identity.boot_id != boot,
             intent: identity.intent,

@@ -12,7 +12,7 @@ fn create_in_sync_pair() -> (Replica, Replica) {
     let mut primary = Replica::first_primary(generation_id(1));
     primary.begin_mirroring();
     let mut secondary = Replica::default();
-    secondary.begin_receiving();
+    secondary.begin_receiving_resync();
     secondary.sync_from(&primary);
     (primary, secondary)
 }
@@ -87,9 +87,9 @@ fn node_that_did_not_reboot_wins() {
 /// grant. The witness then refused the secondary, which marked itself outdated. The primary was
 /// therefore elected, although it lacked writes that it had acknowledged from memory.
 #[test]
-fn refusal_for_unstarted_generation_is_void() {
+fn election_ignores_superseded_mark_until_new_generation_starts() {
     let (mut primary, mut secondary) = create_in_sync_pair();
-    let next = primary.record_intent(generation_id(2));
+    let next = primary.record_intended_generation(generation_id(2));
     secondary.mark_superseded();
     primary.simulate_reboot(false);
     assert_election(&primary, &secondary, false, Election::Peer);
@@ -100,18 +100,21 @@ fn refusal_for_unstarted_generation_is_void() {
 #[test]
 fn degraded_primary_wins_over_consenting_secondary() {
     let (mut primary, mut secondary) = create_in_sync_pair();
-    let next = primary.record_intent(generation_id(2));
-    secondary.yield_to(next);
+    let next = primary.record_intended_generation(generation_id(2));
+    secondary.consent_to_generation(next);
     primary.begin_generation(next, &secondary.abandoned_intents);
-    assert_eq!(compare_histories(&primary, &secondary), Relation::Ahead);
+    assert_eq!(
+        compare_generation_histories(&primary, &secondary),
+        Relation::Ahead
+    );
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
 #[test]
-fn consent_to_unstarted_generation_is_void() {
+fn election_ignores_consent_to_unstarted_generation() {
     let (mut primary, mut secondary) = create_in_sync_pair();
-    let next = primary.record_intent(generation_id(2));
-    secondary.yield_to(next);
+    let next = primary.record_intended_generation(generation_id(2));
+    secondary.consent_to_generation(next);
     primary.simulate_reboot(false);
     // The primary lost its page cache before it received the consent, so only the secondary is
     // complete.
@@ -121,14 +124,14 @@ fn consent_to_unstarted_generation_is_void() {
 }
 
 #[test]
-fn mutual_yield_does_not_deadlock() {
+fn election_has_winner_when_both_nodes_yield() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let (one, two) = (
-        primary.record_intent(generation_id(2)),
-        secondary.record_intent(generation_id(3)),
+        primary.record_intended_generation(generation_id(2)),
+        secondary.record_intended_generation(generation_id(3)),
     );
-    primary.yield_to(two);
-    secondary.yield_to(one);
+    primary.consent_to_generation(two);
+    secondary.consent_to_generation(one);
     assert_election(&primary, &secondary, false, Election::Local);
 }
 
@@ -149,7 +152,7 @@ fn split_brain_needs_operator_or_automatic_rule() {
 #[test]
 fn inconsistent_copy_is_never_elected() {
     let (primary, mut secondary) = create_in_sync_pair();
-    secondary.begin_receiving();
+    secondary.begin_receiving_resync();
     assert_election(&primary, &secondary, false, Election::Local);
     let mut stopped = make_candidate(1, &primary);
     stopped.willing = false;
@@ -178,21 +181,24 @@ fn empty_or_unrelated_replicas_need_operator() {
 }
 
 #[test]
-fn abandoned_claim_is_not_split_brain() {
+fn abandoned_promotion_does_not_count_as_split_brain() {
     let (mut primary, mut secondary) = create_in_sync_pair();
-    let peer_intent = secondary.record_intent(generation_id(3));
-    let next = primary.record_intent(generation_id(2));
-    secondary.yield_to(next);
+    let peer_intent = secondary.record_intended_generation(generation_id(3));
+    let next = primary.record_intended_generation(generation_id(2));
+    secondary.consent_to_generation(next);
     primary.begin_generation(next, &secondary.abandoned_intents);
     assert!(primary.has_generation(peer_intent));
-    assert_eq!(compare_histories(&secondary, &primary), Relation::Behind);
+    assert_eq!(
+        compare_generation_histories(&secondary, &primary),
+        Relation::Behind
+    );
 }
 
 #[test]
 fn pending_promotion_intent_is_not_replaced() {
     let (mut primary, _) = create_in_sync_pair();
-    let first = primary.record_intent(generation_id(2));
-    assert_eq!(primary.record_intent(generation_id(3)), first);
+    let first = primary.record_intended_generation(generation_id(2));
+    assert_eq!(primary.record_intended_generation(generation_id(3)), first);
 }
 
 /// Regression test: a primary that had handed over took the role back before the node to which it
@@ -201,11 +207,11 @@ fn pending_promotion_intent_is_not_replaced() {
 fn node_with_peer_consent_wins_until_it_abandons_promotion() {
     let mut primary = Replica::first_primary(Uuid::from_u128(1));
     let mut secondary = Replica::default();
-    secondary.begin_receiving();
+    secondary.begin_receiving_resync();
     primary.begin_mirroring();
     secondary.sync_from(&primary);
-    let next = secondary.record_intent(Uuid::from_u128(2));
-    primary.yield_to(next);
+    let next = secondary.record_intended_generation(Uuid::from_u128(2));
+    primary.consent_to_generation(next);
     let candidate = |node, replica: &Replica| Candidate {
         node: NodeId(node),
         replica: replica.clone(),
@@ -216,14 +222,14 @@ fn node_with_peer_consent_wins_until_it_abandons_promotion() {
     assert_eq!(elect_primary(&one, &two, true), Election::Peer);
     assert_eq!(elect_primary(&two, &one, true), Election::Local);
     // The generation to which the primary yielded was abandoned, so the primary is elected again.
-    secondary.abandon_intent();
+    secondary.abandon_intended_generation();
     let two = candidate(1, &secondary);
     assert_eq!(elect_primary(&one, &two, true), Election::Local);
 }
 
 const BOOT: &str = "boot";
 
-fn summarize_identity(identity: &Identity) -> Replica {
+fn replica_state_from_identity(identity: &Identity) -> Replica {
     Replica::from_identity(identity, BOOT, false)
 }
 
@@ -239,13 +245,13 @@ fn promoted_secondary_was_not_primary_of_previous_generation() {
 
 #[test]
 fn power_cut_while_in_sync_is_detected() {
-    let mut identity = Identity::create("p");
+    let mut identity = Identity::for_new_replica_set("p");
     assert!(
         Replica::from_identity(&identity, "other", false).has_all_acked_writes,
         "a degraded primary has no peer with more data"
     );
     identity.begin_mirroring(Side::Primary, BOOT.into());
-    assert!(summarize_identity(&identity).has_all_acked_writes);
+    assert!(replica_state_from_identity(&identity).has_all_acked_writes);
     assert!(!Replica::from_identity(&identity, "other", false).has_all_acked_writes);
     assert!(
         !Replica::from_identity(&identity, "other", true).has_all_acked_writes,
@@ -257,7 +263,7 @@ fn power_cut_while_in_sync_is_detected() {
         "acknowledged writes are on disk"
     );
     identity.begin_mirroring(Side::Primary, BOOT.into());
-    identity.close_after_flush();
+    identity.record_clean_close();
     assert!(
         Replica::from_identity(&identity, "other", false).has_all_acked_writes,
         "the shutdown was clean"

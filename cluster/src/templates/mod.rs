@@ -401,13 +401,13 @@ impl ValueKind {
             return false;
         }
         match self {
-            ValueKind::Name => is_name(value),
-            ValueKind::Names => split_list(value).all(is_name) && !value.is_empty(),
+            ValueKind::Name => is_valid_name(value),
+            ValueKind::Names => split_list(value).all(is_valid_name) && !value.is_empty(),
             ValueKind::Patterns => {
                 split_list(value).all(|pattern| pattern.starts_with('/') && pattern.len() > 1)
             }
-            ValueKind::Address => is_address(value),
-            ValueKind::Directory | ValueKind::File => is_path(value),
+            ValueKind::Address => is_valid_cidr_address(value),
+            ValueKind::Directory | ValueKind::File => is_normalized_absolute_path(value),
             ValueKind::Port => value.parse::<u16>().is_ok_and(|port| port > 0),
             ValueKind::Number => value.parse::<u32>().is_ok_and(|number| number > 0),
             ValueKind::Duration => {
@@ -466,13 +466,13 @@ fn escape_toml(value: &str) -> String {
     value.replace('\\', "\\\\").replace('"', "\\\"")
 }
 
-fn is_name(value: &str) -> bool {
+fn is_valid_name(value: &str) -> bool {
     let is_allowed =
         |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-' | '@' | ':' | '/');
     !value.is_empty() && value.chars().all(is_allowed) && !value.starts_with('-')
 }
 
-fn is_address(value: &str) -> bool {
+fn is_valid_cidr_address(value: &str) -> bool {
     let Some((address, prefix)) = value.split_once('/') else {
         return false;
     };
@@ -487,7 +487,7 @@ fn is_address(value: &str) -> bool {
             .is_ok_and(|length| (1..=longest).contains(&length))
 }
 
-fn is_path(value: &str) -> bool {
+fn is_normalized_absolute_path(value: &str) -> bool {
     let Some(relative) = value.strip_prefix('/') else {
         return false;
     };
@@ -501,7 +501,7 @@ fn is_path(value: &str) -> bool {
 fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String {
     let mut filled = String::with_capacity(text.len());
     for line in text.lines() {
-        let (conditions, rest) = split_conditions(line);
+        let (conditions, rest) = split_condition_keys_from_line(line);
         if conditions
             .iter()
             .any(|name| effective_value(keys, values, name).is_none())
@@ -515,7 +515,7 @@ fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String 
 }
 
 /// Splits a line into the keys of its conditions and the remaining text.
-fn split_conditions(mut line: &str) -> (Vec<&str>, &str) {
+fn split_condition_keys_from_line(mut line: &str) -> (Vec<&str>, &str) {
     let mut names = Vec::new();
     while let Some((name, rest)) = line
         .strip_prefix("{{?")

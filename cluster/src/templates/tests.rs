@@ -161,7 +161,7 @@ fn every_value_appears_in_the_rendered_module() {
 }
 
 #[test]
-fn descriptions_and_modules_agree() {
+fn template_manifests_match_their_files() {
     for (template, source) in all_templates().iter().zip(super::SOURCES) {
         let description: super::Description = toml::from_str(source.description).unwrap();
         assert_eq!(description.schema, super::SCHEMA);

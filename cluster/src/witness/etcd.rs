@@ -153,7 +153,7 @@ impl EtcdStore {
             std::slice::from_ref(&module)
         };
         loop {
-            let (metadata, stored) = self.read_valid_state(sets, deadline)?;
+            let (metadata, stored) = self.read_state_and_reinitialize_if_invalid(sets, deadline)?;
             let mut records = BTreeMap::new();
             for (set, stored) in sets.iter().zip(&stored[1..]) {
                 let entry: Option<EtcdEntry> = stored.decode()?;
@@ -165,7 +165,7 @@ impl EtcdStore {
             }
             let mut witness = Witness::from_records(metadata.incarnation, records);
             let (reply, changed) = witness.handle_request(module, request);
-            let record = witness.record(module).filter(|_| changed);
+            let record = witness.module_record(module).filter(|_| changed);
             let Some(record) = record else {
                 return Ok(reply);
             };
@@ -183,12 +183,12 @@ impl EtcdStore {
 
     /// Starts a thread that periodically increments the counter and records it locally, until the
     /// store is dropped.
-    pub fn spawn_counter_thread(self: &Arc<EtcdStore>) -> io::Result<()> {
+    pub fn spawn_rollback_detection_thread(self: &Arc<EtcdStore>) -> io::Result<()> {
         let etcd = Arc::downgrade(self);
         let run = move || {
             let (mut count, mut last_error) = (None, None);
             while let Some(etcd) = etcd.upgrade() {
-                let result = etcd.advance_counter(count);
+                let result = etcd.increment_rollback_detection_counter(count);
                 let pause = if result.is_ok() {
                     COUNTER_INTERVAL
                 } else {
@@ -214,9 +214,12 @@ impl EtcdStore {
 
     /// Increments the counter, unless another node has changed it from `previous`. Records the
     /// current value on this node's disk and returns it.
-    fn advance_counter(&self, previous: Option<u64>) -> Result<u64, CallError> {
+    fn increment_rollback_detection_counter(
+        &self,
+        previous: Option<u64>,
+    ) -> Result<u64, CallError> {
         let deadline = Instant::now() + COUNTER_TIMEOUT;
-        let (mut metadata, stored) = self.read_valid_state(&[], deadline)?;
+        let (mut metadata, stored) = self.read_state_and_reinitialize_if_invalid(&[], deadline)?;
         if previous.is_none_or(|previous| previous == metadata.count) {
             let next = StoreMetadata {
                 count: metadata.count.saturating_add(1),
@@ -233,7 +236,7 @@ impl EtcdStore {
         Ok(metadata.count)
     }
 
-    fn read_local_counter(&self) -> u64 {
+    fn read_local_rollback_counter(&self) -> u64 {
         fs::read_to_string(&self.counter_path)
             .ok()
             .and_then(|text| text.trim().parse().ok())
@@ -242,7 +245,7 @@ impl EtcdStore {
 
     /// Returns valid store metadata, beginning a new incarnation if necessary, and the values read:
     /// first that of the metadata, then those of `sets`.
-    fn read_valid_state(
+    fn read_state_and_reinitialize_if_invalid(
         &self,
         sets: &[Uuid],
         deadline: Instant,
@@ -251,7 +254,7 @@ impl EtcdStore {
             // Read the counter from this node's disk before querying etcd. A value recorded during
             // the request could be higher than the one in the response, which would look like a
             // restored etcd.
-            let local_counter = self.read_local_counter();
+            let local_counter = self.read_local_rollback_counter();
             let (etcd, stored) = self.read_metadata_and_records(sets, deadline)?;
             let found: Option<StoreMetadata> = stored[0].decode()?;
             let count = found.as_ref().map_or(0, |metadata| metadata.count);
@@ -443,7 +446,7 @@ impl Gateway {
     /// Reads the credential files, and authenticates if a user is configured.
     fn log_in(&self, address: SocketAddr, deadline: Instant) -> Result<EtcdSession, CallError> {
         let mut session = EtcdSession {
-            agent: self.build_agent().map_err(CallError::Unreachable)?,
+            agent: self.build_http_client().map_err(CallError::Unreachable)?,
             token: None,
         };
         if let Some((user, file)) = &self.config.login {
@@ -465,7 +468,7 @@ impl Gateway {
         Ok(session)
     }
 
-    fn build_agent(&self) -> Result<Agent, String> {
+    fn build_http_client(&self) -> Result<Agent, String> {
         // Ignore proxy settings in the environment: a node must reach its quorum directly.
         let agent = Agent::config_builder()
             .proxy(None)

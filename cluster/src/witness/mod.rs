@@ -115,7 +115,7 @@ impl WitnessClient {
     pub fn enable_rollback_detection(&self) -> std::io::Result<()> {
         match &self.backend {
             Backend::Process(_) => Ok(()),
-            Backend::Etcd(etcd) => etcd.spawn_counter_thread(),
+            Backend::Etcd(etcd) => etcd.spawn_rollback_detection_thread(),
         }
     }
 
@@ -136,7 +136,7 @@ impl WitnessClient {
             module,
             request: request.clone(),
         };
-        let response = pool.call(&query.encode(), timeout)?;
+        let response = pool.send_raw_request(&query.encode(), timeout)?;
         decode_reply(&response).ok_or_else(|| {
             CallError::Malformed(
                 "the witness uses another protocol version: upgrade the older program".into(),

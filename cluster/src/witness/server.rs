@@ -43,7 +43,7 @@ struct VoteHandler {
     error_log: LogRateLimiter,
 }
 
-fn startup_failure(kind: FailureKind, cause: impl std::fmt::Display, hint: &str) -> Failure {
+fn build_startup_failure(kind: FailureKind, cause: impl std::fmt::Display, hint: &str) -> Failure {
     Failure::new(kind, "cannot run the witness", cause.to_string(), hint)
 }
 
@@ -57,12 +57,12 @@ impl WitnessServer {
     pub fn start(listen: SocketAddr, keys: &Path, state: &Path) -> Result<WitnessServer, Failure> {
         let lock = lock_state_dir(state)?;
         let mut store = ClusterStore::open(keys, state).map_err(|err| match err {
-            RecordError::Newer(_) => startup_failure(
+            RecordError::Newer(_) => build_startup_failure(
                 FailureKind::Refused,
                 format!("cannot use the state file {}: {err}", state.display()),
                 "run the newer version of understudy that wrote this file",
             ),
-            err => startup_failure(
+            err => build_startup_failure(
                 FailureKind::Failed,
                 format!("{}: {err}", state.display()),
                 "make the state directory readable",
@@ -71,13 +71,13 @@ impl WitnessServer {
         store.reload_keys().map_err(|err| {
             let hint =
                 "specify a directory with --keys that contains one witness key file per cluster";
-            startup_failure(
+            build_startup_failure(
                 FailureKind::Usage,
                 format!("{}: {err}", keys.display()),
                 hint,
             )
         })?;
-        if store.handshake_auth().is_none() {
+        if store.handshake_keys().is_none() {
             tracing::warn!(
                 "{} contains no keys: all requests are rejected until one is added",
                 keys.display()
@@ -97,7 +97,7 @@ impl WitnessServer {
             Arc::new(move |arrival| connection_handler.handle_connection(arrival)),
         )
         .map_err(|err| {
-            startup_failure(
+            build_startup_failure(
                 FailureKind::Failed,
                 err,
                 "specify an address of this host and a free port with --listen",
@@ -114,7 +114,7 @@ impl WitnessServer {
                 }
             })
             .map_err(|err| {
-                startup_failure(
+                build_startup_failure(
                     FailureKind::Failed,
                     err,
                     "check the available memory and the thread limit",
@@ -148,7 +148,7 @@ impl Drop for WitnessServer {
 /// node to continue without its peer.
 fn lock_state_dir(state: &Path) -> Result<File, Failure> {
     let to_failure = |err: io::Error| {
-        startup_failure(
+        build_startup_failure(
             FailureKind::Failed,
             format!("{}: {err}", state.display()),
             "specify a directory that this user can write to with --state",
@@ -170,7 +170,7 @@ fn lock_state_dir(state: &Path) -> Result<File, Failure> {
         Ok(()) => Ok(file),
         Err(rustix::io::Errno::WOULDBLOCK) => {
             let err = format!("another witness is using {}", state.display());
-            Err(startup_failure(
+            Err(build_startup_failure(
                 FailureKind::Refused,
                 err,
                 "stop it, or specify another directory with --state",
@@ -183,7 +183,7 @@ fn lock_state_dir(state: &Path) -> Result<File, Failure> {
 impl VoteHandler {
     fn reload_keys(&self) {
         if let Err(error) = self.store.write().reload_keys()
-            && let Some(suppressed) = self.error_log.try_log()
+            && let Some(suppressed) = self.error_log.try_acquire_permit()
         {
             tracing::error!(
                 %error,
@@ -196,11 +196,11 @@ impl VoteHandler {
     fn handle_connection(&self, arrival: NewConnection) {
         let (stream, from, mut slot) = arrival.into_parts();
         let reject = |err: &dyn std::fmt::Display| {
-            if let Some(suppressed) = self.rejection_log.try_log() {
+            if let Some(suppressed) = self.rejection_log.try_acquire_permit() {
                 tracing::warn!(%from, suppressed, "rejected a connection: {err}");
             }
         };
-        let Some(auth) = self.store.read().handshake_auth() else {
+        let Some(auth) = self.store.read().handshake_keys() else {
             return reject(&"no keys are configured");
         };
         // A port check sends nothing, and neither does a client that connected to several addresses
@@ -224,7 +224,7 @@ impl VoteHandler {
         let Some(cluster) = self.store.read().find_cluster_by_key(&key) else {
             return reject(&"the client's key was removed from the key directory");
         };
-        let Some(_connection_slot) = cluster.try_acquire_slot() else {
+        let Some(_connection_slot) = cluster.try_acquire_connection_slot() else {
             return reject(&"the client's cluster has too many connections");
         };
         if !slot.mark_authenticated(secure.stream()) {
@@ -283,7 +283,7 @@ impl VoteHandler {
             return Ok(Reply::Malformed);
         };
         cluster.handle_request(module, &request).map_err(|error| {
-            if let Some(suppressed) = self.error_log.try_log() {
+            if let Some(suppressed) = self.error_log.try_acquire_permit() {
                 tracing::error!(%error, suppressed, "failed to write {}; the request is not granted", cluster.path().display());
             }
             SecureError::from(error)
@@ -324,7 +324,7 @@ impl ClusterStore {
             }
             match WitnessedCluster::load(&path) {
                 Ok(cluster) => clusters.push(Arc::new(cluster)),
-                Err(RecordError::Damaged(err)) => quarantine_record(&path, &err)?,
+                Err(RecordError::Damaged(err)) => quarantine_corrupt_record_file(&path, &err)?,
                 Err(RecordError::Newer(schema)) => return Err(RecordError::Newer(schema)),
                 Err(RecordError::Io(err)) => {
                     return Err(
@@ -350,7 +350,7 @@ impl ClusterStore {
     }
 
     /// Returns all keys for use in a handshake, or `None` if there are none.
-    pub fn handshake_auth(&self) -> Option<Auth> {
+    pub fn handshake_keys(&self) -> Option<Auth> {
         self.ring.clone().map(Auth::Keys)
     }
 
@@ -454,7 +454,7 @@ enum KeyFileError {
     Transient(String),
 }
 
-fn quarantine_record(path: &Path, reason: &str) -> io::Result<()> {
+fn quarantine_corrupt_record_file(path: &Path, reason: &str) -> io::Result<()> {
     let mut new_path = path.as_os_str().to_owned();
     new_path.push(".damaged");
     tracing::error!(
@@ -573,7 +573,7 @@ impl WitnessedCluster {
             keys,
             memory: Witness::without_records(Uuid::new_v4()),
         };
-        durable::replace_using_spare(&path, encode_record(&content).as_bytes())?;
+        durable::replace_file_using_spare_file(&path, encode_record(&content).as_bytes())?;
         Ok(WitnessedCluster {
             path,
             content: Mutex::new(content),
@@ -599,7 +599,7 @@ impl WitnessedCluster {
             keys,
             ..content.clone()
         };
-        durable::replace_using_spare(&self.path, encode_record(&next).as_bytes())?;
+        durable::replace_file_using_spare_file(&self.path, encode_record(&next).as_bytes())?;
         *content = next;
         Ok(())
     }
@@ -616,14 +616,14 @@ impl WitnessedCluster {
         let mut next = content.clone();
         let (reply, changed) = next.memory.handle_request(module, request);
         if changed {
-            durable::replace_using_spare(&self.path, encode_record(&next).as_bytes())?;
+            durable::replace_file_using_spare_file(&self.path, encode_record(&next).as_bytes())?;
             *content = next;
         }
         Ok(reply)
     }
 
     /// Takes one of the cluster's connection slots, or returns `None` if all are in use.
-    pub fn try_acquire_slot(&self) -> Option<ConnectionSlot<'_>> {
+    pub fn try_acquire_connection_slot(&self) -> Option<ConnectionSlot<'_>> {
         let before = self.connections.fetch_add(1, Ordering::SeqCst);
         let slot = ConnectionSlot(self);
         (before < limits::CLUSTER_CONNECTIONS).then_some(slot)

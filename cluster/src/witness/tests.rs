@@ -106,7 +106,7 @@ fn send_witness_request(client: &WitnessClient, request: &WitnessRequest) -> Rep
     client.send_request(MODULE, request, LONG).unwrap()
 }
 
-fn query_incarnation(client: &WitnessClient) -> Uuid {
+fn query_witness_storage_id(client: &WitnessClient) -> Uuid {
     match send_witness_request(client, &WitnessRequest::Query) {
         Reply::Known { incarnation, .. } => incarnation,
         other => panic!("{other:?}"),
@@ -117,7 +117,7 @@ fn query_incarnation(client: &WitnessClient) -> Uuid {
 fn register_pair(client: &WitnessClient) {
     let (generation, primary, in_sync) = (generation_id(1), NodeId(1), vec![NodeId(1), NodeId(2)]);
     let request = WitnessRequest::Register {
-        incarnation: query_incarnation(client),
+        incarnation: query_witness_storage_id(client),
         version: 0,
         generation,
         primary,
@@ -127,7 +127,7 @@ fn register_pair(client: &WitnessClient) {
 }
 
 #[test]
-fn grant_survives_restart() {
+fn granted_claim_survives_witness_restart() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     register_pair(&dirs.create_client(&server, "one"));
@@ -181,7 +181,7 @@ fn only_one_concurrent_claim_is_granted() {
 }
 
 #[test]
-fn lost_or_corrupt_record_starts_blank_incarnation() {
+fn lost_or_corrupt_record_resets_witness_storage() {
     let dirs = WitnessDirs::new(&["one"]);
     for damage in [
         |path: &PathBuf| fs::remove_file(path).unwrap(),
@@ -190,14 +190,14 @@ fn lost_or_corrupt_record_starts_blank_incarnation() {
         let server = dirs.start_witness();
         let client = dirs.create_client(&server, "one");
         register_pair(&client);
-        let before = query_incarnation(&client);
+        let before = query_witness_storage_id(&client);
         drop(server);
         let records = dirs.list_record_files();
         assert_eq!(records.len(), 1);
         damage(&records[0]);
         let server = dirs.start_witness();
         let client = dirs.create_client(&server, "one");
-        assert_ne!(query_incarnation(&client), before);
+        assert_ne!(query_witness_storage_id(&client), before);
         assert_eq!(
             send_witness_request(&client, &claim_request(2, 1, 2)),
             Reply::Blank
@@ -276,7 +276,10 @@ fn key_is_limited_to_its_own_cluster() {
         Reply::Blank,
         "a module with the same ID in another cluster must be unknown"
     );
-    assert_ne!(query_incarnation(&one), query_incarnation(&two));
+    assert_ne!(
+        query_witness_storage_id(&one),
+        query_witness_storage_id(&two)
+    );
     let unknown_cluster = WitnessDirs::new(&["three"]);
     let refused = unknown_cluster
         .create_client(&server, "three")
@@ -325,8 +328,8 @@ fn keys_are_added_rotated_and_removed_without_restart() {
             .is_ok()
     });
     assert_eq!(
-        query_incarnation(&new),
-        query_incarnation(&old),
+        query_witness_storage_id(&new),
+        query_witness_storage_id(&old),
         "both keys must belong to the same cluster"
     );
     // Remove the first key.
@@ -383,7 +386,7 @@ fn claim_is_not_granted_if_write_fails() {
 }
 
 #[test]
-fn state_is_locked_and_file_errors_are_reported() {
+fn state_directory_is_locked_and_file_errors_are_reported() {
     let dirs = WitnessDirs::new(&["one"]);
     let server = dirs.start_witness();
     assert!(

@@ -39,16 +39,16 @@ impl ActiveIndex {
     }
 
     /// Returns true if an active region covers `key`, and records its use in `epoch`.
-    pub fn record_hit(&self, key: RegionKey, epoch: Epoch) -> bool {
-        self.record_exact_hit(key, epoch)
+    pub fn touch_covering_region(&self, key: RegionKey, epoch: Epoch) -> bool {
+        self.touch_exact_region(key, epoch)
             || Level::COARSER.iter().any(|l| {
                 *l > key.level()
                     && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.record_exact_hit(key.at_level(*l), epoch)
+                    && self.touch_exact_region(key.at_level(*l), epoch)
             })
     }
 
-    fn record_exact_hit(&self, key: RegionKey, epoch: Epoch) -> bool {
+    fn touch_exact_region(&self, key: RegionKey, epoch: Epoch) -> bool {
         let mut shard = self.shard_for(key).lock();
         let Some(last_used) = shard.regions.get_mut(&key) else {
             return false;
@@ -59,7 +59,7 @@ impl ActiveIndex {
     }
 
     /// Adds a durable region to the index.
-    pub fn insert_durable(&self, key: RegionKey, last_used: Epoch) {
+    pub fn insert_persisted_region(&self, key: RegionKey, last_used: Epoch) {
         let mut shard = self.shard_for(key).lock();
         if let Some(existing) = shard.regions.get_mut(&key) {
             *existing = last_used.max(*existing);
@@ -76,7 +76,7 @@ impl ActiveIndex {
     }
 
     /// Returns the number of successful lookups so far.
-    pub fn count_hits(&self) -> u64 {
+    pub fn lookup_hit_count(&self) -> u64 {
         self.shards.iter().map(|s| s.lock().hits).sum()
     }
 }
@@ -90,7 +90,7 @@ impl ActiveRegions for &ActiveIndex {
         last_used
     }
 
-    fn take_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool {
+    fn take_if_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool {
         let mut shard = self.shard_for(key).lock();
         if shard
             .regions

@@ -75,7 +75,7 @@ impl RegionKey {
 
     /// Returns the object if this key is its first extent, and `None` otherwise.
     pub fn object_if_first_extent(self) -> Option<ObjectId> {
-        (self.tail == 0 && !self.is_free()).then_some(ObjectId(self.base))
+        (self.tail == 0 && !self.is_empty_slot()).then_some(ObjectId(self.base))
     }
 
     /// Returns the key for one aspect of one object.
@@ -96,7 +96,7 @@ impl RegionKey {
     }
 
     /// Returns true if this is the key of an empty slot.
-    pub fn is_free(self) -> bool {
+    pub fn is_empty_slot(self) -> bool {
         self == RegionKey::FREE
     }
 

@@ -59,7 +59,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    fn slots(self) -> usize {
+    fn slot_count(self) -> usize {
         self.slots.clamp(
             limits::ACTIVITY_LOG_SLOTS_MIN,
             limits::ACTIVITY_LOG_SLOTS_MAX,
@@ -80,8 +80,8 @@ pub struct Recovered {
     pub dirty: DirtySet,
     /// The ID high-water mark. Objects with a higher ID are entirely dirty.
     pub id_high_water: ObjectId,
-    /// The opaque replica metadata stored with [`ActivityLog::set_note`]. Empty if the log could
-    /// not be recovered.
+    /// The opaque replica metadata stored with [`ActivityLog::set_superblock_note`]. Empty if the
+    /// log could not be recovered.
     pub note: Vec<u8>,
 }
 
@@ -153,7 +153,7 @@ impl ActivityLog {
     /// is dirty until a peer has been brought in sync.
     pub fn create(dir: impl AsFd, limits: Limits) -> io::Result<ActivityLog> {
         let (activity_log, log) =
-            ActivityLog::build_in_memory(limits.slots(), &DirtySet::everything(), Vec::new());
+            ActivityLog::build_in_memory(limits.slot_count(), &DirtySet::everything(), Vec::new());
         activity_log.install_log_file(&ring::DiskDirectory(dir), log)
     }
 
@@ -163,7 +163,7 @@ impl ActivityLog {
     /// For use on a secondary only. Regions that are marked concurrently with this call may be
     /// lost.
     pub fn clear_all(&self, high_water: ObjectId) -> io::Result<()> {
-        crate::faults::step("log-clear")?;
+        crate::faults::inject_at_disk_step("log-clear")?;
         // First overwrite anything that a failed write left on disk.
         self.flush_all(self.core.lock())?;
         let mut core = self.core.lock();
@@ -191,7 +191,7 @@ impl ActivityLog {
 
     /// Durably records that both nodes have all objects up to `high_water`. For use on a secondary;
     /// a primary uses [`ActivityLog::end_epoch`].
-    pub fn raise_high_water(&self, high_water: ObjectId) -> io::Result<()> {
+    pub fn raise_id_high_water(&self, high_water: ObjectId) -> io::Result<()> {
         let mut core = self.core.lock();
         core.high_water = core.high_water.max(high_water);
         self.published_high_water
@@ -210,8 +210,11 @@ impl ActivityLog {
         limits: Limits,
     ) -> io::Result<(ActivityLog, Recovered)> {
         let recovered = Recovered::from_loaded(ring::load_log(dir));
-        let (activity_log, log) =
-            ActivityLog::build_in_memory(limits.slots(), &recovered.dirty, recovered.note.clone());
+        let (activity_log, log) = ActivityLog::build_in_memory(
+            limits.slot_count(),
+            &recovered.dirty,
+            recovered.note.clone(),
+        );
         Ok((activity_log.install_log_file(dir, log)?, recovered))
     }
 
@@ -227,7 +230,7 @@ impl ActivityLog {
         set.reset_burst_detection();
         set.take_queued_changes(usize::MAX);
         set.active_regions()
-            .for_each(|(key, last)| index.insert_durable(key, last));
+            .for_each(|(key, last)| index.insert_persisted_region(key, last));
         let log = RingLog::new(set.snapshot_slot_keys(), dirty.id_high_water, note);
         let core = Core {
             written: set.last_ticket(),
@@ -290,7 +293,7 @@ impl ActivityLog {
     }
 
     /// Returns true if further checkpoints would clear regions even without new writes.
-    pub fn is_clearable(&self) -> bool {
+    pub fn has_clearable_regions(&self) -> bool {
         let core = self.core.lock();
         core.in_sync && core.set.used_slot_count() > 0
     }
@@ -310,7 +313,7 @@ impl ActivityLog {
     pub fn end_epoch(&self, highest_id: ObjectId) {
         let mut core = self.core.lock();
         core.set.reset_burst_detection();
-        self.collect_drained_epoch(&mut core);
+        self.record_drained_epoch_bound(&mut core);
         if !core.in_sync || core.draining.is_some() || core.closed {
             return;
         }
@@ -323,25 +326,26 @@ impl ActivityLog {
             .fetch_max(highest_id.0, SeqCst)
             .max(highest_id.0);
         let resynced = std::mem::take(&mut core.resynced);
-        core.set.retire_regions(epoch, resynced, &mut &self.index);
+        core.set
+            .retire_coarse_regions(epoch, resynced, &mut &self.index);
         self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
-        self.collect_drained_epoch(&mut core);
+        self.record_drained_epoch_bound(&mut core);
     }
 
     /// Returns true if every operation of the previous epoch has its sequence number. Flushing all
     /// operations numbered so far then covers that epoch.
     pub fn is_epoch_drained(&self) -> bool {
         let mut core = self.core.lock();
-        self.collect_drained_epoch(&mut core);
+        self.record_drained_epoch_bound(&mut core);
         core.draining.is_none()
     }
 
     /// Records that both disks hold every operation up to `stable`, and clears regions that only
     /// those operations used.
-    pub fn advance_stable(&self, stable: Seq) -> io::Result<()> {
+    pub fn advance_stable_seq(&self, stable: Seq) -> io::Result<()> {
         let mut core = self.core.lock();
-        self.collect_drained_epoch(&mut core);
+        self.record_drained_epoch_bound(&mut core);
         if !core.in_sync || core.closed || self.open_ops.has_unknown_outcome() {
             return Ok(());
         }
@@ -364,21 +368,21 @@ impl ActivityLog {
         self.flush_all(core)
     }
 
-    /// Calls [`ActivityLog::advance_stable`], then [`ActivityLog::end_epoch`] to prepare the next
-    /// checkpoint.
+    /// Calls [`ActivityLog::advance_stable_seq`], then [`ActivityLog::end_epoch`] to prepare the
+    /// next checkpoint.
     pub fn checkpoint(&self, stable: Seq, highest_id: ObjectId) -> io::Result<()> {
-        self.advance_stable(stable)?;
+        self.advance_stable_seq(stable)?;
         self.end_epoch(highest_id);
         Ok(())
     }
 
     /// Records the upper bound on the sequence numbers of the ended epoch, once all its operations
     /// have finished.
-    fn collect_drained_epoch(&self, core: &mut Core) {
+    fn record_drained_epoch_bound(&self, core: &mut Core) {
         let Some((epoch, high_water)) = core.draining else {
             return;
         };
-        if let Some(bound) = self.open_ops.seq_bound(epoch) {
+        if let Some(bound) = self.open_ops.seq_upper_bound(epoch) {
             core.drained.push_back(DrainedEpoch {
                 epoch,
                 bound,
@@ -435,28 +439,28 @@ impl ActivityLog {
         let core = self.core.lock();
         LogCounters {
             flushes: self.flushes.load(SeqCst),
-            active_hits: self.index.count_hits(),
+            active_hits: self.index.lookup_hit_count(),
             active_misses: self.active_misses.load(SeqCst),
             coarsenings: core.set.coarsenings,
             slots_used: core.set.used_slot_count() as u64,
         }
     }
 
-    /// Returns the bytes last stored with [`ActivityLog::set_note`].
-    pub fn note(&self) -> Vec<u8> {
-        self.log.lock().note().to_vec()
+    /// Returns the bytes last stored with [`ActivityLog::set_superblock_note`].
+    pub fn superblock_note(&self) -> Vec<u8> {
+        self.log.lock().superblock_note().to_vec()
     }
 
     /// Durably replaces the replica's note, an opaque value of at most
     /// [`limits::ACTIVITY_LOG_NOTE_BYTES`] bytes.
-    pub fn set_note(&self, note: &[u8]) -> io::Result<()> {
-        self.log.lock().set_note(note)
+    pub fn set_superblock_note(&self, note: &[u8]) -> io::Result<()> {
+        self.log.lock().set_superblock_note(note)
     }
 
     /// Durably adds the peer's dirty regions at their original granularity. They bypass the
     /// detection of bursts of new regions, which would widen them to groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
-        crate::faults::step("log-adopt")?;
+        crate::faults::inject_at_disk_step("log-adopt")?;
         let op = self.begin_op();
         let mut core = self.core.lock();
         if core.closed {
@@ -467,16 +471,20 @@ impl ActivityLog {
             core.set.reset_burst_detection();
             required_ticket = core
                 .set
-                .mark_region(key, op.epoch, None, &mut &self.index)
+                .mark_region_dirty(key, op.epoch, None, &mut &self.index)
                 .ticket
                 .max(required_ticket);
         }
         self.wait_until_durable(core, required_ticket)
     }
 
-    fn mark_durably(&self, keys: impl Iterator<Item = RegionKey>, epoch: Epoch) -> io::Result<()> {
+    fn mark_dirty_durably(
+        &self,
+        keys: impl Iterator<Item = RegionKey>,
+        epoch: Epoch,
+    ) -> io::Result<()> {
         let mut misses = keys
-            .filter(|k| !self.index.record_hit(*k, epoch))
+            .filter(|k| !self.index.touch_covering_region(*k, epoch))
             .peekable();
         if misses.peek().is_none() {
             return Ok(());
@@ -493,7 +501,7 @@ impl ActivityLog {
                 .filter(|_| core.in_sync && !self.open_ops.has_unknown_outcome());
             let marked = core
                 .set
-                .mark_region(key, epoch, stable_epoch, &mut &self.index);
+                .mark_region_dirty(key, epoch, stable_epoch, &mut &self.index);
             self.activate_if_durable(&core, marked);
             required_ticket = marked.ticket.max(required_ticket);
         }
@@ -504,7 +512,8 @@ impl ActivityLog {
     /// about to be cleared and has been marked again.
     fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
-            self.index.insert_durable(marked.key, marked.last_used);
+            self.index
+                .insert_persisted_region(marked.key, marked.last_used);
         }
     }
 
@@ -567,7 +576,7 @@ impl ActivityLog {
         for change in changes {
             core.written += 1;
             if let Some(last) = core.set.last_use_if_current(change, core.written) {
-                self.index.insert_durable(change.key, last);
+                self.index.insert_persisted_region(change.key, last);
             }
         }
         Ok(())
@@ -611,37 +620,37 @@ pub struct LoggedOp<'a> {
 
 impl LoggedOp<'_> {
     /// Durably marks `len` bytes of a file's content at `offset` as dirty.
-    pub fn mark_extent(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
+    pub fn mark_extent_dirty(&self, object: ObjectId, offset: u64, len: u64) -> io::Result<()> {
         if self.is_above_high_water(object) {
             return Ok(());
         }
         self.activity_log
-            .mark_durably(key::covering_extent_keys(object, offset, len), self.epoch)
+            .mark_dirty_durably(key::covering_extent_keys(object, offset, len), self.epoch)
     }
 
     /// Durably marks the entries of a directory as dirty.
-    pub fn mark_entries(&self, directory: ObjectId) -> io::Result<()> {
-        self.mark_object(Aspect::Entries, directory)
+    pub fn mark_entries_dirty(&self, directory: ObjectId) -> io::Result<()> {
+        self.mark_object_dirty(Aspect::Entries, directory)
     }
 
     /// Durably marks the attributes of an object as dirty.
-    pub fn mark_attrs(&self, object: ObjectId) -> io::Result<()> {
-        self.mark_object(Aspect::Attrs, object)
+    pub fn mark_attrs_dirty(&self, object: ObjectId) -> io::Result<()> {
+        self.mark_object_dirty(Aspect::Attrs, object)
     }
 
     /// Durably marks all of `keys` as dirty, sharing one flush.
-    pub fn mark_keys(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
-        self.activity_log.mark_durably(
+    pub fn mark_regions_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
+        self.activity_log.mark_dirty_durably(
             keys.filter(|key| !self.is_above_high_water(key.object_id_range().0)),
             self.epoch,
         )
     }
 
-    fn mark_object(&self, aspect: Aspect, object: ObjectId) -> io::Result<()> {
+    fn mark_object_dirty(&self, aspect: Aspect, object: ObjectId) -> io::Result<()> {
         if self.is_above_high_water(object) {
             return Ok(());
         }
-        self.activity_log.mark_durably(
+        self.activity_log.mark_dirty_durably(
             std::iter::once(RegionKey::for_object(aspect, object)),
             self.epoch,
         )

@@ -88,7 +88,7 @@ impl OpenOps {
 
     /// Returns an upper bound on the sequence numbers of an ended epoch, or `None` while it has
     /// open operations.
-    pub fn seq_bound(&self, epoch: Epoch) -> Option<Seq> {
+    pub fn seq_upper_bound(&self, epoch: Epoch) -> Option<Seq> {
         debug_assert!(epoch < self.current_epoch());
         (self.open[(epoch & 1) as usize].load(SeqCst) == 0).then(|| self.highest_seq.load(SeqCst))
     }

@@ -215,7 +215,7 @@ impl RingRecord {
             number,
             attempt: (stamp >> NUMBER_BITS) as u16,
             first: u64_at(data, 8),
-            high_water: ObjectId::checked(u64_at(data, 16))?,
+            high_water: ObjectId::try_from_raw(u64_at(data, 16))?,
             clean: flags & FLAG_CLEAN != 0,
             reset: flags & FLAG_RESET != 0,
             changes: (0..changes as usize).map(change).collect::<Option<_>>()?,
@@ -284,13 +284,13 @@ impl Superblock {
 }
 
 /// Returns the number of records needed to repeat every slot once.
-pub fn records_per_cycle(slots: usize) -> usize {
+pub fn records_to_cover_all_slots(slots: usize) -> usize {
     slots.div_ceil(MAX_CONTEXT_SLOTS)
 }
 
 /// Returns the number of records in a ring that retains two full cycles even after a torn write.
 pub fn ring_len(slots: usize) -> usize {
-    (2 * records_per_cycle(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
+    (2 * records_to_cover_all_slots(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
 }
 
 /// The reason why the dirty regions could not be recovered from a log.
@@ -400,7 +400,7 @@ pub fn rebuild_state(
     let end = (first..=newest)
         .find(|n| !in_last_attempt(*n))
         .map_or(newest, |gap| gap - 1);
-    let start = end + 1 - 2 * records_per_cycle(slots) as u64;
+    let start = end + 1 - 2 * records_to_cover_all_slots(slots) as u64;
     let run = (start..=end)
         .map(|n| record(n).ok_or(LogLoadError::Records))
         .collect::<Result<Vec<_>, _>>()?;

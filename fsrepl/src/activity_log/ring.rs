@@ -224,11 +224,11 @@ pub fn replace_log_file(dir: &impl LogDirectory, log: &mut RingLog) -> io::Resul
 }
 
 fn create_and_rename(dir: &impl LogDirectory, blocks: &[Block]) -> io::Result<Box<dyn Disk>> {
-    crate::faults::step("log-create")?;
+    crate::faults::inject_at_disk_step("log-create")?;
     let file = dir.create(TEMP_FILE_NAME, blocks)?;
     dir.flush(&file)?;
     let disk = dir.open(TEMP_FILE_NAME)?;
-    crate::faults::step("log-rename")?;
+    crate::faults::inject_at_disk_step("log-rename")?;
     dir.rename(TEMP_FILE_NAME, FILE_NAME)?;
     dir.flush_directory()?;
     Ok(disk)
@@ -419,12 +419,12 @@ impl RingLog {
     }
 
     /// Returns the replica's note, the opaque metadata stored in the superblock.
-    pub fn note(&self) -> &[u8] {
+    pub fn superblock_note(&self) -> &[u8] {
         &self.superblock.note
     }
 
     /// Durably replaces the note, writing one superblock after the other.
-    pub fn set_note(&mut self, note: &[u8]) -> io::Result<()> {
+    pub fn set_superblock_note(&mut self, note: &[u8]) -> io::Result<()> {
         if note.len() > limits::ACTIVITY_LOG_NOTE_BYTES {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }

@@ -47,7 +47,7 @@ pub trait ActiveRegions {
     /// Removes a region and returns the epoch of its last hit, or `None` if it was not active.
     fn take(&mut self, key: RegionKey) -> Option<Epoch>;
     /// Removes a region unless it was hit after `stable_epoch`. Returns false if it was.
-    fn take_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool;
+    fn take_if_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool;
 }
 
 #[derive(Clone, Copy)]
@@ -122,7 +122,7 @@ impl SlotTable {
     /// proceed once the returned ticket is durable.
     ///
     /// Slots not used after `stable_epoch` may be evicted. `None` forbids eviction.
-    pub fn mark_region(
+    pub fn mark_region_dirty(
         &mut self,
         key: RegionKey,
         epoch: Epoch,
@@ -137,7 +137,7 @@ impl SlotTable {
             }
             if !counted {
                 counted = true;
-                key = self.widen_in_burst(key);
+                key = self.widen_key_during_burst(key);
                 continue;
             }
             if let Some(slot) = self.reactivate_retiring(key) {
@@ -241,13 +241,13 @@ impl SlotTable {
         active: &mut impl ActiveRegions,
     ) -> bool {
         let Slot { key, last_used, .. } = self.slots[slot];
-        !key.is_free() && last_used <= stable_epoch && active.take_idle(key, stable_epoch)
+        !key.is_empty_slot() && last_used <= stable_epoch && active.take_if_idle(key, stable_epoch)
     }
 
     /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
     /// which would otherwise cost a flush. Extents are never widened here, because a resync would
     /// then read a whole large file for a few changes.
-    fn widen_in_burst(&mut self, key: RegionKey) -> RegionKey {
+    fn widen_key_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
         if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return key;
@@ -353,7 +353,7 @@ impl SlotTable {
         for (i, slot) in self.slots.iter().enumerate() {
             // Include `level` itself, so that a retiring region with the parent's key is merged
             // too.
-            if !slot.key.is_free() && slot.key.level() <= level {
+            if !slot.key.is_empty_slot() && slot.key.level() <= level {
                 groups
                     .entry(slot.key.at_level(level))
                     .or_default()
@@ -408,12 +408,17 @@ impl SlotTable {
     /// Retires coarse regions at the end of `epoch`, so that new operations no longer rely on them.
     /// Objects that remain in use then get finer regions, and the coarse ones can eventually be
     /// cleared. `all` retires every region, which is used after a resync.
-    pub fn retire_regions(&mut self, epoch: Epoch, all: bool, active: &mut impl ActiveRegions) {
+    pub fn retire_coarse_regions(
+        &mut self,
+        epoch: Epoch,
+        all: bool,
+        active: &mut impl ActiveRegions,
+    ) {
         for i in 0..self.slots.len() {
             let Slot { key, retiring, .. } = self.slots[i];
             let coarse = key.level() > Level::Object
                 || (key.level() == Level::Object && key.aspect() == Aspect::Content);
-            if key.is_free() || retiring || !(coarse || all) {
+            if key.is_empty_slot() || retiring || !(coarse || all) {
                 continue;
             }
             active.take(key);
@@ -455,7 +460,7 @@ impl SlotTable {
     /// Restores a region that was recovered from disk.
     pub fn restore_region(&mut self, key: RegionKey, active: &mut impl ActiveRegions) {
         self.reset_burst_detection();
-        self.mark_region(key, 0, None, active);
+        self.mark_region_dirty(key, 0, None, active);
     }
 
     /// Takes up to `max` changes for writing, in order.
@@ -478,7 +483,8 @@ impl SlotTable {
     /// freed, replaced or retired.
     pub fn last_use_if_current(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
         let slot = self.slots[change.slot as usize];
-        let is_current = !change.key.is_free() && slot.key == change.key && slot.ticket == ticket;
+        let is_current =
+            !change.key.is_empty_slot() && slot.key == change.key && slot.ticket == ticket;
         (is_current && !slot.retiring).then_some(slot.last_used)
     }
 
@@ -528,7 +534,7 @@ impl DirtySet {
     /// Creates a set from `keys`, skipping empty slots.
     pub fn new(keys: impl IntoIterator<Item = RegionKey>, id_high_water: ObjectId) -> DirtySet {
         DirtySet {
-            keys: keys.into_iter().filter(|k| !k.is_free()).collect(),
+            keys: keys.into_iter().filter(|k| !k.is_empty_slot()).collect(),
             id_high_water,
         }
     }

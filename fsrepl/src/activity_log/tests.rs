@@ -65,7 +65,7 @@ impl Recorder {
 
     /// Returns the device's content after `completed` writes, plus those sectors of the next write
     /// for which `persists` returns true.
-    fn build_image_after(
+    fn build_crash_image(
         &self,
         completed: usize,
         mut persists: impl FnMut() -> bool,
@@ -85,9 +85,9 @@ impl Recorder {
         blocks
     }
 
-    fn recover(&self) -> Recovered {
+    fn recover_log(&self) -> Recovered {
         Recovered::from_loaded(parse_log(
-            &self.build_image_after(self.write_count(), || true),
+            &self.build_crash_image(self.write_count(), || true),
         ))
     }
 }
@@ -105,7 +105,7 @@ fn create_recording_log(slots: usize, high_water: u64) -> (ActivityLog, Recorder
 
 fn mark_attrs_and_finish(activity_log: &ActivityLog, object: u64, seq: Seq) {
     let op = activity_log.begin_op();
-    op.mark_attrs(ObjectId(object)).unwrap();
+    op.mark_attrs_dirty(ObjectId(object)).unwrap();
     op.finish(seq);
 }
 
@@ -120,7 +120,7 @@ fn disk_error_prevents_clearing_regions() {
     let (activity_log, _) = create_recording_log(64, 1000);
     activity_log.set_in_sync(1);
     let op = activity_log.begin_op();
-    op.mark_attrs(ObjectId(7)).unwrap();
+    op.mark_attrs_dirty(ObjectId(7)).unwrap();
     op.report_unknown_outcome();
     drop(op);
     for seq in 2..2 + 2 * limits::ACTIVITY_LOG_IDLE_CUTS {

@@ -83,20 +83,23 @@ impl ReplicatedDir {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         match self.write_local(caller, id, offset, data, &tracked) {
-            Err(err) => {
-                self.send_failure_side_effects(id, tracked, err, Box::new(move |_| done(Err(err))))
-            }
+            Err(err) => self.replicate_attrs_after_failure(
+                id,
+                tracked,
+                err,
+                Box::new(move |_| done(Err(err))),
+            ),
             Ok((file, written, had_set_id)) => {
                 let modified_at = self.compute_mtime_after_write(id, &file);
                 let complete: Completion =
                     Box::new(move |result| done(result.map(|()| written as u32)));
-                let complete = self.flush_if_ack_disk(&file, complete);
+                let complete = self.flush_if_disk_ack_mode(&file, complete);
                 let build_op = |resync_epoch: Option<u32>| {
                     let sent = self.compute_replicated_len(resync_epoch, id, offset, written)?;
                     Some(Op {
                         offset,
                         payload: &data[..sent],
-                        ..Op::new(kind::WRITE, id).mtime(modified_at)
+                        ..Op::new(kind::WRITE, id).with_mtime(modified_at)
                     })
                 };
                 let seq =
@@ -131,10 +134,14 @@ impl ReplicatedDir {
     /// Returns true if a change to the file's layout (size, holes) must be replicated. If the file
     /// is currently being resynced, the change is replicated and the secondary's digests beyond the
     /// resync cursor are invalidated.
-    pub(super) fn should_replicate_layout(&self, resync_epoch: Option<u32>, id: ObjectId) -> bool {
+    pub(super) fn should_replicate_size_or_hole_change(
+        &self,
+        resync_epoch: Option<u32>,
+        id: ObjectId,
+    ) -> bool {
         match resync_epoch {
             Some(epoch) if !self.can_replicate_data(id, epoch) => {
-                self.cursors.record_layout_change(id)
+                self.cursors.record_size_or_hole_change(id)
             }
             _ => true,
         }
@@ -154,7 +161,7 @@ impl ReplicatedDir {
             return Err(Errno::PERM);
         }
         let had_set_id = caller.uid != 0 && file.has_set_id_bits();
-        tracked.mark_extent(id, offset, data.len() as u64)?;
+        tracked.mark_extent_dirty(id, offset, data.len() as u64)?;
         let written = credentials::with_caller_credentials(
             caller.uid,
             caller.gid,
@@ -186,7 +193,11 @@ impl ReplicatedDir {
 
     /// In `ack = disk` mode, flushes the object locally and returns a callback that also reports a
     /// flush error. Returns `done` unchanged in other modes and for excluded objects.
-    pub(super) fn flush_if_ack_disk(&self, file: &Arc<OpenObject>, done: Completion) -> Completion {
+    pub(super) fn flush_if_disk_ack_mode(
+        &self,
+        file: &Arc<OpenObject>,
+        done: Completion,
+    ) -> Completion {
         if !self
             .sink
             .as_ref()
@@ -218,7 +229,7 @@ impl ReplicatedDir {
     ///
     /// A failed call can still have side effects. Before it runs out of space, the kernel updates
     /// the timestamps, clears the set-ID bits and, for fallocate, may extend the file.
-    fn send_failure_side_effects(
+    fn replicate_attrs_after_failure(
         &self,
         id: ObjectId,
         tracked: TrackedOp<'_>,
@@ -240,9 +251,10 @@ impl ReplicatedDir {
             self.objects.times.apply_pending_mtime(id, &mut stat);
         }
         let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
-            self.should_replicate_layout(resync_epoch, id).then(|| {
-                super::meta::build_setattr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE)
-            })
+            self.should_replicate_size_or_hole_change(resync_epoch, id)
+                .then(|| {
+                    super::meta::build_setattr_op(id, &stat, op::ATTR_SIZE | op::ATTR_OWNER_MODE)
+                })
         });
         tracked.finish(seq);
     }
@@ -297,18 +309,18 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        let caller = caller.with_resolved_ids();
+        let caller = caller.with_process_uid_gid();
         let outcome = (|| {
             let file = self.objects.get_or_open(id)?;
             let fd = file.writable_fd()?;
             // Collapsing or inserting a range shifts data, which may end up beyond the current end
             // of the file.
-            let touched = if shifts_data(mode) {
+            let touched = if fallocate_shifts_data(mode) {
                 rustix::fs::fstat(fd)?.st_size as u64 + length
             } else {
                 0
             };
-            tracked.mark_extent(id, offset, length.max(touched.saturating_sub(offset)))?;
+            tracked.mark_extent_dirty(id, offset, length.max(touched.saturating_sub(offset)))?;
             let had_set_id = caller.uid != 0 && file.has_set_id_bits();
             credentials::with_caller_credentials(
                 caller.uid,
@@ -326,21 +338,26 @@ impl ReplicatedDir {
         })();
         match outcome {
             Err(err) => {
-                if may_have_zeroed(mode, err) {
+                if failed_fallocate_may_have_zeroed(mode, err) {
                     self.resend_range(id, offset..offset.saturating_add(length));
                 }
-                self.send_failure_side_effects(id, tracked, err, Box::new(move |_| done(Err(err))));
+                self.replicate_attrs_after_failure(
+                    id,
+                    tracked,
+                    err,
+                    Box::new(move |_| done(Err(err))),
+                );
             }
             Ok((file, stat, had_set_id)) => {
-                let complete = self.flush_if_ack_disk(&file, Box::new(done));
+                let complete = self.flush_if_disk_ack_mode(&file, Box::new(done));
                 let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
-                    if let Some(epoch) = resync_epoch
-                        .filter(|epoch| shifts_data(mode) && !self.is_content_in_sync(id, *epoch))
-                    {
+                    if let Some(epoch) = resync_epoch.filter(|epoch| {
+                        fallocate_shifts_data(mode) && !self.is_content_in_sync(id, *epoch)
+                    }) {
                         self.restart_file_resync(id, epoch);
                         return None;
                     }
-                    if !self.should_replicate_layout(resync_epoch, id) {
+                    if !self.should_replicate_size_or_hole_change(resync_epoch, id) {
                         return None;
                     }
                     let op = Op {
@@ -348,7 +365,7 @@ impl ReplicatedDir {
                         aux: mode as u32,
                         ..Op::new(kind::FALLOCATE, id)
                     };
-                    Some(op.mtime(mtime(&stat)).body(&Fallocate { length }))
+                    Some(op.with_mtime(mtime(&stat)).with_body(&Fallocate { length }))
                 });
                 tracked.finish(seq);
                 if had_set_id {
@@ -388,11 +405,12 @@ impl ReplicatedDir {
                     length: data_start - offset,
                 };
                 self.submit_op_with_payload(false, Box::new(|_| ()), &|resync_epoch| {
-                    self.should_replicate_layout(resync_epoch, id).then(|| Op {
-                        offset,
-                        aux: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
-                        ..Op::new(kind::FALLOCATE, id).body(&hole)
-                    })
+                    self.should_replicate_size_or_hole_change(resync_epoch, id)
+                        .then(|| Op {
+                            offset,
+                            aux: (libc::FALLOC_FL_PUNCH_HOLE | libc::FALLOC_FL_KEEP_SIZE) as u32,
+                            ..Op::new(kind::FALLOCATE, id).with_body(&hole)
+                        })
                 });
                 offset = data_start;
                 continue;
@@ -419,7 +437,7 @@ impl ReplicatedDir {
 
     /// Performs lseek(2) with `SEEK_DATA` or `SEEK_HOLE`.
     pub fn seek(&self, id: ObjectId, offset: i64, whence: i32) -> Sys<i64> {
-        sys::seek(self.objects.get_or_open(id)?.as_fd(), offset, whence)
+        sys::seek_data_or_hole(self.objects.get_or_open(id)?.as_fd(), offset, whence)
     }
 
     /// Copies up to `COPY_CHUNK` bytes locally with copy_file_range(2), and replicates the copied
@@ -434,8 +452,8 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_many(&[from.id, to.id]);
         let tracked = self.begin_op();
-        match self.copy_local(caller.with_resolved_ids(), from, to, length, &tracked) {
-            Err(err) => self.send_failure_side_effects(
+        match self.copy_local(caller.with_process_uid_gid(), from, to, length, &tracked) {
+            Err(err) => self.replicate_attrs_after_failure(
                 to.id,
                 tracked,
                 err,
@@ -444,7 +462,7 @@ impl ReplicatedDir {
             Ok((file, data)) => {
                 let modified_at = self.compute_mtime_after_write(to.id, &file);
                 let copied = data.len() as u32;
-                let complete = self.flush_if_ack_disk(
+                let complete = self.flush_if_disk_ack_mode(
                     &file,
                     Box::new(move |result| done(result.map(|()| copied))),
                 );
@@ -455,7 +473,7 @@ impl ReplicatedDir {
                     Some(Op {
                         offset: to.offset,
                         payload: &data[..sent],
-                        ..Op::new(kind::WRITE, to.id).mtime(modified_at)
+                        ..Op::new(kind::WRITE, to.id).with_mtime(modified_at)
                     })
                 };
                 let seq =
@@ -480,7 +498,7 @@ impl ReplicatedDir {
         );
         let length = (length as usize).min(COPY_CHUNK);
         let fd = target.writable_fd()?;
-        tracked.mark_extent(to.id, to.offset, length as u64)?;
+        tracked.mark_extent_dirty(to.id, to.offset, length as u64)?;
         let (mut off_in, mut off_out) = (from.offset, to.offset);
         let copied = credentials::with_caller_credentials(
             caller.uid,
@@ -507,13 +525,13 @@ impl ReplicatedDir {
 }
 
 /// Returns true if fallocate(2) in this mode shifts all data after its offset.
-fn shifts_data(mode: i32) -> bool {
+fn fallocate_shifts_data(mode: i32) -> bool {
     mode & (libc::FALLOC_FL_COLLAPSE_RANGE | libc::FALLOC_FL_INSERT_RANGE) != 0
 }
 
 /// Returns true if a fallocate(2) call that failed with `err` may have zeroed part of its range.
 /// File systems zero and allocate in separate steps, and do not undo the first if the second fails.
-pub(crate) fn may_have_zeroed(mode: i32, err: Errno) -> bool {
+pub(crate) fn failed_fallocate_may_have_zeroed(mode: i32, err: Errno) -> bool {
     mode & (libc::FALLOC_FL_ZERO_RANGE | libc::FALLOC_FL_PUNCH_HOLE) != 0
         && matches!(
             err,

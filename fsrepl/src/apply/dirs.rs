@@ -14,7 +14,7 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 
 /// Appends one buffer of directory entries, starting at the descriptor's current position.
-fn read_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
+fn read_entry_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
     let mut buffer = Vec::with_capacity(DIRECTORY_BUFFER);
     let mut raw = RawDir::new(fd, buffer.spare_capacity_mut());
     while let Some(entry) = raw.next() {
@@ -37,13 +37,13 @@ fn read_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
 /// directory, a read at offset 0 also returns nothing until the descriptor has been read at another
 /// offset. Every directory contains `.`, so an empty result identifies this case.
 fn read_first_chunk(fd: BorrowedFd<'_>, entries: &mut Vec<DirEntry>) -> Sys<()> {
-    sys::seek(fd, 0, libc::SEEK_SET)?;
-    read_chunk(fd, entries)?;
+    sys::seek_data_or_hole(fd, 0, libc::SEEK_SET)?;
+    read_entry_chunk(fd, entries)?;
     if entries.is_empty() {
-        sys::seek(fd, 1, libc::SEEK_SET)?;
-        read_chunk(fd, &mut Vec::new())?;
-        sys::seek(fd, 0, libc::SEEK_SET)?;
-        read_chunk(fd, entries)?;
+        sys::seek_data_or_hole(fd, 1, libc::SEEK_SET)?;
+        read_entry_chunk(fd, &mut Vec::new())?;
+        sys::seek_data_or_hole(fd, 0, libc::SEEK_SET)?;
+        read_entry_chunk(fd, entries)?;
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ pub fn read_directory(open_dir: &OpenObject) -> Sys<Vec<DirEntry>> {
     read_first_chunk(open_dir.as_fd(), &mut entries)?;
     loop {
         let before = entries.len();
-        read_chunk(open_dir.as_fd(), &mut entries)?;
+        read_entry_chunk(open_dir.as_fd(), &mut entries)?;
         if entries.len() == before {
             break;
         }
@@ -79,9 +79,9 @@ fn read_next_chunk(
     } else {
         if cursor.position() != Some(offset) {
             cursor.invalidate_position();
-            sys::seek(open_dir.as_fd(), offset as i64, libc::SEEK_SET)?;
+            sys::seek_data_or_hole(open_dir.as_fd(), offset as i64, libc::SEEK_SET)?;
         }
-        read_chunk(open_dir.as_fd(), &mut entries)
+        read_entry_chunk(open_dir.as_fd(), &mut entries)
     };
     match entries.last() {
         Some(last) if read.is_ok() => cursor.set_position(last.next_offset),
@@ -153,7 +153,8 @@ impl ReplicatedDir {
         if dir == ObjectId::ROOT && entry.name == META_DIR {
             return Ok(true);
         }
-        match self.identify_entry(dir, open_dir, &entry.name, &to_cstring(&entry.name)?) {
+        match self.resolve_entry_id_and_stat(dir, open_dir, &entry.name, &to_cstring(&entry.name)?)
+        {
             Ok((id, stat)) => Ok(!add(
                 entry.next_offset,
                 id,
@@ -206,10 +207,10 @@ mod tests {
         let volume = open_replicated_dir(temp.path());
         let (names, end) = read_names(&volume, 0, usize::MAX);
         assert_eq!(names.len(), 3);
-        volume.objects.close(ObjectId::ROOT);
+        volume.objects.close_cached_descriptor(ObjectId::ROOT);
         assert_eq!(read_names(&volume, end, usize::MAX).0.len(), 0);
         assert_eq!(read_names(&volume, 0, usize::MAX).0.len(), 3);
-        volume.objects.close(ObjectId::ROOT);
+        volume.objects.close_cached_descriptor(ObjectId::ROOT);
         assert_eq!(read_names(&volume, end, usize::MAX).0.len(), 0);
         assert_eq!(
             read_directory(&volume.objects.get_or_open(ObjectId::ROOT).unwrap())

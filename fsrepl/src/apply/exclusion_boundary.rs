@@ -73,11 +73,11 @@ impl ReplicatedDir {
             return objects.table.mark_excluded(*id);
         }
         objects.excluded_names.insert(*id, dir, name);
-        self.make_local_if_fully_excluded(*id);
+        self.stop_replicating_if_fully_excluded(*id);
     }
 
     /// Stops replicating the file if all its remaining names are excluded.
-    pub(super) fn make_local_if_fully_excluded(&self, id: ObjectId) {
+    pub(super) fn stop_replicating_if_fully_excluded(&self, id: ObjectId) {
         let objects = &self.objects;
         while !objects.table.is_excluded(id) {
             let crossed = objects.excluded_names.new_replicated_name_count();
@@ -154,7 +154,7 @@ impl ReplicatedDir {
     /// name, and whether its transfer must be deferred to a resync. It is deferred if the file
     /// exceeds `MAX_STAGED_RENAME_BYTES` or the secondary does not support staging (receiving a
     /// file outside the tree and naming it afterwards).
-    pub(super) fn plan_inbound_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
+    pub(super) fn plan_newly_included_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
         let stat = self.objects.stat(id)?;
         let can_stage = self.resync_state.supports_staging.load(SeqCst);
         let keys = vec![
@@ -210,7 +210,7 @@ impl ReplicatedDir {
                 (true, true) => {}
                 (true, false) if is_file(found) => {
                     if self.objects.table.is_excluded(found.0) {
-                        let (keys, needs_resync) = self.plan_inbound_transfer(found.0)?;
+                        let (keys, needs_resync) = self.plan_newly_included_transfer(found.0)?;
                         crossing.dirty_keys.extend(keys);
                         crossing.needs_resync |= needs_resync;
                     } else {
@@ -222,7 +222,7 @@ impl ReplicatedDir {
                 (false, false) => {
                     crossing.needs_resync = true;
                     crossing.subtrees.push(found.0);
-                    self.collect_affected_dirs(
+                    self.collect_dirs_with_changed_exclusion(
                         found.0,
                         old_path,
                         new_path,
@@ -246,7 +246,7 @@ impl ReplicatedDir {
 
     /// Adds to `keys` each directory at or below `top` that contains a name whose exclusion changes
     /// when `top` moves from `old_path` to `new_path`.
-    fn collect_affected_dirs(
+    fn collect_dirs_with_changed_exclusion(
         &self,
         top: ObjectId,
         old_path: &Path,
@@ -277,7 +277,8 @@ impl ReplicatedDir {
                 };
                 if Kind::from_mode(stat.st_mode) == Kind::Directory {
                     pending.push((
-                        self.identify_entry(dir, &open_dir, &entry.name, &path)?.0,
+                        self.resolve_entry_id_and_stat(dir, &open_dir, &entry.name, &path)?
+                            .0,
                         old_path,
                         new_path,
                     ));
@@ -293,7 +294,7 @@ impl ReplicatedDir {
     /// Replicates a rename that crosses the exclusion boundary. `from` and `to` are the parent
     /// directories. `replaced` is the object that had the destination name. After an exchange, it
     /// has the source name.
-    pub(super) fn send_boundary_rename(
+    pub(super) fn send_rename_across_exclusion(
         &self,
         (body, from, to): (&Rename, &OpenObject, &OpenObject),
         moved: &ObjectStat,
@@ -351,7 +352,7 @@ impl ReplicatedDir {
         at: &Name,
         done: Completion,
     ) -> Seq {
-        match self.plan_inbound_transfer(found.0) {
+        match self.plan_newly_included_transfer(found.0) {
             Ok((_, false)) => self.send_newly_included_file(found, at, done),
             _ => {
                 self.mark_replicated(found.0);
@@ -416,7 +417,7 @@ impl ReplicatedDir {
         if is_new {
             return self.send_new_object(id, at, done);
         }
-        self.send_if_in_sync(&|| Op::new(kind::LINK, id).body(&staging_name(id)));
+        self.send_if_in_sync(&|| Op::new(kind::LINK, id).with_body(&staging_name(id)));
         self.rename_staged_into_place((id, &found.1), at, false, done)
     }
 
@@ -424,7 +425,7 @@ impl ReplicatedDir {
     /// locks of the object and the directory.
     pub(super) fn send_new_object(&self, id: ObjectId, at: &Name, done: Completion) -> Seq {
         match self
-            .stage_whole_object(id)
+            .copy_to_secondary_staging(id)
             .and_then(|()| self.objects.stat(id))
         {
             Ok(stat) => self.rename_staged_into_place((id, &stat), at, true, done),
@@ -452,10 +453,10 @@ impl ReplicatedDir {
             parent_mtime: at.parent_mtime,
         };
         self.submit_op(false, done, |sync| match sync {
-            None => Some(Op::new(kind::UNLINK, *id).body(&name)),
+            None => Some(Op::new(kind::UNLINK, *id).with_body(&name)),
             Some(epoch) => self
                 .are_entries_in_sync(at.parent, epoch)
-                .then(|| Op::new(kind::PARK, *id).body(&name)),
+                .then(|| Op::new(kind::PARK, *id).with_body(&name)),
         })
     }
 }

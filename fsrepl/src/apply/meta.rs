@@ -68,7 +68,9 @@ pub(super) fn build_setattr_op(id: ObjectId, stat: &Stat, fields: u32) -> Op<'st
     };
     Op {
         aux: fields,
-        ..Op::new(kind::SETATTR, id).mtime(mtime(stat)).body(&body)
+        ..Op::new(kind::SETATTR, id)
+            .with_mtime(mtime(stat))
+            .with_body(&body)
     }
 }
 
@@ -88,13 +90,13 @@ impl ReplicatedDir {
     ) {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
-        match self.setattr_local(caller.with_resolved_ids(), id, &request, &tracked) {
+        match self.setattr_local(caller.with_process_uid_gid(), id, &request, &tracked) {
             Err(err) => {
                 tracked.report_failure(err);
                 done(Err(err));
             }
             Ok((object, stat)) => {
-                let complete = self.flush_metadata_if_ack_disk(
+                let complete = self.flush_metadata_if_disk_ack_mode(
                     &object,
                     Box::new(move |result| done(result.map(|()| stat))),
                 );
@@ -112,7 +114,7 @@ impl ReplicatedDir {
                     // with its content.
                     let replicate = match resync_epoch {
                         Some(_) if request.size.is_some() => {
-                            self.should_replicate_layout(resync_epoch, id)
+                            self.should_replicate_size_or_hole_change(resync_epoch, id)
                         }
                         Some(epoch) => self.is_content_in_sync(id, epoch),
                         None => true,
@@ -125,7 +127,7 @@ impl ReplicatedDir {
         drop(guard);
     }
 
-    fn flush_metadata_if_ack_disk(
+    fn flush_metadata_if_disk_ack_mode(
         &self,
         object: &Arc<OpenObject>,
         done: super::Completion,
@@ -133,7 +135,7 @@ impl ReplicatedDir {
         // Only an object that is open for reading can be flushed. Symlinks and device nodes are
         // made durable by the file system journal, together with their directory.
         if matches!(object.kind, Kind::File | Kind::Directory) && object.is_flushable() {
-            self.flush_if_ack_disk(object, done)
+            self.flush_if_disk_ack_mode(object, done)
         } else {
             done
         }
@@ -162,7 +164,7 @@ impl ReplicatedDir {
         if let Some(size) = request.size {
             let fd = object.writable_fd()?;
             let old = rustix::fs::fstat(fd)?.st_size as u64;
-            tracked.mark_extent(id, old.min(size), old.abs_diff(size).max(1))?;
+            tracked.mark_extent_dirty(id, old.min(size), old.abs_diff(size).max(1))?;
             credentials::with_caller_credentials(
                 caller.uid,
                 caller.gid,
@@ -172,7 +174,7 @@ impl ReplicatedDir {
             )?;
             self.objects.times.take_pending_mtime(id);
         } else {
-            tracked.mark_attrs(id)?;
+            tracked.mark_attrs_dirty(id)?;
         }
         // An empty request is either chown(-1, -1) or the kernel clearing the set-ID bits. Both
         // have the same effect.
@@ -183,7 +185,7 @@ impl ReplicatedDir {
         }
         if let Some(mode) = request.mode {
             credentials::switch_to_root();
-            self.objects.invalidate_mode(id);
+            self.objects.invalidate_cached_mode(id);
             sys::chmod(object.as_fd(), mode & 0o7777)?;
         }
         if let Some((last_access, last_modification)) = request.times {
@@ -237,7 +239,7 @@ impl ReplicatedDir {
         let guard = self.objects.locks.lock_one(id);
         let tracked = self.begin_op();
         match self.setxattr_local(
-            caller.with_resolved_ids(),
+            caller.with_process_uid_gid(),
             id,
             name,
             (value, flags),
@@ -248,7 +250,7 @@ impl ReplicatedDir {
                 done(Err(err));
             }
             Ok((object, stat)) => {
-                let complete = self.flush_metadata_if_ack_disk(&object, Box::new(done));
+                let complete = self.flush_metadata_if_disk_ack_mode(&object, Box::new(done));
                 let code = if value.is_some() {
                     kind::SETXATTR
                 } else {
@@ -264,7 +266,7 @@ impl ReplicatedDir {
                     };
                     Some(Op {
                         payload: value.unwrap_or(&[]),
-                        ..Op::new(code, id).mtime(mtime(&stat)).body(&body)
+                        ..Op::new(code, id).with_mtime(mtime(&stat)).with_body(&body)
                     })
                 };
                 let seq =
@@ -292,7 +294,7 @@ impl ReplicatedDir {
         } else {
             self.objects.open_for_metadata(id)?
         };
-        tracked.mark_attrs(id)?;
+        tracked.mark_attrs_dirty(id)?;
         let path = to_cstring(name)?;
         let set = || match value {
             Some(value) => sys::set_xattr(object.as_fd(), &path, value, flags),
@@ -339,7 +341,7 @@ impl ReplicatedDir {
         let tracked = self.begin_op();
         let outcome = (|| {
             let object = self.objects.get_or_open(id)?;
-            tracked.mark_attrs(id)?;
+            tracked.mark_attrs_dirty(id)?;
             // The timestamps of an immutable file cannot be set, so write the pending modification
             // time first.
             self.objects.write_mtime_locked(id)?;
@@ -348,7 +350,7 @@ impl ReplicatedDir {
             // The append-only and immutable flags restrict how the file can be opened, so close the
             // cached descriptor.
             if !self.objects.is_orphan(id) {
-                self.objects.close(id);
+                self.objects.close_cached_descriptor(id);
             }
             Ok(object)
         })();
@@ -362,14 +364,14 @@ impl ReplicatedDir {
                     call,
                     data: Bytes::from(data),
                 };
-                let complete = self.flush_metadata_if_ack_disk(
+                let complete = self.flush_metadata_if_disk_ack_mode(
                     &object,
                     Box::new(move |result| done(result.map(|()| Vec::new()))),
                 );
                 let seq = self.submit_op(self.is_unreplicated(id), complete, |resync_epoch| {
                     resync_epoch
                         .is_none_or(|epoch| self.is_content_in_sync(id, epoch))
-                        .then(|| Op::new(kind::FLAGS, id).body(&body))
+                        .then(|| Op::new(kind::FLAGS, id).with_body(&body))
                 });
                 tracked.finish(seq);
             }

@@ -16,8 +16,8 @@ mod volume;
 
 pub use crate::objects::{META_DIR, credentials};
 pub use data::FilePosition;
+pub(crate) use data::failed_fallocate_may_have_zeroed;
 pub(crate) use data::flush_object;
-pub(crate) use data::may_have_zeroed;
 pub use dirs::read_directory;
 pub use exclude::Exclude;
 pub use meta::{ObjectStat, SetAttrRequest, list_xattr_names, read_xattrs};

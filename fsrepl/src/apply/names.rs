@@ -57,11 +57,11 @@ impl ReplicatedDir {
         }
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
-        let found = self.identify_entry(parent, &dir, name, &path)?;
+        let found = self.resolve_entry_id_and_stat(parent, &dir, name, &path)?;
         Ok(found)
     }
 
-    pub(super) fn identify_entry(
+    pub(super) fn resolve_entry_id_and_stat(
         &self,
         parent: ObjectId,
         dir: &OpenObject,
@@ -83,7 +83,7 @@ impl ReplicatedDir {
         let id =
             self.objects
                 .find_or_assign_id_with_hook(dir.as_fd(), parent, path, &stat, || {
-                    tracked.mark_entries(parent).map(|()| is_excluded)
+                    tracked.mark_entries_dirty(parent).map(|()| is_excluded)
                 })?;
         if is_excluded {
             self.record_excluded_name(&(id, stat), (parent, name));
@@ -111,12 +111,12 @@ impl ReplicatedDir {
                 done(Err(err));
             }
             Ok((dir, id, stat, is_excluded)) => {
-                let on_ack = self.flush_if_ack_disk(
+                let on_ack = self.flush_if_disk_ack_mode(
                     &dir,
                     Box::new(move |result| done(result.map(|()| (id, stat)))),
                 );
                 let on_ack = match self.open_child_for_flush(id, &stat) {
-                    Some(child) => self.flush_if_ack_disk(&child, on_ack),
+                    Some(child) => self.flush_if_disk_ack_mode(&child, on_ack),
                     None => on_ack,
                 };
                 tracked.finish(self.send_create(&new, &dir, (id, stat), is_excluded, on_ack));
@@ -151,7 +151,11 @@ impl ReplicatedDir {
                 new.target,
                 parent_mtime,
             );
-            Some(Op::new(kind::CREATE, id).mtime(mtime(&stat)).body(&create))
+            Some(
+                Op::new(kind::CREATE, id)
+                    .with_mtime(mtime(&stat))
+                    .with_body(&create),
+            )
         });
         seq.max(time_seq)
     }
@@ -189,7 +193,7 @@ impl ReplicatedDir {
     ) -> Sys<(Arc<OpenObject>, ObjectId, Stat, bool)> {
         let dir = self.objects.get_or_open(new.parent)?;
         let path = to_cstring(new.name)?;
-        tracked.mark_entries(new.parent)?;
+        tracked.mark_entries_dirty(new.parent)?;
         let fd = self.objects.retry_on_no_space(|| {
             create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
         })?;
@@ -243,7 +247,7 @@ impl ReplicatedDir {
                 done(Err(err));
             }
             Ok((dir, stat, is_excluded)) => {
-                let on_ack = self.flush_if_ack_disk(
+                let on_ack = self.flush_if_disk_ack_mode(
                     &dir,
                     Box::new(move |result| done(result.map(|()| (id, stat)))),
                 );
@@ -257,7 +261,7 @@ impl ReplicatedDir {
                     self.send_link_from_excluded(&(id, stat), &remote_name, on_ack)
                 } else {
                     self.submit_op(is_excluded, on_ack, |resync_epoch| match resync_epoch {
-                        Some(epoch) => self.build_place_op(
+                        Some(epoch) => self.build_resync_link_op(
                             epoch,
                             id,
                             parent,
@@ -265,7 +269,7 @@ impl ReplicatedDir {
                             &stat,
                             remote_name.parent_mtime,
                         ),
-                        None => Some(Op::new(kind::LINK, id).body(&remote_name)),
+                        None => Some(Op::new(kind::LINK, id).with_body(&remote_name)),
                     })
                 };
                 tracked.finish(seq.max(time_seq));
@@ -287,9 +291,9 @@ impl ReplicatedDir {
         );
         let is_excluded = self.is_excluded_entry((parent, name))?;
         self.objects.check_ctime(&*object)?;
-        tracked.mark_entries(parent)?;
+        tracked.mark_entries_dirty(parent)?;
         if !is_excluded && self.objects.table.is_excluded(id) {
-            tracked.mark_regions_dirty(&self.plan_inbound_transfer(id)?.0)?;
+            tracked.mark_regions_dirty(&self.plan_newly_included_transfer(id)?.0)?;
         }
         credentials::switch_to_root();
         rustix::fs::linkat(
@@ -330,7 +334,7 @@ impl ReplicatedDir {
                 done(Err(err));
             }
             Ok((dir, was_last_link)) => {
-                let on_ack = self.flush_if_ack_disk(&dir, Box::new(done));
+                let on_ack = self.flush_if_disk_ack_mode(&dir, Box::new(done));
                 let parent_mtime = self.read_dir_mtime(&dir);
                 let is_unreplicated = is_excluded || self.objects.table.is_excluded(id);
                 let time_seq = self.send_dir_mtime(is_unreplicated, parent, &dir);
@@ -347,19 +351,19 @@ impl ReplicatedDir {
                     // deleting it, because its other links may be in directories that are not in
                     // sync yet.
                     if resync_epoch.is_some() && !was_last_link {
-                        return Some(Op::new(kind::PARK, id).body(&body));
+                        return Some(Op::new(kind::PARK, id).with_body(&body));
                     }
                     let flags = if directory { op::VARIANT } else { 0 };
                     Some(Op {
                         flags,
-                        ..Op::new(kind::UNLINK, id).body(&body)
+                        ..Op::new(kind::UNLINK, id).with_body(&body)
                     })
                 });
                 tracked.finish(seq.max(time_seq));
                 if is_excluded {
                     self.objects.excluded_names.remove(id, parent, name);
                 } else if !was_last_link && self.has_exclusions() {
-                    self.make_local_if_fully_excluded(id);
+                    self.stop_replicating_if_fully_excluded(id);
                 }
             }
         }
@@ -378,9 +382,9 @@ impl ReplicatedDir {
         let dir = self.objects.get_or_open(parent)?;
         let path = to_cstring(name)?;
         self.objects.check_ctime_by_id(id)?;
-        tracked.mark_entries(parent)?;
+        tracked.mark_entries_dirty(parent)?;
         credentials::switch_to_root();
-        let pin = open_path(&dir, &path)?;
+        let pin = open_path_fd(&dir, &path)?;
         let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
         let flags = if directory {
             AtFlags::REMOVEDIR
@@ -388,10 +392,10 @@ impl ReplicatedDir {
             AtFlags::empty()
         };
         if !directory && stat.st_nlink <= 1 {
-            self.objects.prepare_last_unlink(id, &pin);
+            self.objects.add_hidden_link_if_fds_scarce(id, &pin);
         }
         rustix::fs::unlinkat(&*dir, &*path, flags)
-            .inspect_err(|_| self.objects.cancel_last_unlink(id))?;
+            .inspect_err(|_| self.objects.undo_hidden_link(id))?;
         dir.invalidate_entries();
         let was_last_link = directory || stat.st_nlink <= 1;
         if was_last_link {
@@ -433,7 +437,7 @@ impl ReplicatedDir {
             .filter(|_| flags & libc::RENAME_EXCHANGE != 0)
             .is_some_and(|(id, _)| self.is_directory(id));
         let moves_directory = from.0 != to.0 && (self.is_directory(moved.0) || exchanged);
-        let move_guard = moves_directory.then(|| self.resync_state.lock_moves());
+        let move_guard = moves_directory.then(|| self.resync_state.lock_directory_moves());
         let unplaced = if moves_directory {
             (
                 self.find_nearest_dir_with_dirty_parent(from.0)
@@ -478,8 +482,8 @@ impl ReplicatedDir {
                 still_linked,
                 whiteout,
             }) => {
-                let on_ack = self.flush_if_ack_disk(&from_dir, Box::new(done));
-                let mut on_ack = self.flush_if_ack_disk(&to_dir, on_ack);
+                let on_ack = self.flush_if_disk_ack_mode(&from_dir, Box::new(done));
+                let mut on_ack = self.flush_if_disk_ack_mode(&to_dir, on_ack);
                 // The whiteout is replicated after the rename like any new object, so the request
                 // completes when the secondary has acknowledged the whiteout.
                 let whiteout =
@@ -495,7 +499,7 @@ impl ReplicatedDir {
                     flags,
                 };
                 let mut seq = match &crossing {
-                    Some(crossing) => self.send_boundary_rename(
+                    Some(crossing) => self.send_rename_across_exclusion(
                         (&body, &from_dir, &to_dir),
                         &moved,
                         replaced.as_ref(),
@@ -526,7 +530,7 @@ impl ReplicatedDir {
                 }
                 tracked.finish(seq);
                 if let Some(still_linked) = still_linked.filter(|_| self.has_exclusions()) {
-                    self.make_local_if_fully_excluded(still_linked);
+                    self.stop_replicating_if_fully_excluded(still_linked);
                 }
             }
         }
@@ -554,8 +558,8 @@ impl ReplicatedDir {
         self.objects
             .check_entry_ctime(from_dir.as_fd(), &old_name)?;
         self.objects.check_entry_ctime(to_dir.as_fd(), &new_name)?;
-        tracked.mark_entries(from.0)?;
-        tracked.mark_entries(to.0)?;
+        tracked.mark_entries_dirty(from.0)?;
+        tracked.mark_entries_dirty(to.0)?;
         crossing.map_or(Ok(()), |crossing| {
             tracked.mark_regions_dirty(&crossing.dirty_keys)
         })?;
@@ -566,12 +570,12 @@ impl ReplicatedDir {
                 .into_iter()
                 .flatten()
                 .filter(is_directory)
-                .try_for_each(|(id, _)| tracked.mark_attrs(id))?;
+                .try_for_each(|(id, _)| tracked.mark_attrs_dirty(id))?;
         }
         let overwritten = replaced.filter(|_| !exchange);
         let overwritten = match overwritten {
             Some((id, _)) => {
-                let pin = open_path(&to_dir, &new_name)?;
+                let pin = open_path_fd(&to_dir, &new_name)?;
                 let stat = rustix::fs::statat(&pin, c"", AtFlags::EMPTY_PATH)?;
                 Some((id, stat, pin))
             }
@@ -581,7 +585,7 @@ impl ReplicatedDir {
             && stat.st_nlink <= 1
             && Kind::from_mode(stat.st_mode) != Kind::Directory
         {
-            self.objects.prepare_last_unlink(*id, pin);
+            self.objects.add_hidden_link_if_fds_scarce(*id, pin);
         }
         let renamed = rustix::fs::renameat_with(
             &*from_dir,
@@ -591,7 +595,7 @@ impl ReplicatedDir {
             RenameFlags::from_bits_retain(flags),
         );
         if let (Err(_), Some((id, _, _))) = (renamed, &overwritten) {
-            self.objects.cancel_last_unlink(*id);
+            self.objects.undo_hidden_link(*id);
         }
         renamed?;
         from_dir.invalidate_entries();
@@ -613,7 +617,7 @@ impl ReplicatedDir {
         let mut whiteout = None;
         if flags & libc::RENAME_WHITEOUT != 0 {
             let (found, is_excluded) =
-                self.register_new_object(from, &from_dir, &open_path(&from_dir, &old_name)?)?;
+                self.register_new_object(from, &from_dir, &open_path_fd(&from_dir, &old_name)?)?;
             whiteout = (!is_excluded).then_some(found);
         }
         Ok(RenameOutcome {
@@ -674,7 +678,7 @@ impl ReplicatedDir {
                 Box::new(|_| ()),
                 |resync_epoch| match dirs_in_sync(resync_epoch?) {
                     (true, false) => {
-                        let op = self.build_place_op(
+                        let op = self.build_resync_link_op(
                             resync_epoch?,
                             other.0,
                             from,
@@ -695,24 +699,24 @@ impl ReplicatedDir {
         if let Some(still_linked) = still_linked {
             self.submit_op(is_excluded, Box::new(|_| ()), |resync_epoch| {
                 (dirs_in_sync(resync_epoch?) == (true, true))
-                    .then(|| Op::new(kind::PARK, still_linked).body(&body.to))
+                    .then(|| Op::new(kind::PARK, still_linked).with_body(&body.to))
             });
         }
         self.submit_op(is_excluded, on_ack, |resync_epoch| {
             match resync_epoch.map(dirs_in_sync) {
-                None => Some(Op::new(kind::RENAME, moved.0).body(&body)),
+                None => Some(Op::new(kind::RENAME, moved.0).with_body(&body)),
                 Some((true, true)) => {
                     let unplaced = id_or_zero(unplaced_to.or(unplaced_from));
                     Some(Op {
                         offset: unplaced,
-                        ..Op::new(kind::RENAME, moved.0).body(&body)
+                        ..Op::new(kind::RENAME, moved.0).with_body(&body)
                     })
                 }
                 Some((false, false)) => None,
                 Some((true, false)) if exchange => None,
-                Some((true, false)) => Some(Op::new(kind::PARK, moved.0).body(&body.from)),
+                Some((true, false)) => Some(Op::new(kind::PARK, moved.0).with_body(&body.from)),
                 Some((false, true)) => {
-                    let op = self.build_place_op(
+                    let op = self.build_resync_link_op(
                         resync_epoch?,
                         moved.0,
                         to,
@@ -767,7 +771,7 @@ impl ReplicatedDir {
     /// Builds the PLACE operation that gives an object a name in `parent` during resync `epoch`,
     /// and queues the object for the resync. Returns `None` if the entries of `parent` are not in
     /// sync.
-    pub(super) fn build_place_op(
+    pub(super) fn build_resync_link_op(
         &self,
         epoch: u32,
         id: ObjectId,
@@ -785,7 +789,11 @@ impl ReplicatedDir {
         let target = target.as_deref().map(OsStr::from_bytes);
         let create = build_create_body(parent, name, stat, (stat.st_mode, 0), target, parent_mtime);
         self.resync_queue.lock().push(id);
-        Some(Op::new(kind::PLACE, id).mtime(mtime(stat)).body(&create))
+        Some(
+            Op::new(kind::PLACE, id)
+                .with_mtime(mtime(stat))
+                .with_body(&create),
+        )
     }
 
     /// Returns the target of a symbolic link.
@@ -801,7 +809,7 @@ impl ReplicatedDir {
     }
 }
 
-pub(super) fn open_path(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
+pub(super) fn open_path_fd(dir: &OpenObject, path: &CStr) -> Sys<OwnedFd> {
     rustix::fs::openat(
         dir,
         path,
@@ -873,5 +881,5 @@ pub(crate) fn create_inode(dir: &OpenObject, path: &CStr, new: &NewObject<'_>) -
         )?,
     }
     credentials::switch_to_root();
-    open_path(dir, path)
+    open_path_fd(dir, path)
 }

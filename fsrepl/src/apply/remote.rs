@@ -5,7 +5,7 @@
 
 use super::META_DIR;
 use super::meta::update_owner_and_mode;
-use super::names::{NewObject, create_inode, open_path};
+use super::names::{NewObject, create_inode, open_path_fd};
 use crate::id::{ObjectId, Timestamp};
 use crate::objects::{
     Entry, Kind, MODIFIED_OUT_OF_BAND, Objects, OpenObject, credentials, flags, set_mtime,
@@ -78,7 +78,7 @@ fn decode_body<T: serde::de::DeserializeOwned>(op: &Incoming<'_>) -> Result<T, A
 
 /// Validates that `name` is a single path component, so that a hostile peer cannot escape from a
 /// directory.
-pub(crate) fn validate_component(name: &[u8]) -> Result<CString, ApplyError> {
+pub(crate) fn validate_path_component(name: &[u8]) -> Result<CString, ApplyError> {
     let is_invalid = name.is_empty()
         || name == b"."
         || name == b".."
@@ -90,18 +90,19 @@ pub(crate) fn validate_component(name: &[u8]) -> Result<CString, ApplyError> {
     }
 }
 
-/// Like [`validate_component`], for a name in `dir`. Also rejects the replica's metadata directory.
+/// Like [`validate_path_component`], for a name in `dir`. Also rejects the replica's metadata
+/// directory.
 pub(crate) fn validate_name_in(dir: ObjectId, name: &[u8]) -> Result<CString, ApplyError> {
     if dir == ObjectId::ROOT && name == META_DIR.as_bytes() {
         return Err(ApplyError::ProtocolError(format!(
             "`{META_DIR}` is a reserved name"
         )));
     }
-    validate_component(name)
+    validate_path_component(name)
 }
 
 /// Applies one frame. The caller is responsible for ordering.
-pub fn apply(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+pub fn apply_incoming_op(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
     credentials::switch_to_root();
     match op.kind {
         kind::WRITE => apply_write(objects, op),
@@ -131,7 +132,7 @@ fn apply_write(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             op.offset + op.payload.len() as u64,
         ),
     )?;
-    with_context("write", crate::faults::step("apply-write"))?;
+    with_context("write", crate::faults::inject_at_disk_step("apply-write"))?;
     let mut done = 0;
     while done < op.payload.len() {
         match rustix::io::pwrite(fd, &op.payload[done..], op.offset + done as u64) {
@@ -201,9 +202,9 @@ pub(crate) fn create_object(
         "pre-resync snapshot",
         objects.snapshot_before_name_change(dir, &path),
     )?;
-    with_context("create", crate::faults::step("apply-create"))?;
+    with_context("create", crate::faults::inject_at_disk_step("apply-create"))?;
     let created = match create_inode(dir, &path, &new) {
-        Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path(dir, &path),
+        Err(Errno::EXIST) if has_whiteout(objects, dir, &path, create) => open_path_fd(dir, &path),
         other => other,
     };
     let fd = with_context("create", created)?;
@@ -218,7 +219,7 @@ pub(crate) fn create_object(
         .table
         .insert(id, Entry::new(handle, &stat, create.parent));
     if Kind::from_mode(stat.st_mode) == Kind::File {
-        objects.close(id);
+        objects.close_cached_descriptor(id);
         objects.cache_new_descriptor(id, Kind::File, fd);
     }
     Ok(())
@@ -335,7 +336,7 @@ fn remove_entry(
 }
 
 /// Saves both names and the `replaced` object in the pre-resync snapshot, if there is one.
-fn preserve_before_rename(
+fn snapshot_before_rename(
     objects: &Objects,
     (from, old): (&OpenObject, &CString),
     (to, new): (&OpenObject, &CString),
@@ -388,7 +389,7 @@ fn apply_rename(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyE
     });
     let flags = RenameFlags::from_bits_retain(rename.flags & 7);
     let replaces = !flags.intersects(RenameFlags::NOREPLACE | RenameFlags::EXCHANGE);
-    preserve_before_rename(
+    snapshot_before_rename(
         objects,
         (&from, &old),
         (&to, &new),
@@ -483,12 +484,15 @@ fn apply_setattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, Apply
     } else {
         objects.times.set_pending_mtime(op.object, op.mtime);
     }
-    build_attr_flush_set(objects, op)
+    objects_to_flush_for_attr_change(objects, op)
 }
 
 /// Returns the object to flush for an attribute change that must be durable (`STABLE`). Symbolic
 /// links and device nodes cannot be flushed individually; they are persisted with their directory.
-fn build_attr_flush_set(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
+fn objects_to_flush_for_attr_change(
+    objects: &Objects,
+    op: &Incoming<'_>,
+) -> Result<FlushSet, ApplyError> {
     let kind = objects.table.with_entry(op.object, |entry| entry.kind);
     if op.flags & op::STABLE != 0 && matches!(kind, Some(Kind::File | Kind::Directory)) {
         return Ok(FlushSet::Objects(vec![with_context(
@@ -530,7 +534,7 @@ fn apply_xattr(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyEr
             update_owner_and_mode(object.as_fd(), &stat, stat.st_uid, stat.st_gid, xattr.mode),
         )?;
     }
-    build_attr_flush_set(objects, op)
+    objects_to_flush_for_attr_change(objects, op)
 }
 
 fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
@@ -544,13 +548,13 @@ fn apply_inode_flags(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, A
     )?;
     let mut data = flags.data.into_vec();
     data.resize(data.len().max(28), 0);
-    let _flags_guard = flags::lock_flags();
+    let _flags_guard = flags::lock_inode_flag_changes();
     with_context(
         "flags",
         sys::inode_flags_ioctl(open_object.as_fd(), flags.call, &mut data),
     )?;
-    objects.close(op.object);
-    build_attr_flush_set(objects, op)
+    objects.close_cached_descriptor(op.object);
+    objects_to_flush_for_attr_change(objects, op)
 }
 
 fn apply_fsync(objects: &Objects, op: &Incoming<'_>) -> Result<FlushSet, ApplyError> {
@@ -612,26 +616,26 @@ mod tests {
         };
         let other = ObjectId(99);
         let moved = |from, to| {
-            Op::new(kind::RENAME, file).body(&Rename {
+            Op::new(kind::RENAME, file).with_body(&Rename {
                 from: name(from),
                 to: name(to),
                 flags: 0,
             })
         };
         let ops = [
-            Op::new(kind::CREATE, other).body(&create()),
-            Op::new(kind::LINK, file).body(&name(META_DIR)),
+            Op::new(kind::CREATE, other).with_body(&create()),
+            Op::new(kind::LINK, file).with_body(&name(META_DIR)),
             Op {
                 flags: op::VARIANT,
-                ..Op::new(kind::UNLINK, other).body(&name(META_DIR))
+                ..Op::new(kind::UNLINK, other).with_body(&name(META_DIR))
             },
             moved(META_DIR, "mine"),
             moved("file", META_DIR),
-            Op::new(kind::PARK, other).body(&name(META_DIR)),
-            Op::new(kind::PLACE, other).body(&create()),
+            Op::new(kind::PARK, other).with_body(&name(META_DIR)),
+            Op::new(kind::PLACE, other).with_body(&create()),
             Op {
                 flags: op::FIRST,
-                ..Op::new(kind::SYNC_NAMES, ObjectId::ROOT).body(&SyncNames {
+                ..Op::new(kind::SYNC_NAMES, ObjectId::ROOT).with_body(&SyncNames {
                     entries: vec![(other, create())],
                 })
             },
@@ -662,7 +666,7 @@ mod tests {
                     vec![target.apply_resync_op(&objects, &incoming)]
                 }
                 _ => vec![
-                    apply(&objects, &incoming).map(drop),
+                    apply_incoming_op(&objects, &incoming).map(drop),
                     target.apply_live_op(&objects, &incoming).map(drop),
                 ],
             };

@@ -178,7 +178,7 @@ impl Scope {
     }
 
     /// Returns the offsets of the dirty extents of a partially dirty file.
-    pub fn extents(&self, id: ObjectId) -> &[u64] {
+    pub fn dirty_extent_offsets(&self, id: ObjectId) -> &[u64] {
         self.extents.get(&id.0).map_or(&[], |extents| extents)
     }
 }
@@ -222,7 +222,7 @@ impl ResyncState {
     }
 
     /// Prevents directories from being moved until the guard is dropped.
-    pub fn lock_moves(&self) -> MutexGuard<'_, ()> {
+    pub fn lock_directory_moves(&self) -> MutexGuard<'_, ()> {
         self.moves.lock()
     }
 }
@@ -286,7 +286,7 @@ impl Cursors {
 
     /// Records that the file's size or holes changed. Returns true if the change must be
     /// replicated.
-    pub fn record_layout_change(&self, id: ObjectId) -> bool {
+    pub fn record_size_or_hole_change(&self, id: ObjectId) -> bool {
         self.files
             .lock()
             .get_mut(&id.0)
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn region_covers_only_its_own_objects() {
+    fn dirty_region_covers_only_objects_in_its_range() {
         let scope = build_scope(&[
             RegionKey::for_extent(FILE, 3),
             RegionKey::for_object(Aspect::Entries, DIR).at_level(Level::Group),
@@ -322,7 +322,7 @@ mod tests {
         assert!(
             scope.has_dirty_content(FILE, Kind::File)
                 && !scope.is_fully_dirty(FILE)
-                && scope.extents(FILE) == [3 * crate::limits::ACTIVITY_LOG_EXTENT]
+                && scope.dirty_extent_offsets(FILE) == [3 * crate::limits::ACTIVITY_LOG_EXTENT]
         );
         assert!(!scope.has_dirty_content(ObjectId(101), Kind::File));
         let neighbour = ObjectId(DIR.0 & !255);

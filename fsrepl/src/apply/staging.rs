@@ -56,7 +56,7 @@ impl ReplicatedDir {
 
     /// Copies a whole object into the secondary's staging directory, if the pair is in sync. The
     /// caller holds the object's lock.
-    pub(super) fn stage_whole_object(&self, id: ObjectId) -> Sys<()> {
+    pub(super) fn copy_to_secondary_staging(&self, id: ObjectId) -> Sys<()> {
         if !self.create_staged_object(id, || ())? {
             return Ok(());
         }
@@ -87,7 +87,9 @@ impl ReplicatedDir {
         );
         Ok(self.send_if_in_sync(&|| {
             on_send();
-            Op::new(kind::CREATE, id).mtime(mtime(&stat)).body(&create)
+            Op::new(kind::CREATE, id)
+                .with_mtime(mtime(&stat))
+                .with_body(&create)
         }))
     }
 
@@ -144,7 +146,9 @@ impl ReplicatedDir {
             let body = Xattr { name, mode };
             self.send_if_in_sync(&|| Op {
                 payload: &value,
-                ..Op::new(kind::SETXATTR, id).mtime(mtime(&stat)).body(&body)
+                ..Op::new(kind::SETXATTR, id)
+                    .with_mtime(mtime(&stat))
+                    .with_body(&body)
             });
         }
         if is_file && flags::get_flags(&object).is_some_and(|flags| flags != 0) {
@@ -154,7 +158,7 @@ impl ReplicatedDir {
                 call: sys::SET_FLAGS,
                 data: Bytes::from(data),
             };
-            self.send_if_in_sync(&|| Op::new(kind::FLAGS, id).body(&body));
+            self.send_if_in_sync(&|| Op::new(kind::FLAGS, id).with_body(&body));
         }
         Ok(())
     }
@@ -207,14 +211,16 @@ impl ReplicatedDir {
             done
         };
         self.submit_op(false, done, |resync_epoch| match resync_epoch {
-            None => Some(Op::new(kind::RENAME, id).body(&body)),
-            Some(epoch) => self.build_place_op_for_resync(epoch, (id, stat), destination, is_new),
+            None => Some(Op::new(kind::RENAME, id).with_body(&body)),
+            Some(epoch) => {
+                self.build_resync_link_op_for_staged(epoch, (id, stat), destination, is_new)
+            }
         })
     }
 
     /// Returns the PLACE operation that announces the name during resync `epoch`, if one is needed.
     /// The file is not staged then, because the resync sends its content.
-    pub(super) fn build_place_op_for_resync(
+    pub(super) fn build_resync_link_op_for_staged(
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),
@@ -225,7 +231,7 @@ impl ReplicatedDir {
             self.mark_fully_dirty(id, epoch);
         }
         let name = OsStr::from_bytes(&destination.name);
-        self.build_place_op(
+        self.build_resync_link_op(
             epoch,
             id,
             destination.parent,

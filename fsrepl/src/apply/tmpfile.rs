@@ -48,7 +48,7 @@ impl ReplicatedDir {
         let file = self
             .objects
             .retry_on_no_space(|| create_as_caller(caller, &dir, &new, open))?;
-        self.objects.add_orphan(parent, file)
+        self.objects.register_tmpfile(parent, file)
     }
 
     /// Gives an unnamed file its first name. Blocks while the content is sent to the secondary.
@@ -67,12 +67,12 @@ impl ReplicatedDir {
         }
         if self.resync_state.supports_staging.load(SeqCst)
             && self.is_excluded_entry((parent, name)) == Ok(false)
-            && self.stage_tmpfile(id) != Ok(true)
+            && self.copy_tmpfile_to_secondary_staging(id) != Ok(true)
         {
             // Staging failed. If the cause was a read error, it is reported when the link below
             // stages the file again.
             let _guard = self.objects.locks.lock_one(id);
-            self.discard_staged(id);
+            self.discard_staged_copy(id);
         }
         let _guard = self.objects.locks.lock_many(&[id, parent]);
         let tracked = self.begin_op();
@@ -80,14 +80,14 @@ impl ReplicatedDir {
             Ok(linked) => linked,
             Err(err) => {
                 tracked.report_failure(err);
-                self.discard_staged(id);
+                self.discard_staged_copy(id);
                 return done(Err(err));
             }
         };
         let done: Completion = Box::new(move |result| done(result.map(|()| (id, stat))));
-        let done = self.flush_if_ack_disk(&dir, done);
+        let done = self.flush_if_disk_ack_mode(&dir, done);
         let seq = if is_excluded {
-            self.discard_staged(id);
+            self.discard_staged_copy(id);
             let seq = self.send_dir_mtime(true, parent, &dir);
             done(Ok(()));
             seq
@@ -108,7 +108,7 @@ impl ReplicatedDir {
     /// The object's lock is shared with unrelated objects, so it is released between chunks.
     /// Changes in between, such as the writeback of a mapping, are replicated because the file is
     /// in [`super::ResyncState::staged`].
-    fn stage_tmpfile(&self, id: ObjectId) -> Sys<bool> {
+    fn copy_tmpfile_to_secondary_staging(&self, id: ObjectId) -> Sys<bool> {
         {
             let _guard = self.objects.locks.lock_one(id);
             self.create_staged_object(id, || {
@@ -118,7 +118,7 @@ impl ReplicatedDir {
         let (mut offset, mut buffer) = (0, Vec::new());
         loop {
             let guard = self.objects.locks.lock_one(id);
-            if !self.is_staged(id) {
+            if !self.has_staged_copy(id) {
                 return Ok(false);
             }
             match self.send_staged_chunk(id, offset, &mut buffer)? {
@@ -127,20 +127,20 @@ impl ReplicatedDir {
                 Chunk::Aborted => return Ok(false),
             }
             drop(guard);
-            crate::faults::point("tmpfile-chunk-staged");
+            crate::faults::inject_at("tmpfile-chunk-staged");
         }
     }
 
     /// Returns true if the secondary of the current session has a staged copy of this unnamed file.
-    pub(super) fn is_staged(&self, id: ObjectId) -> bool {
+    pub(super) fn has_staged_copy(&self, id: ObjectId) -> bool {
         self.resync_state.staged.lock().contains(&id)
     }
 
     /// Removes the staged copy, if there is one. The caller holds the object's lock.
-    fn discard_staged(&self, id: ObjectId) {
+    fn discard_staged_copy(&self, id: ObjectId) {
         let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
-            self.send_if_in_sync(&|| Op::new(kind::UNLINK, id).body(&staging_name(id)));
+            self.send_if_in_sync(&|| Op::new(kind::UNLINK, id).with_body(&staging_name(id)));
         }
     }
 
@@ -157,9 +157,9 @@ impl ReplicatedDir {
             self.objects.get_or_open(parent)?,
         );
         let (path, is_excluded) = (to_cstring(name)?, self.is_excluded_entry((parent, name))?);
-        tracked.mark_entries(parent)?;
+        tracked.mark_entries_dirty(parent)?;
         if !is_excluded {
-            tracked.mark_regions_dirty(&self.plan_inbound_transfer(id)?.0)?;
+            tracked.mark_regions_dirty(&self.plan_newly_included_transfer(id)?.0)?;
         }
         credentials::switch_to_root();
         self.objects.link_orphan(id, parent, is_excluded, || {
@@ -188,14 +188,14 @@ impl ReplicatedDir {
         let in_sync = Cell::new(false);
         self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            self.build_place_op_for_resync(resync_epoch?, (id, stat), destination, true)
+            self.build_resync_link_op_for_staged(resync_epoch?, (id, stat), destination, true)
         });
         if !in_sync.get() {
             return self.submit_op(false, done, |_| None);
         }
         // The pair is in sync but the file is not staged: a resync completed after the attempt to
         // stage it, or that attempt failed.
-        if matches!(self.plan_inbound_transfer(id), Ok((_, false))) {
+        if matches!(self.plan_newly_included_transfer(id), Ok((_, false))) {
             self.send_new_object(id, destination, done)
         } else {
             self.defer_to_resync(done)

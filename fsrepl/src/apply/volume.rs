@@ -37,7 +37,7 @@ impl Caller {
     ///
     /// The kernel has already checked permissions. The IDs only affect set-ID bits, reserved blocks
     /// and `trusted.*` attributes, so a process that cannot be found is treated as unprivileged.
-    pub fn with_resolved_ids(self) -> Caller {
+    pub fn with_process_uid_gid(self) -> Caller {
         if self.uid != Caller::INVALID_ID {
             return self;
         }
@@ -113,27 +113,27 @@ impl TrackedOp<'_> {
         })
     }
 
-    pub(super) fn mark_extent(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
+    pub(super) fn mark_extent_dirty(&self, id: ObjectId, offset: u64, length: u64) -> Sys<()> {
         self.objects.check_ctime_by_id(id)?;
-        self.mark_dirty_with(|op| op.mark_extent(id, offset, length))
+        self.mark_dirty_with(|op| op.mark_extent_dirty(id, offset, length))
     }
 
-    pub(super) fn mark_entries(&self, directory: ObjectId) -> Sys<()> {
+    pub(super) fn mark_entries_dirty(&self, directory: ObjectId) -> Sys<()> {
         self.objects.check_ctime_by_id(directory)?;
-        self.mark_dirty_with(|op| op.mark_entries(directory))
+        self.mark_dirty_with(|op| op.mark_entries_dirty(directory))
     }
 
     pub(super) fn mark_regions_dirty(&self, keys: &[RegionKey]) -> Sys<()> {
         if keys.is_empty() {
             Ok(())
         } else {
-            self.mark_dirty_with(|op| op.mark_keys(keys.iter().copied()))
+            self.mark_dirty_with(|op| op.mark_regions_dirty(keys.iter().copied()))
         }
     }
 
-    pub(super) fn mark_attrs(&self, id: ObjectId) -> Sys<()> {
+    pub(super) fn mark_attrs_dirty(&self, id: ObjectId) -> Sys<()> {
         self.objects.check_ctime_by_id(id)?;
-        self.mark_dirty_with(|op| op.mark_attrs(id))
+        self.mark_dirty_with(|op| op.mark_attrs_dirty(id))
     }
 
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
@@ -215,7 +215,8 @@ impl ReplicatedDir {
     /// Returns true if changes to this object are not replicated: it is excluded, or it has no name
     /// and is not being copied to the secondary in preparation for its first link.
     pub(crate) fn is_unreplicated(&self, id: ObjectId) -> bool {
-        self.objects.table.is_excluded(id) || self.objects.is_orphan(id) && !self.is_staged(id)
+        self.objects.table.is_excluded(id)
+            || self.objects.is_orphan(id) && !self.has_staged_copy(id)
     }
 
     /// Returns true if `name` in `parent` is excluded from replication, whether or not it exists.
@@ -347,7 +348,7 @@ impl ReplicatedDir {
     }
 
     /// Returns the directories from `dir` up to the root, starting with `dir`. The caller holds
-    /// [`ResyncState::lock_moves`].
+    /// [`ResyncState::lock_directory_moves`].
     pub(crate) fn list_ancestors(&self, dir: ObjectId) -> Sys<Vec<ObjectId>> {
         let mut chain = vec![dir];
         let mut current = dir;

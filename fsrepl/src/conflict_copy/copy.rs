@@ -184,7 +184,7 @@ fn copy_file(
     };
     // Count the full size against the space limit even if a reflink succeeds, because the blocks
     // may be unshared later.
-    budget.charge_bytes(stat.st_blocks as u64 * 512)?;
+    budget.consume_bytes(stat.st_blocks as u64 * 512)?;
     budget.files += 1;
     copy_content(source.as_fd(), target.as_fd(), stat.st_size as u64)?;
     copy_attributes(source.as_fd(), target.as_fd())?;
@@ -194,20 +194,20 @@ fn copy_file(
 
 /// Copies the first `size` bytes of `source` into the empty file `target`.
 pub(super) fn copy_content(source: BorrowedFd<'_>, target: BorrowedFd<'_>, size: u64) -> Sys<()> {
-    crate::faults::step("copy-file")?;
+    crate::faults::inject_at_disk_step("copy-file")?;
     rustix::fs::ftruncate(target, size)?;
     if rustix::fs::ioctl_ficlone(target, source).is_ok() {
         return Ok(());
     }
     let mut at = 0;
     while at < size {
-        at = match sys::seek(source, at as i64, libc::SEEK_DATA) {
+        at = match sys::seek_data_or_hole(source, at as i64, libc::SEEK_DATA) {
             Ok(data) => data as u64,
             Err(Errno::NXIO) => break,
             Err(Errno::INVAL) => at,
             Err(err) => return Err(err),
         };
-        let end = sys::seek(source, at as i64, libc::SEEK_HOLE)
+        let end = sys::seek_data_or_hole(source, at as i64, libc::SEEK_HOLE)
             .map_or(size, |hole| hole as u64)
             .min(size);
         while at < end {

@@ -43,7 +43,7 @@ type TreePath = Vec<CString>;
 /// # Errors
 /// Fails if the copy exceeds its share of the free space, if a selected name no longer exists, or
 /// on any I/O error. The incomplete copy is removed, and the replica is never modified.
-pub fn preserve_differing_objects(
+pub fn save_selection_as_conflict_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     selection: &Selection,
@@ -53,7 +53,7 @@ pub fn preserve_differing_objects(
     // nodes and directories of a module.
     let mut builder = Budget::from_free_space(objects.root())
         .and_then(|budget| CopyBuilder::begin(meta_dir, Uuid::new_v4(), budget))
-        .map_err(|err| build_preserve_error("creating the conflict copy", err.into()))?;
+        .map_err(|err| build_conflict_copy_error("creating the conflict copy", err.into()))?;
     let id = builder.id.to_string_lossy().into_owned();
     let copier = Copier {
         objects,
@@ -74,7 +74,7 @@ pub fn preserve_differing_objects(
         builder
             .finish(provenance, Vec::new(), false)
             .map_err(|err| {
-                build_preserve_error("flushing the conflict copy", to_errno(&err).into())
+                build_conflict_copy_error("flushing the conflict copy", to_errno(&err).into())
             })
     });
     match finished {
@@ -91,7 +91,7 @@ pub fn preserve_differing_objects(
             }
         })),
         Err(err) => {
-            if let Err(err) = super::remove(meta_dir, &id) {
+            if let Err(err) = super::remove_copy(meta_dir, &id) {
                 tracing::warn!(id, %err, "failed to remove an incomplete conflict copy");
             }
             Err(err)
@@ -99,7 +99,7 @@ pub fn preserve_differing_objects(
     }
 }
 
-fn build_preserve_error(subject: &str, err: CopyError) -> PreserveError {
+fn build_conflict_copy_error(subject: &str, err: CopyError) -> PreserveError {
     let (code, cause) = match err {
         CopyError::Budget(limit) => (
             PreserveFailure::NoSpace,
@@ -197,21 +197,21 @@ impl Copier<'_> {
         if selection.everything {
             let root = rustix::io::dup(self.objects.root());
             self.copy_tree(
-                root.map_err(|err| build_preserve_error("/", err.into()))?,
+                root.map_err(|err| build_conflict_copy_error("/", err.into()))?,
                 Vec::new(),
             )?;
         }
         for (dir, name) in &selection.names {
-            let (source, path) = self
-                .open_selected_entry(*dir, name)
-                .map_err(|err| build_preserve_error(&String::from_utf8_lossy(name), err.into()))?;
+            let (source, path) = self.open_selected_entry(*dir, name).map_err(|err| {
+                build_conflict_copy_error(&String::from_utf8_lossy(name), err.into())
+            })?;
             self.copy_tree(source, path)?;
         }
         for id in &selection.objects {
             self.copy_object(*id)?;
         }
         self.write_metadata()
-            .map_err(|err| build_preserve_error("writing the conflict copy", err.into()))
+            .map_err(|err| build_conflict_copy_error("writing the conflict copy", err.into()))
     }
 
     /// Opens a selected directory entry, and returns its path.
@@ -240,9 +240,8 @@ impl Copier<'_> {
         let (stat, source) = match opened {
             // The object does not exist on this node, so a repair cannot overwrite it.
             Err(Errno::STALE | Errno::NOENT) => return Ok(()),
-            other => {
-                other.map_err(|err| build_preserve_error(&format!("object {id}"), err.into()))?
-            }
+            other => other
+                .map_err(|err| build_conflict_copy_error(&format!("object {id}"), err.into()))?,
         };
         if stat.st_nlink == 0 || self.copied.contains(&stat.st_ino) {
             return Ok(());
@@ -313,8 +312,9 @@ impl Copier<'_> {
             if let Some((source, path)) = next.take()
                 && let Some(path) = self.copy_entry(source.as_fd(), path)?
             {
-                let mut names = copy::list_names(source.as_fd())
-                    .map_err(|err| build_preserve_error(&format_tree_path(&path), err.into()))?;
+                let mut names = copy::list_names(source.as_fd()).map_err(|err| {
+                    build_conflict_copy_error(&format_tree_path(&path), err.into())
+                })?;
                 names.retain(|name| !path.is_empty() || name.as_bytes() != META_DIR.as_bytes());
                 let parent = Rc::new((source, path));
                 pending.extend(names.into_iter().map(|name| (parent.clone(), name)));
@@ -324,7 +324,7 @@ impl Copier<'_> {
             };
             let path = join_tree_path(&parent.1, &name);
             let source = open_entry(parent.0.as_fd(), &name)
-                .map_err(|err| build_preserve_error(&format_tree_path(&path), err.into()))?;
+                .map_err(|err| build_conflict_copy_error(&format_tree_path(&path), err.into()))?;
             next = Some((source, path));
         }
     }
@@ -344,8 +344,8 @@ impl Copier<'_> {
             }
             other => other,
         };
-        faults::point("preserve-object");
-        created.map_err(|err| build_preserve_error(&subject, err))
+        faults::inject_at("preserve-object");
+        created.map_err(|err| build_conflict_copy_error(&subject, err))
     }
 
     fn create_object_copy(
@@ -358,7 +358,7 @@ impl Copier<'_> {
         let kind = Kind::from_mode(stat.st_mode);
         if kind == Kind::Directory {
             self.create_directories(&path)?;
-            self.record_flags(source, &path);
+            self.record_inode_flags(source, &path);
             self.builder.budget.directories += 1;
             self.directories.insert(path.clone(), attributes);
             return Ok(Some(path));
@@ -376,9 +376,9 @@ impl Copier<'_> {
                 let target = openat(&parent, name, create, Mode::RUSR | Mode::WUSR)?;
                 self.builder
                     .budget
-                    .charge_bytes(stat.st_blocks as u64 * 512)?;
+                    .consume_bytes(stat.st_blocks as u64 * 512)?;
                 copy::copy_content(source, target.as_fd(), stat.st_size as u64)?;
-                self.record_flags(source, &path);
+                self.record_inode_flags(source, &path);
                 target
             }
             Kind::Symlink => {
@@ -402,7 +402,7 @@ impl Copier<'_> {
 
     /// Opens a directory of the copy, creating it and its ancestors if necessary.
     fn create_directories(&self, path: &[CString]) -> Sys<OwnedFd> {
-        let mut dir = rustix::io::dup(self.builder.tree())?;
+        let mut dir = rustix::io::dup(self.builder.destination_dir())?;
         for name in path {
             match rustix::fs::mkdirat(&dir, name.as_c_str(), Mode::RWXU) {
                 Ok(()) | Err(Errno::EXIST) => dir = copy::open_directory(dir.as_fd(), name)?,
@@ -412,7 +412,7 @@ impl Copier<'_> {
         Ok(dir)
     }
 
-    fn record_flags(&mut self, source: BorrowedFd<'_>, path: &[CString]) {
+    fn record_inode_flags(&mut self, source: BorrowedFd<'_>, path: &[CString]) {
         if let Some(flags) = flags::get_flags_by_fd(source).filter(|flags| *flags != 0) {
             self.flags += &format!("{flags:#x} {:?}\n", format_tree_path(path));
         }

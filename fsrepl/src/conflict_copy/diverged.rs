@@ -51,7 +51,7 @@ pub fn can_copy_everything(
 
 /// Copies the objects that `dirty` covers, except excluded ones, into a new conflict copy. Returns
 /// `None` if there is nothing to copy. If copying fails, the partial copy is removed.
-pub fn preserve_changes(
+pub fn save_changes_as_conflict_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     (dirty, exclude): (&DirtySet, &Exclude),
@@ -62,7 +62,7 @@ pub fn preserve_changes(
     build_copy(objects, meta_dir, (inodes, exclude), provenance, budget)
 }
 
-/// Like [`preserve_changes`], for objects that are given by inode number. The new entries of a
+/// Like [`save_changes_as_conflict_copy`], for objects that are given by inode number. The new entries of a
 /// directory are copied with it.
 pub fn preserve_inodes(
     objects: &Objects,
@@ -93,8 +93,8 @@ fn build_copy(
     credentials::switch_to_root();
     let is_whole = inodes.is_none();
     let mut builder = CopyBuilder::begin(meta_dir, provenance.generation, budget)?;
-    copy::copy_attributes(objects.root(), builder.tree())?;
-    match copy_changes(objects, inodes, exclude, &mut builder) {
+    copy::copy_attributes(objects.root(), builder.destination_dir())?;
+    match copy_changed_objects(objects, inodes, exclude, &mut builder) {
         Ok(renamed_in) => builder.finish(provenance, renamed_in, is_whole),
         Err(err) => {
             builder.abort()?;
@@ -106,7 +106,7 @@ fn build_copy(
     }
 }
 
-fn copy_changes(
+fn copy_changed_objects(
     objects: &Objects,
     inodes: Option<DirtyInodes>,
     exclude: &Exclude,
@@ -119,7 +119,7 @@ fn copy_changes(
                 copy::copy_tree(
                     root,
                     &name,
-                    rustix::io::dup(builder.tree())?.as_fd(),
+                    rustix::io::dup(builder.destination_dir())?.as_fd(),
                     exclude,
                     &mut builder.budget,
                 )?;
@@ -258,7 +258,7 @@ fn create_parent_copies(
     builder: &CopyBuilder,
 ) -> Result<OwnedFd, CopyError> {
     let mut from = rustix::io::dup(root)?;
-    let mut to = rustix::io::dup(builder.tree())?;
+    let mut to = rustix::io::dup(builder.destination_dir())?;
     // Ancestor directories are not counted as changed.
     let mut budget = Budget::with_limit(u64::MAX);
     for name in path {
@@ -273,7 +273,7 @@ fn create_parent_copies(
 mod tests {
     use super::*;
     use crate::activity_log::RegionKey;
-    use crate::conflict_copy::{list_copies, remove, remove_unfinished};
+    use crate::conflict_copy::{list_copies, remove_copy, remove_unfinished_copies};
     use crate::id::ObjectId;
     use std::fs;
     use std::os::unix::fs::MetadataExt;
@@ -343,7 +343,7 @@ mod tests {
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let generation = Uuid::new_v4();
         let budget = Budget::with_limit(1 << 20);
-        let manifest = preserve_changes(
+        let manifest = save_changes_as_conflict_copy(
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
@@ -380,10 +380,10 @@ mod tests {
             list_copies(&meta_dir).unwrap(),
             std::slice::from_ref(&manifest)
         );
-        assert!(!remove(&meta_dir, "../..").unwrap());
-        assert!(remove(&meta_dir, &manifest.id).unwrap());
+        assert!(!remove_copy(&meta_dir, "../..").unwrap());
+        assert!(remove_copy(&meta_dir, &manifest.id).unwrap());
         assert_eq!(list_copies(&meta_dir).unwrap(), []);
-        assert!(!remove(&meta_dir, &manifest.id).unwrap());
+        assert!(!remove_copy(&meta_dir, &manifest.id).unwrap());
     }
 
     /// Regression test: each link was copied and counted, so the copy did not fit.
@@ -406,10 +406,15 @@ mod tests {
         for dirty in [one_file, DirtySet::everything()] {
             let selection = (&dirty, &Exclude::default());
             let provenance = sample_provenance(Uuid::new_v4());
-            let manifest =
-                preserve_changes(&objects, &meta_dir, selection, provenance, budget.clone())
-                    .unwrap()
-                    .unwrap();
+            let manifest = save_changes_as_conflict_copy(
+                &objects,
+                &meta_dir,
+                selection,
+                provenance,
+                budget.clone(),
+            )
+            .unwrap()
+            .unwrap();
             assert_eq!((manifest.files, manifest.bytes >> 20), (3, 1));
             let tree = root.join(format!("{META_DIR}/kept/{}/tree", manifest.id));
             assert_eq!(fs::metadata(tree.join("d/c")).unwrap().nlink(), 3);
@@ -426,7 +431,7 @@ mod tests {
         let (objects, ids) = create_objects_with_ids(root, &["large"]);
         let dirty = DirtySet::new([RegionKey::for_object(Aspect::Content, ids[0])], ids[0]);
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
-        let err = preserve_changes(
+        let err = save_changes_as_conflict_copy(
             &objects,
             &meta_dir,
             (&dirty, &Exclude::default()),
@@ -453,7 +458,7 @@ mod tests {
         let meta_dir = copy::open_directory(objects.root(), c".understudy").unwrap();
         let clean = DirtySet::new([], ids[0]);
         assert_eq!(
-            preserve_changes(
+            save_changes_as_conflict_copy(
                 &objects,
                 &meta_dir,
                 (&clean, &Exclude::default()),
@@ -463,7 +468,7 @@ mod tests {
             .unwrap(),
             None
         );
-        let full_copy = preserve_changes(
+        let full_copy = save_changes_as_conflict_copy(
             &objects,
             &meta_dir,
             (&DirtySet::everything(), &Exclude::default()),
@@ -476,7 +481,7 @@ mod tests {
         // A copy left by a killed engine is not listed, and the next start removes it.
         fs::create_dir_all(root.join(META_DIR).join("kept/half/tree")).unwrap();
         assert_eq!(list_copies(&meta_dir).unwrap().len(), 1);
-        remove_unfinished(&meta_dir).unwrap();
+        remove_unfinished_copies(&meta_dir).unwrap();
         assert!(!root.join(META_DIR).join("kept/half").exists());
     }
 }

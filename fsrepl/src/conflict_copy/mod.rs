@@ -16,13 +16,15 @@ pub mod snapshot;
 mod unrelated;
 
 pub use copy::CopyError;
-pub use differing::preserve_differing_objects;
-pub use diverged::{can_copy_everything, has_dirty_objects, preserve_changes, preserve_inodes};
+pub use differing::save_selection_as_conflict_copy;
+pub use diverged::{
+    can_copy_everything, has_dirty_objects, preserve_inodes, save_changes_as_conflict_copy,
+};
 pub use newest::{NewestFile, NewestFiles};
-pub use selected::preserve_selected;
+pub use selected::save_matching_as_conflict_copy;
 pub use unrelated::{
-    LOST_FOUND, count_moved_content, has_recovered_files, measure_tree, move_into_conflict_copy,
-    record_move_intent,
+    LOST_FOUND, complete_moved_copy_manifests, has_recovered_files, measure_tree,
+    move_into_conflict_copy, record_conflict_copy_intent,
 };
 
 pub(crate) use unrelated::walk_tree;
@@ -85,7 +87,7 @@ impl Budget {
         ))
     }
 
-    fn charge_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {
+    fn consume_bytes(&mut self, bytes: u64) -> Result<(), CopyError> {
         self.bytes += bytes;
         if self.bytes > self.limit {
             Err(CopyError::Budget(self.limit))
@@ -194,7 +196,7 @@ impl CopyBuilder {
             match mkdirat(&copies_dir, &id, Mode::RWXU) {
                 Ok(()) => {
                     let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
-                    crate::faults::step("copy-create")?;
+                    crate::faults::inject_at_disk_step("copy-create")?;
                     mkdirat(&copy_dir, TREE, Mode::RWXU)?;
                     let tree = copy::open_directory(copy_dir.as_fd(), TREE)?;
                     return Ok(CopyBuilder {
@@ -212,7 +214,7 @@ impl CopyBuilder {
     }
 
     /// Returns the directory into which files are copied.
-    pub fn tree(&self) -> BorrowedFd<'_> {
+    pub fn destination_dir(&self) -> BorrowedFd<'_> {
         self.tree.as_fd()
     }
 
@@ -246,11 +248,12 @@ impl CopyBuilder {
             return Ok(None);
         }
         // The list of newest files is informational, so a failure to build it is ignored.
-        let newest_files = unrelated::measure_tree(self.tree(), Budget::with_limit(u64::MAX))
-            .ok()
-            .flatten()
-            .map(|(_, newest)| newest)
-            .unwrap_or_default();
+        let newest_files =
+            unrelated::measure_tree(self.destination_dir(), Budget::with_limit(u64::MAX))
+                .ok()
+                .flatten()
+                .map(|(_, newest)| newest)
+                .unwrap_or_default();
         let manifest = Manifest {
             renamed_in,
             newest_files,
@@ -282,12 +285,12 @@ impl Manifest {
             flags,
             Mode::RUSR | Mode::WUSR,
         )?);
-        crate::faults::step("manifest-write")?;
+        crate::faults::inject_at_disk_step("manifest-write")?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
         file.sync_all()?;
-        crate::faults::step("manifest-rename")?;
+        crate::faults::inject_at_disk_step("manifest-rename")?;
         rustix::fs::renameat(&copy_dir, MANIFEST_TEMP, &copy_dir, MANIFEST)?;
-        crate::faults::step("manifest-flush")?;
+        crate::faults::inject_at_disk_step("manifest-flush")?;
         rustix::fs::fsync(&copy_dir)?;
         Ok(rustix::fs::fsync(copies_dir)?)
     }
@@ -361,7 +364,8 @@ pub fn export_copy(
     else {
         return Ok(None);
     };
-    let from = unrelated::open_tree(&open_copies_dir(meta_dir)?, &tree).map_err(to_copy_error)?;
+    let from =
+        unrelated::open_copy_root(&open_copies_dir(meta_dir)?, &tree).map_err(to_copy_error)?;
     let mut budget = Budget::with_limit(u64::MAX);
     for name in copy::list_names(from.as_fd())? {
         copy::copy_tree(from.as_fd(), &name, to, &Exclude::default(), &mut budget)?;
@@ -376,7 +380,7 @@ pub fn export_copy(
 /// # Errors
 /// `EBUSY` while files are still to be moved into it: its manifest is then the only record that the
 /// directory's content must not be overwritten.
-pub fn remove(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
+pub fn remove_copy(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
     let copies_dir = open_copies_dir(meta_dir)?;
     let is_valid_id = !id.is_empty()
         && id
@@ -398,7 +402,7 @@ pub fn remove(meta_dir: impl AsFd, id: &str) -> io::Result<bool> {
 }
 
 /// Removes all conflict copies, including unfinished ones.
-pub fn remove_all(meta_dir: impl AsFd) -> io::Result<()> {
+pub fn remove_all_copies(meta_dir: impl AsFd) -> io::Result<()> {
     let copies_dir = match copy::open_directory(meta_dir.as_fd(), COPIES_DIR) {
         Err(Errno::NOENT) => return Ok(()),
         other => other?,
@@ -426,7 +430,7 @@ fn delete_copy_files(copies_dir: &OwnedFd, id: &CStr) -> Sys<()> {
 }
 
 /// Removes the unfinished copies (those without a manifest) that a killed engine left behind.
-pub fn remove_unfinished(meta_dir: impl AsFd) -> io::Result<()> {
+pub fn remove_unfinished_copies(meta_dir: impl AsFd) -> io::Result<()> {
     let copies_dir = open_copies_dir(meta_dir)?;
     for id in copy::list_names(copies_dir.as_fd())? {
         if read_manifest(&copies_dir, &id)?.is_none() {

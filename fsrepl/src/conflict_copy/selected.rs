@@ -1,7 +1,7 @@
 //! A conflict copy of the objects that a predicate selects.
 
 use super::copy::{self, CopyError};
-use super::unrelated::{create_parents, open_tree, walk_tree};
+use super::unrelated::{create_parents, open_copy_root, walk_tree};
 use super::{Budget, CopyBuilder, Manifest, Provenance, list_copies, open_copies_dir};
 use crate::apply::{Exclude, META_DIR};
 use crate::objects::{Kind, credentials, mtime};
@@ -19,7 +19,7 @@ use uuid::Uuid;
 /// # Errors
 /// `ENOSPC` if the copy needs more than half of the free space, or any error of the file system.
 /// The incomplete copy is removed.
-pub fn preserve_selected(
+pub fn save_matching_as_conflict_copy(
     root: &OwnedFd,
     meta_dir: &OwnedFd,
     exclude: &Exclude,
@@ -29,7 +29,7 @@ pub fn preserve_selected(
     credentials::switch_to_root();
     let copies_dir = open_copies_dir(meta_dir)?;
     for earlier in list_copies(meta_dir)?.iter().rev() {
-        let is_reusable = open_tree(&copies_dir, earlier)
+        let is_reusable = open_copy_root(&copies_dir, earlier)
             .and_then(|tree| check_contains_selection(&tree, root, exclude, &is_selected));
         if is_reusable.is_ok() {
             // The manifest is visible, but the flush of its directory may have failed.
@@ -52,7 +52,7 @@ pub fn preserve_selected(
             is_complete = false;
             return Ok(is_directory);
         }
-        let to = create_parents(root, builder.tree(), path)?;
+        let to = create_parents(root, builder.destination_dir(), path)?;
         let copied = if is_directory {
             copy::copy_empty_directory(dir, name, to.as_fd(), &mut builder.budget).map(drop)
         } else {
@@ -64,7 +64,12 @@ pub fn preserve_selected(
             Err(CopyError::System(err)) => Err(err),
         }
     })
-    .and_then(|()| Ok(copy::copy_attributes(root.as_fd(), builder.tree())?));
+    .and_then(|()| {
+        Ok(copy::copy_attributes(
+            root.as_fd(),
+            builder.destination_dir(),
+        )?)
+    });
     if copied.is_err() || builder.budget.files == 0 {
         builder.abort()?;
         return copied.map(|()| None);
@@ -123,7 +128,8 @@ mod tests {
         fs::write(at("d/file"), "first").unwrap();
         let open = |path| rustix::fs::open(at(path), OFlags::DIRECTORY, Mode::empty()).unwrap();
         let (root, meta_dir, exclude) = (open(""), open(META_DIR), Exclude::default());
-        let preserve = || preserve_selected(&root, &meta_dir, &exclude, "test", |_, _| true);
+        let preserve =
+            || save_matching_as_conflict_copy(&root, &meta_dir, &exclude, "test", |_, _| true);
         assert!(preserve().unwrap().is_some());
         assert!(preserve().unwrap().is_none());
         fs::write(at("d/file"), "changed").unwrap();

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::apply::{Exclude, META_DIR};
 use crate::limits::CONFLICT_COPY_MAX_PASSES;
-use crate::objects::flags::retry_with_locking_flags_cleared;
+use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::open_file_or_dir;
 use crate::objects::{Kind, credentials};
 use crate::sys::Sys;
@@ -42,7 +42,11 @@ pub fn has_recovered_files(root: impl AsFd) -> bool {
 
 /// Durably records that the whole content of the directory must be preserved. This does not move
 /// anything yet.
-pub fn record_move_intent(meta_dir: impl AsFd, generation: Uuid, reason: &str) -> io::Result<()> {
+pub fn record_conflict_copy_intent(
+    meta_dir: impl AsFd,
+    generation: Uuid,
+    reason: &str,
+) -> io::Result<()> {
     let meta_dir = meta_dir.as_fd();
     let pending = list_copies(meta_dir)?
         .into_iter()
@@ -65,8 +69,8 @@ fn create_pending_copy(meta_dir: BorrowedFd<'_>, generation: Uuid, reason: &str)
     pending.store(&builder.copies_dir)
 }
 
-/// Performs or resumes the move recorded by [`record_move_intent`]. Afterwards, the directory
-/// contains only excluded files.
+/// Performs or resumes the move recorded by [`record_conflict_copy_intent`]. Afterwards, the
+/// directory contains only excluded files.
 pub fn move_into_conflict_copy(
     root: BorrowedFd<'_>,
     meta_dir: &OwnedFd,
@@ -79,7 +83,7 @@ pub fn move_into_conflict_copy(
             .into_iter()
             .find(|tree| matches!(tree.moving, Some(MoveStage::Names | MoveStage::Excluded)));
         let Some(mut tree) = next else { return Ok(()) };
-        let to = open_tree(&copies_dir, &tree)?;
+        let to = open_copy_root(&copies_dir, &tree)?;
         if tree.moving == Some(MoveStage::Names) {
             copy::copy_attributes(root, to.as_fd())?;
             if !move_entries(root, &to)? {
@@ -91,7 +95,7 @@ pub fn move_into_conflict_copy(
             tree.store(&copies_dir)?;
         }
         if !exclude.is_empty() {
-            restore_excluded(&to, root, exclude)?;
+            restore_excluded_files(&to, root, exclude)?;
         }
         tree.moving = Some(MoveStage::Counted);
         tree.store(&copies_dir)?;
@@ -103,21 +107,21 @@ pub fn move_into_conflict_copy(
 
 /// Counts the content of moved conflict copies, completes their manifests and removes empty copies.
 /// This is a separate step because the totals are informational and counting can be slow.
-pub fn count_moved_content(meta_dir: &OwnedFd) -> io::Result<()> {
+pub fn complete_moved_copy_manifests(meta_dir: &OwnedFd) -> io::Result<()> {
     let copies_dir = open_copies_dir(meta_dir)?;
     for tree in list_copies(meta_dir)?
         .into_iter()
         .filter(|tree| tree.moving == Some(MoveStage::Counted))
     {
         let Some((totals, newest_files)) = measure_tree(
-            open_tree(&copies_dir, &tree)?.as_fd(),
+            open_copy_root(&copies_dir, &tree)?.as_fd(),
             Budget::with_limit(u64::MAX),
         )?
         else {
             continue;
         };
         if totals.files + totals.directories == 0 {
-            super::remove(meta_dir, &tree.id)?;
+            super::remove_copy(meta_dir, &tree.id)?;
             continue;
         }
         let Budget {
@@ -167,7 +171,7 @@ pub fn measure_tree(
         );
         if budget.hard_links.is_first_link(&stat) {
             budget
-                .charge_bytes(stat.st_blocks as u64 * 512)
+                .consume_bytes(stat.st_blocks as u64 * 512)
                 .map_err(|_| Errno::DQUOT)?;
         }
         Ok(false)
@@ -178,7 +182,7 @@ pub fn measure_tree(
     }
 }
 
-pub fn open_tree(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<OwnedFd> {
+pub fn open_copy_root(copies_dir: &OwnedFd, tree: &Manifest) -> io::Result<OwnedFd> {
     let copy_dir = open_directory(copies_dir.as_fd(), &CString::new(tree.id.as_str())?)?;
     Ok(open_directory(copy_dir.as_fd(), TREE)?)
 }
@@ -203,26 +207,26 @@ fn move_entries(root: BorrowedFd<'_>, to: &OwnedFd) -> io::Result<bool> {
             }
         }
     }
-    crate::faults::step("move-flush")?;
+    crate::faults::inject_at_disk_step("move-flush")?;
     rustix::fs::fsync(root)?;
     rustix::fs::fsync(to)?;
     Ok(moved_all)
 }
 
 fn move_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
-    crate::faults::step("move-name")?;
+    crate::faults::inject_at_disk_step("move-name")?;
     let entry = open_file_or_dir(from, name)?;
     let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([from]).collect();
-    retry_with_locking_flags_cleared(&fds, || {
+    retry_with_immutable_and_append_cleared(&fds, || {
         rustix::fs::renameat_with(from, name, to, name, RenameFlags::NOREPLACE)
     })
 }
 
 fn link_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> {
-    crate::faults::step("link-name")?;
+    crate::faults::inject_at_disk_step("link-name")?;
     let file = open_file_or_dir(from, name)?;
     let fds: Vec<_> = file.iter().map(AsFd::as_fd).collect();
-    retry_with_locking_flags_cleared(&fds, || {
+    retry_with_immutable_and_append_cleared(&fds, || {
         rustix::fs::linkat(from, name, to, name, AtFlags::empty())
     })
 }
@@ -231,7 +235,11 @@ fn link_entry(from: BorrowedFd<'_>, name: &CStr, to: BorrowedFd<'_>) -> Sys<()> 
 ///
 /// Below the top level they are linked instead of moved. The resync deletes a directory that the
 /// primary lacks together with the excluded files in it, so the conflict copy must keep them too.
-fn restore_excluded(tree: &OwnedFd, root: BorrowedFd<'_>, exclude: &Exclude) -> io::Result<()> {
+fn restore_excluded_files(
+    tree: &OwnedFd,
+    root: BorrowedFd<'_>,
+    exclude: &Exclude,
+) -> io::Result<()> {
     walk_tree(tree.as_fd(), |dir, name, path| {
         let is_directory = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| Kind::from_mode(stat.st_mode) == Kind::Directory);
@@ -307,7 +315,7 @@ pub(crate) fn walk_tree(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conflict_copy::remove_unfinished;
+    use crate::conflict_copy::remove_unfinished_copies;
     use std::fs;
 
     struct Replica {
@@ -343,7 +351,7 @@ mod tests {
             self.temp.path().join(path).exists()
         }
 
-        fn run_move(&self, exclude: &[&str]) {
+        fn move_all_to_conflict_copy(&self, exclude: &[&str]) {
             let exclude = Exclude::new(
                 &exclude
                     .iter()
@@ -382,14 +390,14 @@ mod tests {
         ] {
             replica.write(path, path);
         }
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
         assert!(
             replica.has_path("top"),
             "recording the intent must not move anything"
         );
         // The cleanup at engine start must not remove a copy whose move is pending.
-        remove_unfinished(&replica.meta_dir).unwrap();
-        replica.run_move(&["/cache/**", "/local", "/a/b/*.tmp"]);
+        remove_unfinished_copies(&replica.meta_dir).unwrap();
+        replica.move_all_to_conflict_copy(&["/cache/**", "/local", "/a/b/*.tmp"]);
         for (path, stays) in [
             ("a/b/file", false),
             ("top", false),
@@ -405,7 +413,7 @@ mod tests {
                 is_in_copy.then_some(path)
             );
         }
-        count_moved_content(&replica.meta_dir).unwrap();
+        complete_moved_copy_manifests(&replica.meta_dir).unwrap();
         let copies = list_copies(&replica.meta_dir).unwrap();
         assert_eq!(
             (
@@ -423,18 +431,18 @@ mod tests {
         let replica = Replica::new();
         replica.write("one", "first");
         replica.write("two", "first");
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
+        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "another reason").unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap().len(), 1);
         // Simulate a file that was moved before a crash and then recreated.
-        let tree = open_tree(
+        let tree = open_copy_root(
             &open_copies_dir(&replica.meta_dir).unwrap(),
             &list_copies(&replica.meta_dir).unwrap()[0],
         )
         .unwrap();
         move_entry(replica.root.as_fd(), c"one", tree.as_fd()).unwrap();
         replica.write("one", "second");
-        replica.run_move(&[]);
+        replica.move_all_to_conflict_copy(&[]);
         assert!(!replica.has_path("one") && !replica.has_path("two"));
         assert_eq!(
             (
@@ -452,12 +460,12 @@ mod tests {
     #[test]
     fn empty_directory_creates_no_conflict_copy() {
         let replica = Replica::new();
-        record_move_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
-        replica.run_move(&[]);
-        count_moved_content(&replica.meta_dir).unwrap();
+        record_conflict_copy_intent(&replica.meta_dir, Uuid::new_v4(), "a reason").unwrap();
+        replica.move_all_to_conflict_copy(&[]);
+        complete_moved_copy_manifests(&replica.meta_dir).unwrap();
         assert_eq!(list_copies(&replica.meta_dir).unwrap(), []);
         replica.write("later", "stays");
-        replica.run_move(&[]);
+        replica.move_all_to_conflict_copy(&[]);
         assert!(replica.has_path("later"));
     }
 }

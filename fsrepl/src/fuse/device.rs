@@ -6,7 +6,9 @@ use super::attr::{
 };
 use super::invalidate::{Invalidator, Pages};
 use super::{Bridge, Transfer};
-use crate::apply::{Caller, FilePosition, NewObject, ObjectStat, SetAttrRequest, may_have_zeroed};
+use crate::apply::{
+    Caller, FilePosition, NewObject, ObjectStat, SetAttrRequest, failed_fallocate_may_have_zeroed,
+};
 use crate::id::ObjectId;
 use crate::limits::{FLUSH_QUEUE, FLUSH_THREADS, FUSE_MAX_WRITE, KERNEL_TTL, LINK_THREADS};
 use crate::sys::Sys;
@@ -89,7 +91,7 @@ fn enter_request_span(request: &Request, ino: INodeNo) -> tracing::span::Entered
     tracing::debug_span!("request", unique, %object, pid).entered()
 }
 
-fn build_transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
+fn build_io_params(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
     Transfer {
         id: to_object_id(ino),
         offset,
@@ -97,14 +99,14 @@ fn build_transfer(ino: INodeNo, offset: u64, flags: OpenFlags) -> Transfer {
     }
 }
 
-fn reply_entry(reply: ReplyEntry) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
+fn entry_reply_callback(reply: ReplyEntry) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
         Ok((id, stat)) => reply.entry(&KERNEL_TTL, &to_file_attr(id, &stat), Generation(0)),
         Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
-fn reply_create(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
+fn create_reply_callback(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'static {
     move |found| match found {
         Ok((id, stat)) => reply.created(
             &KERNEL_TTL,
@@ -117,14 +119,14 @@ fn reply_create(reply: ReplyCreate) -> impl FnOnce(Sys<ObjectStat>) + Send + 'st
     }
 }
 
-fn reply_empty(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
+fn empty_reply_callback(reply: ReplyEmpty) -> impl FnOnce(Sys<()>) + Send + 'static {
     move |result| match result {
         Ok(()) => reply.ok(),
         Err(err) => reply.error(to_fuse_errno(err)),
     }
 }
 
-fn reply_write(reply: ReplyWrite) -> impl FnOnce(Sys<u32>) + Send + 'static {
+fn write_reply_callback(reply: ReplyWrite) -> impl FnOnce(Sys<u32>) + Send + 'static {
     move |result| match result {
         Ok(written) => reply.written(written),
         Err(err) => reply.error(to_fuse_errno(err)),
@@ -151,7 +153,12 @@ impl Device {
     }
 
     /// Runs a request that modifies the tree. Its reply may be sent later, from another thread.
-    fn run_mutation(&self, request: &Request, ino: INodeNo, mutation: impl FnOnce(&Arc<Bridge>)) {
+    fn run_mutating_request(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        mutation: impl FnOnce(&Arc<Bridge>),
+    ) {
         let _span = enter_request_span(request, ino);
         mutation(&self.bridge);
     }
@@ -163,7 +170,7 @@ impl Device {
         );
         self.flushers.run(Box::new(move || {
             span.in_scope(|| {
-                replicated_dir.fsync(to_object_id(ino), data_only, reply_empty(reply))
+                replicated_dir.fsync(to_object_id(ino), data_only, empty_reply_callback(reply))
             });
         }));
     }
@@ -261,7 +268,7 @@ impl Filesystem for Device {
             sets_mtime: mtime.is_some(),
         };
         let id = to_object_id(ino);
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge
                 .replicated_dir
                 .setattr(
@@ -303,8 +310,12 @@ impl Filesystem for Device {
             rdev: attr::decode_rdev(rdev),
             target: None,
         };
-        self.run_mutation(request, parent, |bridge| {
-            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.create(
+                identify_creator(request, owner),
+                spec,
+                entry_reply_callback(reply),
+            )
         });
     }
 
@@ -327,20 +338,34 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.run_mutation(request, parent, |bridge| {
-            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.create(
+                identify_creator(request, owner),
+                spec,
+                entry_reply_callback(reply),
+            )
         });
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutation(request, parent, |bridge| {
-            bridge.unlink(to_object_id(parent), name, false, reply_empty(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.unlink(
+                to_object_id(parent),
+                name,
+                false,
+                empty_reply_callback(reply),
+            )
         });
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutation(request, parent, |bridge| {
-            bridge.unlink(to_object_id(parent), name, true, reply_empty(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.unlink(
+                to_object_id(parent),
+                name,
+                true,
+                empty_reply_callback(reply),
+            )
         });
     }
 
@@ -362,8 +387,12 @@ impl Filesystem for Device {
             rdev: 0,
             target: Some(target.as_os_str()),
         };
-        self.run_mutation(request, parent, |bridge| {
-            bridge.create(identify_creator(request, owner), spec, reply_entry(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.create(
+                identify_creator(request, owner),
+                spec,
+                entry_reply_callback(reply),
+            )
         });
     }
 
@@ -378,12 +407,12 @@ impl Filesystem for Device {
         _whiteout_owner: Option<Owner>,
         reply: ReplyEmpty,
     ) {
-        self.run_mutation(request, parent, |bridge| {
+        self.run_mutating_request(request, parent, |bridge| {
             bridge.rename(
                 (to_object_id(parent), name),
                 (to_object_id(newparent), newname),
                 flags.bits(),
-                reply_empty(reply),
+                empty_reply_callback(reply),
             )
         });
     }
@@ -410,17 +439,17 @@ impl Filesystem for Device {
                         to_object_id(ino),
                         to_object_id(newparent),
                         &name,
-                        reply_entry(reply),
+                        entry_reply_callback(reply),
                     )
                 });
             }));
         }
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.link(
                 to_object_id(ino),
                 to_object_id(newparent),
                 newname,
-                reply_entry(reply),
+                entry_reply_callback(reply),
             )
         });
     }
@@ -463,8 +492,12 @@ impl Filesystem for Device {
             rdev: 0,
             target: None,
         };
-        self.run_mutation(request, parent, |bridge| {
-            bridge.create(identify_creator(request, owner), spec, reply_create(reply))
+        self.run_mutating_request(request, parent, |bridge| {
+            bridge.create(
+                identify_creator(request, owner),
+                spec,
+                create_reply_callback(reply),
+            )
         });
     }
 
@@ -481,10 +514,12 @@ impl Filesystem for Device {
     ) {
         let _span = enter_request_span(request, parent);
         let caller = identify_creator(request, owner);
-        reply_create(reply)(
-            self.bridge
-                .tmpfile(caller, to_object_id(parent), mode, umask),
-        );
+        create_reply_callback(reply)(self.bridge.tmpfile(
+            caller,
+            to_object_id(parent),
+            mode,
+            umask,
+        ));
     }
 
     fn read(
@@ -506,7 +541,7 @@ impl Filesystem for Device {
             }
             match self
                 .bridge
-                .read(build_transfer(ino, offset, flags), &mut buffer[..size])
+                .read(build_io_params(ino, offset, flags), &mut buffer[..size])
             {
                 Ok(bytes_read) => reply.data(&buffer[..bytes_read]),
                 Err(err) => reply.error(to_fuse_errno(err)),
@@ -526,7 +561,7 @@ impl Filesystem for Device {
         owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let target = build_transfer(ino, offset, flags);
+        let target = build_io_params(ino, offset, flags);
         // The kernel sets a lock owner only if the write bypasses the page cache. `O_DIRECT` alone
         // does not prove that, because the write may have fallen back to buffered I/O.
         let is_direct = target.direct && owner.is_some();
@@ -536,7 +571,9 @@ impl Filesystem for Device {
         let done = move |result| {
             if let Some(bridge) = writeback {
                 // The pages are not dropped: after a failure, they are the only copy of the data.
-                return reply_write(reply)(bridge.complete_writeback(target.id, requested, result));
+                return write_reply_callback(reply)(
+                    bridge.complete_writeback(target.id, requested, result),
+                );
             }
             let pages = Pages {
                 id: target.id,
@@ -545,14 +582,14 @@ impl Filesystem for Device {
             };
             if is_direct {
                 return invalidator
-                    .invalidate_before_reply(pages, move || reply_write(reply)(result));
+                    .invalidate_before_reply(pages, move || write_reply_callback(reply)(result));
             }
-            reply_write(reply)(result);
+            write_reply_callback(reply)(result);
             if result != Ok(requested) {
                 invalidator.invalidate_after_reply(pages);
             }
         };
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.write(identify_caller(request), target, data, write_flags, done)
         });
     }
@@ -670,27 +707,27 @@ impl Filesystem for Device {
         _position: u32,
         reply: ReplyEmpty,
     ) {
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.replicated_dir.setxattr(
                 identify_caller(request),
                 to_object_id(ino),
                 name,
                 Some(value),
                 flags,
-                reply_empty(reply),
+                empty_reply_callback(reply),
             )
         });
     }
 
     fn removexattr(&self, request: &Request, ino: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.replicated_dir.setxattr(
                 identify_caller(request),
                 to_object_id(ino),
                 name,
                 None,
                 0,
-                reply_empty(reply),
+                empty_reply_callback(reply),
             )
         });
     }
@@ -730,7 +767,7 @@ impl Filesystem for Device {
         out_size: u32,
         reply: ReplyIoctl,
     ) {
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.ioctl(
                 to_object_id(ino),
                 cmd,
@@ -756,7 +793,7 @@ impl Filesystem for Device {
     ) {
         let invalidator = self.invalidator.clone();
         let done = move |result| match result {
-            Err(err) if may_have_zeroed(mode, err) => {
+            Err(err) if failed_fallocate_may_have_zeroed(mode, err) => {
                 let pages = Pages {
                     id: to_object_id(ino),
                     offset,
@@ -764,9 +801,9 @@ impl Filesystem for Device {
                 };
                 invalidator.invalidate_before_reply(pages, move || reply.error(to_fuse_errno(err)));
             }
-            _ => reply_empty(reply)(result),
+            _ => empty_reply_callback(reply)(result),
         };
-        self.run_mutation(request, ino, |bridge| {
+        self.run_mutating_request(request, ino, |bridge| {
             bridge.replicated_dir.fallocate(
                 identify_caller(request),
                 to_object_id(ino),
@@ -821,13 +858,13 @@ impl Filesystem for Device {
                 offset: offset_out,
             },
         );
-        self.run_mutation(request, ino_in, |bridge| {
+        self.run_mutating_request(request, ino_in, |bridge| {
             bridge.replicated_dir.copy_range(
                 identify_caller(request),
                 from,
                 to,
                 len,
-                reply_write(reply),
+                write_reply_callback(reply),
             )
         });
     }

@@ -28,7 +28,7 @@ pub(super) struct Pages {
 
 impl Pages {
     fn invalidate(self, bridge: &Bridge) {
-        bridge.invalidate(self.id, self.offset as i64, self.length as i64);
+        bridge.invalidate_kernel_cache(self.id, self.offset as i64, self.length as i64);
     }
 }
 

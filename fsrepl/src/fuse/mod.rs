@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock};
 struct Bridge {
     replicated_dir: Arc<ReplicatedDir>,
     /// Whether to enable idmapped mounts. The kernel then sends the caller's IDs only with requests
-    /// that create an object (see [`Caller::with_resolved_ids`]).
+    /// that create an object (see [`Caller::with_process_uid_gid`]).
     idmap: bool,
     /// Sends cache invalidations to the kernel. Set before the first request.
     notifier: OnceLock<Notifier>,
@@ -52,7 +52,7 @@ impl Bridge {
             b".." => self.replicated_dir.lookup_parent(parent),
             _ => self.replicated_dir.lookup(parent, name),
         };
-        match self.count_lookup(found) {
+        match self.increment_lookup_count(found) {
             Err(Errno::NOENT) => Ok(None),
             found => found.map(Some),
         }
@@ -60,7 +60,7 @@ impl Bridge {
 
     /// Increments the lookup count of an object that is about to be returned to the kernel. FORGET
     /// decrements it.
-    fn count_lookup(&self, found: Sys<ObjectStat>) -> Sys<ObjectStat> {
+    fn increment_lookup_count(&self, found: Sys<ObjectStat>) -> Sys<ObjectStat> {
         found.inspect(|(id, _)| self.replicated_dir.objects.increment_lookup_count(*id))
     }
 
@@ -72,12 +72,12 @@ impl Bridge {
     /// An explicit notification makes it discard that reply (`attr_version`). No page is involved,
     /// so this never blocks.
     fn invalidate_dir_attrs(&self, dir: ObjectId) {
-        self.invalidate(dir, -1, 0);
+        self.invalidate_kernel_cache(dir, -1, 0);
     }
 
     /// Invalidates the cached attributes and, unless `offset` is negative, the cached pages from
     /// `offset` on.
-    fn invalidate(&self, id: ObjectId, offset: i64, length: i64) {
+    fn invalidate_kernel_cache(&self, id: ObjectId, offset: i64, length: i64) {
         if let Some(notifier) = self.notifier.get() {
             // An error means that the kernel does not know the inode, so nothing is cached.
             let _ = notifier.inval_inode(INodeNo(id.0), offset, length);
@@ -93,7 +93,7 @@ impl Bridge {
         let bridge = self.clone();
         move |found| {
             bridge.invalidate_dir_attrs(dir);
-            done(bridge.count_lookup(found));
+            done(bridge.increment_lookup_count(found));
         }
     }
 
@@ -108,7 +108,7 @@ impl Bridge {
     }
 
     fn tmpfile(&self, caller: Caller, parent: ObjectId, mode: u32, umask: u32) -> Sys<ObjectStat> {
-        self.count_lookup(self.replicated_dir.tmpfile(caller, parent, mode, umask))
+        self.increment_lookup_count(self.replicated_dir.tmpfile(caller, parent, mode, umask))
     }
 
     fn link(
@@ -197,7 +197,7 @@ impl Bridge {
         } else if self.is_misaligned(transfer, data.len()) {
             return done(Err(Errno::INVAL));
         }
-        crate::faults::point("write");
+        crate::faults::inject_at("write");
         self.replicated_dir
             .objects
             .table
@@ -249,7 +249,7 @@ impl Bridge {
 
     /// Lists extended attributes, omitting `trusted.*` unless the caller is root.
     fn listxattr(&self, caller: Caller, id: ObjectId, buf: &mut [u8]) -> Sys<usize> {
-        if caller.with_resolved_ids().uid == 0 {
+        if caller.with_process_uid_gid().uid == 0 {
             return self.replicated_dir.listxattr(id, buf);
         }
         let mut all = vec![0; XATTR_LIST];

@@ -67,8 +67,8 @@ fn start_fuse_session(
     // `STATX_DONT_SYNC` avoids a FUSE request, which no thread could serve yet.
     let root_stat = statx(CWD, dir, AtFlags::STATX_DONT_SYNC, StatxFlags::TYPE)?;
     let device = format!("{}:{}", root_stat.stx_dev_major, root_stat.stx_dev_minor);
-    let control = open_control_directory(root_stat.stx_dev_minor);
-    let abort = open_control_file(&control, "abort", OFlags::WRONLY);
+    let control = open_fusectl_directory(root_stat.stx_dev_minor);
+    let abort = open_fusectl_file(&control, "abort", OFlags::WRONLY);
     sys::set_malloc_mmap_threshold();
     let mut config = Config::default();
     config.n_threads = Some(request_thread_count());
@@ -157,7 +157,7 @@ fn mount_connection(dir: &Path, flags: MountFlags, context: &str) -> io::Result<
 
 /// Opens the `fusectl` directory of the connection with this number. The mount must still exist,
 /// because the number is reused afterwards.
-fn open_control_directory(minor: u32) -> Sys<OwnedFd> {
+fn open_fusectl_directory(minor: u32) -> Sys<OwnedFd> {
     let context = fsopen("fusectl", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_create(context.as_fd())?;
     let control = fsmount(
@@ -173,7 +173,7 @@ fn open_control_directory(minor: u32) -> Sys<OwnedFd> {
     )
 }
 
-fn open_control_file(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
+fn open_fusectl_file(directory: &Sys<OwnedFd>, name: &str, access: OFlags) -> Sys<OwnedFd> {
     let directory = directory.as_ref().map_err(|err| *err)?;
     openat(directory, name, access | OFlags::CLOEXEC, Mode::empty())
 }
@@ -228,7 +228,7 @@ impl FuseMount {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
             // The kernel samples the counter once for each open file.
-            let waiting = open_control_file(&self.control, "waiting", OFlags::RDONLY)?;
+            let waiting = open_fusectl_file(&self.control, "waiting", OFlags::RDONLY)?;
             if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
                 break;
             }

@@ -59,7 +59,7 @@ pub struct IdentityFlags {
 }
 
 impl IdentityFlags {
-    fn state_from_flags(&self) -> ReplicaState {
+    fn to_replica_state(&self) -> ReplicaState {
         let side = match self.role {
             Role::Primary if self.flushed_ahead => Side::AsyncPrimary,
             Role::Primary => Side::Primary,
@@ -85,7 +85,7 @@ impl IdentityFlags {
 impl From<IdentityFlags> for Identity {
     fn from(flags: IdentityFlags) -> Identity {
         Identity {
-            state: flags.state.unwrap_or_else(|| flags.state_from_flags()),
+            state: flags.state.unwrap_or_else(|| flags.to_replica_state()),
             conflict_copy: ConflictCopy::NotRequired,
             set: flags.set,
             name: flags.name,
@@ -111,12 +111,12 @@ impl From<IdentityFlags> for Identity {
 impl From<Identity> for IdentityFlags {
     fn from(identity: Identity) -> IdentityFlags {
         let state = identity.state;
-        let activity = state.activity();
+        let activity = state.last_activity();
         IdentityFlags {
             state: Some(state),
             role: state.role(),
             data: state.data_state(),
-            alone: state.is_alone(),
+            alone: state.has_run_degraded(),
             peer_outdated: matches!(activity, Some(Activity::Alone(_))),
             in_sync_open: matches!(activity, Some(Activity::Mirrored(..) | Activity::Flushed)),
             flushed_ahead: matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))),
@@ -196,7 +196,7 @@ mod tests {
         for state in super::super::state::tests::all_states() {
             let sent = Identity {
                 state,
-                ..Identity::create("n")
+                ..Identity::for_new_replica_set("n")
             };
             let bytes = crate::op::encode(&OnWire(Box::new(sent)));
             let received = crate::op::decode::<OnWire>(&bytes).unwrap().0.state;

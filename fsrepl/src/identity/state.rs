@@ -120,7 +120,7 @@ impl ReplicaState {
     }
 
     /// Returns what the copy was last used for, or `None` if it is inconsistent.
-    pub fn activity(self) -> Option<Activity> {
+    pub fn last_activity(self) -> Option<Activity> {
         match self {
             ReplicaState::Inconsistent(_) => None,
             ReplicaState::Uptodate(activity) | ReplicaState::Outdated(activity) => Some(activity),
@@ -129,7 +129,7 @@ impl ReplicaState {
 
     /// Returns the most recent role.
     pub fn role(self) -> Role {
-        match self.activity() {
+        match self.last_activity() {
             None | Some(Activity::Mirrored(Side::Secondary, _) | Activity::Flushed) => {
                 Role::Secondary
             }
@@ -140,18 +140,18 @@ impl ReplicaState {
 
     /// Returns true if the node acknowledged writes without a secondary and has not been in sync
     /// since.
-    pub fn is_alone(self) -> bool {
+    pub fn has_run_degraded(self) -> bool {
         matches!(
-            self.activity(),
+            self.last_activity(),
             Some(Activity::Alone(_) | Activity::SyncSource(_))
         )
     }
 
     /// Returns true if the copy may hold flushed writes that no other node has.
     pub fn has_unreplicated_writes(self) -> bool {
-        self.is_alone()
+        self.has_run_degraded()
             || matches!(
-                self.activity(),
+                self.last_activity(),
                 Some(Activity::Mirrored(Side::AsyncPrimary, _))
             )
     }
@@ -159,15 +159,15 @@ impl ReplicaState {
     /// Returns true if the copy has every write that was acknowledged while the pair was in sync.
     pub fn has_all_mirrored_writes(self) -> bool {
         matches!(
-            self.activity(),
+            self.last_activity(),
             Some(Activity::Mirrored(_, Cache::Intact) | Activity::Flushed | Activity::Clean(_))
         )
     }
 
     /// Returns the state of the page cache, or `None` if no decision depends on it: the data was
     /// flushed, or no other node has a better copy.
-    pub fn cache_state(self) -> Option<Cache> {
-        match (self, self.activity()) {
+    pub fn page_cache_state(self) -> Option<Cache> {
+        match (self, self.last_activity()) {
             (ReplicaState::Inconsistent(cache), _) | (_, Some(Activity::Mirrored(_, cache))) => {
                 Some(cache)
             }
@@ -181,7 +181,7 @@ impl ReplicaState {
 
     /// Returns whether this copy, as a primary, may lack acknowledged writes.
     pub fn origin(self) -> Origin {
-        match self.activity() {
+        match self.last_activity() {
             Some(Activity::Alone(origin) | Activity::SyncSource(origin)) => origin,
             Some(
                 Activity::Mirrored(Side::DiskPrimary, _) | Activity::Flushed | Activity::Clean(_),
@@ -200,7 +200,7 @@ impl ReplicaState {
 
     /// Transition: an operator chose the generation of this node over the peer's data.
     #[must_use]
-    pub fn mark_forced(self) -> ReplicaState {
+    pub fn mark_force_promoted(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
             Activity::Alone(_) => Activity::Alone(Origin::Forced),
             other => other,
@@ -222,7 +222,7 @@ impl ReplicaState {
     #[must_use]
     pub fn begin_receiving(self) -> ReplicaState {
         // A lost page cache stays recorded until the resync has compared the data.
-        ReplicaState::Inconsistent(self.cache_state().unwrap_or(Cache::Intact))
+        ReplicaState::Inconsistent(self.page_cache_state().unwrap_or(Cache::Intact))
     }
 
     /// Transition: the primary is about to notify the secondary that the resync is complete.
@@ -235,7 +235,7 @@ impl ReplicaState {
     /// `previous` is the state before [`ReplicaState::begin_mirroring`].
     #[must_use]
     pub fn abort_mirroring(self, previous: ReplicaState) -> ReplicaState {
-        self.map_activity(|activity| previous.activity().unwrap_or(activity))
+        self.map_activity(|activity| previous.last_activity().unwrap_or(activity))
     }
 
     /// Transition: both copies are equal.
@@ -245,8 +245,8 @@ impl ReplicaState {
 
     /// Transition: the peer may continue without this node.
     #[must_use]
-    pub fn outdate(self) -> ReplicaState {
-        self.activity().map_or(self, ReplicaState::Outdated)
+    pub fn mark_outdated(self) -> ReplicaState {
+        self.last_activity().map_or(self, ReplicaState::Outdated)
     }
 
     /// Transition: the secondary has ended the session itself, and a flush then succeeded.
@@ -262,7 +262,7 @@ impl ReplicaState {
     ///
     /// A copy that has lost its cache does not become clean.
     #[must_use]
-    pub fn close_after_flush(self) -> ReplicaState {
+    pub fn mark_cleanly_closed(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
             Activity::Mirrored(_, Cache::Intact) => Activity::Clean(self.role()),
             other => other,
@@ -271,7 +271,7 @@ impl ReplicaState {
 
     /// Transition: unflushed writes may have been lost.
     #[must_use]
-    pub fn lose_cache(self) -> ReplicaState {
+    pub fn mark_page_cache_lost(self) -> ReplicaState {
         match self {
             ReplicaState::Inconsistent(_) => ReplicaState::Inconsistent(Cache::Lost),
             _ => self.map_activity(|activity| match activity {
@@ -376,11 +376,11 @@ pub(super) mod tests {
     #[test]
     fn flush_after_cache_loss_changes_nothing() {
         for state in all_states() {
-            let lost = state.lose_cache();
-            if lost.cache_state().is_some() {
-                assert_eq!(lost.close_after_flush(), lost);
+            let lost = state.mark_page_cache_lost();
+            if lost.page_cache_state().is_some() {
+                assert_eq!(lost.mark_cleanly_closed(), lost);
                 assert_eq!(lost.mark_secondary_flushed(), lost);
-                assert!(!lost.outdate().has_all_mirrored_writes(), "{state:?}");
+                assert!(!lost.mark_outdated().has_all_mirrored_writes(), "{state:?}");
             }
         }
     }
@@ -391,7 +391,7 @@ pub(super) mod tests {
             .into_iter()
             .filter(|s| s.has_all_mirrored_writes())
         {
-            let clean = state.close_after_flush().lose_cache();
+            let clean = state.mark_cleanly_closed().mark_page_cache_lost();
             assert!(clean.has_all_mirrored_writes(), "{state:?}");
             assert_eq!(
                 (clean.role(), clean.data_state()),
@@ -401,12 +401,15 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn only_resync_clears_unreplicated_writes_and_doubtful_origin() {
-        for state in all_states().into_iter().filter(|state| state.is_alone()) {
+    fn only_resync_clears_unreplicated_and_missing_write_flags() {
+        for state in all_states()
+            .into_iter()
+            .filter(|state| state.has_run_degraded())
+        {
             for next in [
-                state.outdate(),
-                state.lose_cache(),
-                state.close_after_flush(),
+                state.mark_outdated(),
+                state.mark_page_cache_lost(),
+                state.mark_cleanly_closed(),
                 state.begin_sending(),
                 state.begin_generation(),
             ] {
@@ -421,8 +424,8 @@ pub(super) mod tests {
     #[test]
     fn degraded_primary_depends_on_cache_until_flushed() {
         let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
-        assert_eq!(degraded.lose_cache().origin(), Origin::LostCache);
+        assert_eq!(degraded.mark_page_cache_lost().origin(), Origin::LostCache);
         let flushed = degraded.mark_primary_flushed();
-        assert_eq!(flushed.lose_cache().origin(), Origin::Complete);
+        assert_eq!(flushed.mark_page_cache_lost().origin(), Origin::Complete);
     }
 }

@@ -19,7 +19,7 @@ pub struct Sender<'a> {
 pub struct Local {
     /// The identity, or `None` if the directory is not a replica.
     pub identity: Option<Identity>,
-    /// True if the directory contains application data ([`has_data`]).
+    /// True if the directory contains application data ([`contains_application_data`]).
     pub has_data: bool,
     /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
@@ -66,7 +66,7 @@ pub enum Admission {
 /// Returns true if these top-level names of a directory include application data. `lost+found`
 /// belongs to the file system, and `.understudy` to the replica. Before overwriting a directory,
 /// also check [`crate::conflict_copy::has_recovered_files`].
-pub fn has_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
+pub fn contains_application_data<'a>(names: impl IntoIterator<Item = &'a [u8]>) -> bool {
     names
         .into_iter()
         .any(|name| !matches!(name, b"." | b".." | b"lost+found" | b".understudy"))
@@ -142,13 +142,13 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         });
     let relation = classify_generations(sender.identity, local);
     let preserving = |admission| {
-        let scope = required_conflict_scope(
+        let scope = required_conflict_copy_scope(
             sender.identity,
             local,
             relation == Relation::Diverged,
             compare_mode,
         );
-        with_preservation(
+        with_conflict_copy_requirement(
             scope.map_or(Preserve::Nothing, Preserve::Conflict),
             admission,
         )
@@ -198,12 +198,12 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         ),
         (Relation::Same, _) => preserving(accept(
             "same_generation",
-            with_compare_note("both nodes have the same data generation", compare_mode),
+            append_comparison_note("both nodes have the same data generation", compare_mode),
             compare_mode,
         )),
         (Relation::Older, _) => preserving(accept(
             "local_outdated",
-            with_compare_note("the primary continued without the secondary", compare_mode),
+            append_comparison_note("the primary continued without the secondary", compare_mode),
             compare_mode,
         )),
         (Relation::Newer, _) => refuse(
@@ -215,7 +215,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
              has, move .understudy out of its directory and start it with --discard-local",
         ),
         (Relation::Diverged, true) => {
-            let reason = with_compare_note(
+            let reason = append_comparison_note(
                 "the secondary's diverged changes are discarded because of --discard-local",
                 compare_mode,
             );
@@ -224,7 +224,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
         (Relation::Foreign | Relation::Unmarked, true) => {
             let reason = "the secondary's data is saved as a conflict copy and replaced because of \
                  --discard-local";
-            with_preservation(
+            with_conflict_copy_requirement(
                 Preserve::Everything,
                 accept("local_discarded", reason, Compare::Attributes),
             )
@@ -249,7 +249,7 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
     }
 }
 
-fn with_compare_note(reason: &str, compare: Compare) -> String {
+fn append_comparison_note(reason: &str, compare: Compare) -> String {
     match compare {
         Compare::Changed => format!("{reason}: only the changed data is compared"),
         Compare::Attributes | Compare::Content => {
@@ -282,7 +282,7 @@ fn has_all_acked_writes(local: &Local) -> bool {
 ///
 /// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
 /// needs no copy, because the sender's history contains all of its writes.
-fn required_conflict_scope(
+fn required_conflict_copy_scope(
     sender: &Identity,
     local: &Local,
     has_diverged: bool,
@@ -349,7 +349,7 @@ fn accept(reason_code: &'static str, reason: impl Into<String>, compare: Compare
     }
 }
 
-fn with_preservation(preserve: Preserve, admission: Admission) -> Admission {
+fn with_conflict_copy_requirement(preserve: Preserve, admission: Admission) -> Admission {
     match admission {
         Admission::Accept {
             reason,
@@ -383,7 +383,7 @@ mod tests {
     const BOOT: &str = "this boot";
 
     fn build_receiver_state(identity: &Identity) -> Local {
-        let lost_power = identity.has_lost_cache(BOOT);
+        let lost_power = identity.has_lost_page_cache(BOOT);
         Local {
             identity: Some(identity.clone()),
             has_data: true,
@@ -394,8 +394,8 @@ mod tests {
 
     /// Returns an in-sync pair as `(sender, receiver)`.
     fn create_in_sync_pair() -> (Identity, Identity) {
-        let mut sender = Identity::create("s");
-        let mut receiver = Identity::join(&sender, "r", BOOT);
+        let mut sender = Identity::for_new_replica_set("s");
+        let mut receiver = Identity::for_joining_replica(&sender, "r", BOOT);
         receiver.adopt_history(&sender);
         receiver.record_in_sync(Side::Secondary, BOOT.into());
         sender.record_in_sync(Side::Primary, BOOT.into());
@@ -407,11 +407,11 @@ mod tests {
         identity.begin_generation(Uuid::new_v4(), &[], identity.boot_id.clone());
     }
 
-    fn admit(sender: &Identity, local: &Local, discard: bool) -> Admission {
+    fn decide_test_admission(sender: &Identity, local: &Local, discard: bool) -> Admission {
         decide_admission(
             &Sender {
                 identity: sender,
-                lost_power: sender.has_lost_cache(BOOT),
+                lost_power: sender.has_lost_page_cache(BOOT),
             },
             local,
             discard,
@@ -426,7 +426,7 @@ mod tests {
         code: &str,
         expected_compare: Compare,
     ) -> Preserve {
-        match admit(sender, &local, discard) {
+        match decide_test_admission(sender, &local, discard) {
             Admission::Accept {
                 reason_code,
                 compare,
@@ -442,7 +442,7 @@ mod tests {
 
     #[track_caller]
     fn assert_refuses(sender: &Identity, local: Local, discard: bool, code: &str) {
-        match admit(sender, &local, discard) {
+        match decide_test_admission(sender, &local, discard) {
             Admission::Refuse {
                 reason_code, hint, ..
             } => {
@@ -454,11 +454,11 @@ mod tests {
     }
 
     /// Returns the conflict copy that `receiver` must make for `sender`.
-    fn conflict_scope_on_admission(
+    fn conflict_copy_scope_on_admission(
         sender: &Identity,
         receiver: &Identity,
     ) -> Option<ConflictScope> {
-        match admit(sender, &build_receiver_state(receiver), false) {
+        match decide_test_admission(sender, &build_receiver_state(receiver), false) {
             Admission::Accept {
                 preserve: Preserve::Conflict(scope),
                 ..
@@ -473,9 +473,9 @@ mod tests {
         let (mut primary, mut secondary) = create_in_sync_pair();
         let crashed = primary.clone();
         continue_degraded(&mut primary);
-        assert_eq!(conflict_scope_on_admission(&primary, &secondary), None);
+        assert_eq!(conflict_copy_scope_on_admission(&primary, &secondary), None);
         continue_degraded(&mut secondary);
-        assert_eq!(conflict_scope_on_admission(&secondary, &crashed), None);
+        assert_eq!(conflict_copy_scope_on_admission(&secondary, &crashed), None);
     }
 
     #[test]
@@ -483,10 +483,10 @@ mod tests {
         let (mut primary, mut secondary) = create_in_sync_pair();
         continue_degraded(&mut primary);
         secondary.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
-        let scope = conflict_scope_on_admission(&secondary, &primary);
+        let scope = conflict_copy_scope_on_admission(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Changes));
         primary.require_full_resync();
-        let scope = conflict_scope_on_admission(&secondary, &primary);
+        let scope = conflict_copy_scope_on_admission(&secondary, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
 
@@ -495,16 +495,25 @@ mod tests {
         for side in [Side::Primary, Side::AsyncPrimary] {
             let (mut primary, mut secondary) = create_in_sync_pair();
             primary.record_in_sync(side, BOOT.into());
-            primary.state = primary.state.lose_cache();
+            primary.state = primary.state.mark_page_cache_lost();
             continue_degraded(&mut primary);
             let expected = Some(ConflictScope::ChangesOfBoth);
-            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
-            secondary.state = secondary.state.lose_cache();
-            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
-            primary.mark_forced();
-            assert_eq!(conflict_scope_on_admission(&primary, &secondary), expected);
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
+            secondary.state = secondary.state.mark_page_cache_lost();
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
+            primary.mark_force_promoted();
+            assert_eq!(
+                conflict_copy_scope_on_admission(&primary, &secondary),
+                expected
+            );
             secondary.require_full_resync();
-            let scope = conflict_scope_on_admission(&primary, &secondary);
+            let scope = conflict_copy_scope_on_admission(&primary, &secondary);
             assert_eq!(scope, Some(ConflictScope::Everything));
         }
     }
@@ -516,18 +525,18 @@ mod tests {
         continue_degraded(&mut primary);
         secondary.adopt_history(&primary);
         primary.record_in_sync(Side::Primary, BOOT.into());
-        primary.close_after_flush();
+        primary.record_clean_close();
         image.begin_generation(Uuid::new_v4(), &[primary.current], BOOT.into());
-        image.mark_forced();
-        let scope = conflict_scope_on_admission(&image, &primary);
+        image.mark_force_promoted();
+        let scope = conflict_copy_scope_on_admission(&image, &primary);
         assert_eq!(scope, Some(ConflictScope::Everything));
     }
 
     #[test]
     fn clean_secondary_refuses_sender_with_lost_cache() {
         let (mut primary, mut secondary) = create_in_sync_pair();
-        primary.state = primary.state.lose_cache();
-        secondary.close_after_flush();
+        primary.state = primary.state.mark_page_cache_lost();
+        secondary.record_clean_close();
         assert_refuses(
             &primary,
             build_receiver_state(&secondary),
@@ -547,7 +556,7 @@ mod tests {
             Compare::Attributes,
         );
         let other = Local {
-            identity: Some(Identity::create("x")),
+            identity: Some(Identity::for_new_replica_set("x")),
             ..Local::default()
         };
         assert_accepts(&sender, other, false, "local_empty", Compare::Attributes);
@@ -557,7 +566,7 @@ mod tests {
     fn replaced_disk_is_refused_in_either_role() {
         let (mut sender, receiver) = create_in_sync_pair();
         sender.peer = receiver.node;
-        sender.replace_peer();
+        sender.record_peer_disk_replaced();
         for discard in [false, true] {
             assert_refuses(
                 &sender,
@@ -582,7 +591,7 @@ mod tests {
             "local_empty",
             Compare::Attributes,
         );
-        let mut new = Identity::join(&sender, "r", BOOT);
+        let mut new = Identity::for_joining_replica(&sender, "r", BOOT);
         new.adopt_history(&sender);
         new.record_in_sync(Side::Secondary, BOOT.into());
         sender.record_in_sync(Side::Primary, BOOT.into());
@@ -600,7 +609,7 @@ mod tests {
     #[test]
     fn replacing_unknown_peer_forces_full_comparison() {
         let (mut sender, receiver) = create_in_sync_pair();
-        sender.replace_peer();
+        sender.record_peer_disk_replaced();
         assert_accepts(
             &sender,
             build_receiver_state(&receiver),
@@ -686,7 +695,7 @@ mod tests {
     #[test]
     fn reboot_after_clean_shutdown_is_harmless() {
         let (mut sender, receiver) = create_in_sync_pair();
-        sender.close_after_flush();
+        sender.record_clean_close();
         sender.boot_id = "an earlier boot".into();
         assert_accepts(
             &sender,
@@ -884,7 +893,7 @@ mod tests {
             receiver.checkpoint = sender.checkpoint + checkpoints;
             receiver.state = match data {
                 DataState::Uptodate => receiver.state,
-                DataState::Outdated => receiver.state.outdate(),
+                DataState::Outdated => receiver.state.mark_outdated(),
                 DataState::Inconsistent => receiver.state.begin_receiving(),
             };
             for code in ["same_generation", "local_outdated"] {
@@ -972,7 +981,7 @@ mod tests {
     #[test]
     fn unfinished_first_copy_is_resumed() {
         let (mut sender, _) = create_in_sync_pair();
-        let mut joined = Identity::join(&sender, "r", BOOT);
+        let mut joined = Identity::for_joining_replica(&sender, "r", BOOT);
         continue_degraded(&mut sender);
         assert_accepts(
             &sender,
@@ -994,7 +1003,7 @@ mod tests {
     #[test]
     fn unrelated_data_requires_discard_local() {
         let (sender, _) = create_in_sync_pair();
-        let foreign = build_receiver_state(&Identity::create("x"));
+        let foreign = build_receiver_state(&Identity::for_new_replica_set("x"));
         assert_refuses(&sender, foreign.clone(), false, "other_set");
         assert_eq!(
             assert_accepts(
@@ -1105,7 +1114,7 @@ mod tests {
                     // A session is interrupted after both nodes have recorded its number.
                     6 => {
                         let sender = disks[index].identity.clone();
-                        let Admission::Accept { compare, .. } = admit(
+                        let Admission::Accept { compare, .. } = decide_test_admission(
                             &sender,
                             &build_receiver_state(&disks[1 - index].identity),
                             true,
@@ -1125,7 +1134,7 @@ mod tests {
                     _ => {}
                 }
             }
-            let admission = admit(
+            let admission = decide_test_admission(
                 &disks[0].identity,
                 &build_receiver_state(&disks[1].identity),
                 true,
@@ -1146,13 +1155,16 @@ mod tests {
 
     #[test]
     fn system_directories_do_not_count_as_data() {
-        assert!(!has_data([
+        assert!(!contains_application_data([
             b".".as_slice(),
             b"..",
             b"lost+found",
             b".understudy"
         ]));
-        assert!(has_data([b"lost+found".as_slice(), b"file"]));
-        assert!(!has_data([]));
+        assert!(contains_application_data([
+            b"lost+found".as_slice(),
+            b"file"
+        ]));
+        assert!(!contains_application_data([]));
     }
 }

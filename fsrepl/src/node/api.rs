@@ -128,7 +128,7 @@ impl VerifyRequest {
     }
 
     /// Returns true if the version on `side` is saved as a conflict copy.
-    pub fn should_preserve(&self, side: Side) -> bool {
+    pub fn needs_conflict_copy_on(&self, side: Side) -> bool {
         match (self.preserve, side) {
             (Preserve::Nothing, _) | (Preserve::Overwritten, Side::Primary) => false,
             (Preserve::Both, _) | (Preserve::Primary, Side::Primary) => true,

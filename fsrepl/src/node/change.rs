@@ -72,16 +72,16 @@ impl IdentityChange {
     pub fn apply(&self, identity: &mut Identity) {
         match self {
             IdentityChange::MoveLease { holder, .. } => identity.lease_holder = *holder,
-            IdentityChange::YieldTo { next, .. } => identity.yield_to(*next),
+            IdentityChange::YieldTo { next, .. } => identity.yield_to_peer_generation(*next),
             IdentityChange::Superseded => identity.mark_superseded(),
             IdentityChange::RecordIntent(next) => {
-                identity.record_intent(*next);
+                identity.record_generation_intent(*next);
             }
-            IdentityChange::AbandonIntent => identity.abandon_intent(),
+            IdentityChange::AbandonIntent => identity.abandon_generation_intent(),
             IdentityChange::SupersedeGenerations(generations) => {
                 identity.supersede_generations(generations)
             }
-            IdentityChange::ReplacePeer => identity.replace_peer(),
+            IdentityChange::ReplacePeer => identity.record_peer_disk_replaced(),
         }
     }
 }
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn lease_change_of_another_session_does_not_apply() {
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         identity.session = 7;
         let move_lease = |generation, session| IdentityChange::MoveLease {
             holder: LeaseHolder::Quorum,
@@ -109,7 +109,7 @@ mod tests {
     /// copy that was in sync with it became outdated.
     #[test]
     fn stale_yield_does_not_apply_to_a_newer_generation() {
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         let next = Uuid::new_v4();
         let yields = IdentityChange::YieldTo {
             next,
@@ -122,7 +122,11 @@ mod tests {
 
     #[test]
     fn generation_intent_is_kept_until_abandoned() {
-        let (mut identity, first, second) = (Identity::create("n"), Uuid::new_v4(), Uuid::new_v4());
+        let (mut identity, first, second) = (
+            Identity::for_new_replica_set("n"),
+            Uuid::new_v4(),
+            Uuid::new_v4(),
+        );
         IdentityChange::RecordIntent(first).apply(&mut identity);
         IdentityChange::RecordIntent(second).apply(&mut identity);
         assert_eq!(identity.intent, Some(first));

@@ -80,7 +80,7 @@ fn copy_not_found_failure(verb: &str, id: &str) -> Failure {
 
 /// Removes a conflict copy permanently.
 pub(super) fn remove_copy(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
-    match conflict_copy::remove(meta_dir, id) {
+    match conflict_copy::remove_copy(meta_dir, id) {
         Ok(true) => {
             tracing::info!(id, "removed a conflict copy on request");
             Ok(())
@@ -110,7 +110,7 @@ pub(super) fn remove_copy(meta_dir: &OwnedFd, id: &str) -> Result<(), Failure> {
 ///
 /// # Errors
 /// `dir` cannot be opened. A directory that is not a replica yields an empty result.
-pub fn list_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
+pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
     let Some(meta_dir) = open_meta_dir(dir)? else {
         return Ok(ConflictCopies {
             schema: SCHEMA,
@@ -163,8 +163,8 @@ pub(super) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
 /// Returns true if a directory on which no engine is running holds a conflict copy.
 ///
 /// # Errors
-/// The conflict copies cannot be listed. Unlike [`list_offline`], this does not report that as
-/// "none".
+/// The conflict copies cannot be listed. Unlike [`list_copies_offline`], this does not report that
+/// as "none".
 pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     let Some(meta_dir) = open_meta_dir(dir)? else {
         return Ok(false);
@@ -181,7 +181,7 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
 /// `Unreachable`.
 pub fn handle_offline_request(dir: &Path, request: &Request) -> Result<Value, Failure> {
     match request {
-        Request::ListConflictCopies {} => encode_response(list_offline(dir)?),
+        Request::ListConflictCopies {} => encode_response(list_copies_offline(dir)?),
         Request::KeptRemove { id } => remove_copy(
             &open_meta_dir(dir)?.ok_or_else(|| copy_not_found_failure("remove", id))?,
             id,

@@ -133,12 +133,13 @@ pub fn connect_to_secondary(
     // Record the session number before anything else can fail. A session number that is on only one
     // disk makes the other look rolled back.
     record_session(&welcome).map_err(ConnectError::Local)?;
-    faults::point("session-noted");
+    faults::inject_at("session-noted");
     let version = established.version;
-    let ordered = attach_transport(options, stream, established, ReaderThread::Fixed)?;
+    let ordered = build_framed_link(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
     // The bulk connection is read by the resync, and later by each verify thread.
-    let (link, sealer, reader) = attach_transport(options, stream, established, ReaderThread::Any)?;
+    let (link, sealer, reader) =
+        build_framed_link(options, stream, established, ReaderThread::Any)?;
     Ok(SessionConnections {
         ordered,
         bulk: BulkClient {
@@ -197,13 +198,13 @@ fn open_channel(
 
 type FramedLink = (Arc<Link>, Sealer, FrameReader<Receiver>);
 
-fn attach_transport(
+fn build_framed_link(
     options: &MountOptions,
     stream: TcpStream,
     established: Established,
     reader: ReaderThread,
 ) -> Result<FramedLink, ConnectError> {
-    let (link, receiver) = transport::open(stream, options.transport, reader)
+    let (link, receiver) = transport::open_link(stream, options.transport, reader)
         .map_err(|err| ConnectError::Unreachable(err.to_string()))?;
     let reader = FrameReader::new(receiver, established.opener);
     Ok((link, established.sealer, reader))
@@ -231,7 +232,7 @@ impl BulkClient {
     fn is_session_alive(&self) -> bool {
         self.primary
             .as_ref()
-            .is_none_or(|(primary, epoch)| primary.attached_epoch() == Some(*epoch))
+            .is_none_or(|(primary, epoch)| primary.connected_session_epoch() == Some(*epoch))
     }
 
     /// Returns the epoch of the session that the connection is tied to.
@@ -288,7 +289,7 @@ impl BulkChannel for BulkClient {
     fn receive(&mut self) -> Result<QueryResponse, String> {
         let to_text = |err: wire::WireError| err.to_string();
         loop {
-            if let Some(frame) = self.reader.next().map_err(to_text)? {
+            if let Some(frame) = self.reader.next_frame().map_err(to_text)? {
                 if frame.header.kind != kind::ANSWER {
                     return Err(format!(
                         "expected a response, but received a frame of kind {}",
@@ -306,7 +307,7 @@ impl BulkChannel for BulkClient {
                     return Err("the replication connection was closed".into());
                 }
             }
-            self.reader.fill().map_err(to_text)?;
+            self.reader.fill_buffer().map_err(to_text)?;
         }
     }
 }

@@ -99,7 +99,7 @@ pub(super) enum SnapshotPlan {
 }
 
 /// Plans the pre-resync snapshot of the replica `local` in the current boot, `boot`. `lost_power`
-/// is the result of [`Identity::has_lost_cache`]. A crash determines whether the snapshot is
+/// is the result of [`Identity::has_lost_page_cache`]. A crash determines whether the snapshot is
 /// labelled crash-consistent, never whether it is taken.
 pub(super) fn plan_snapshot(
     local: Option<&Identity>,
@@ -128,28 +128,31 @@ pub(super) fn plan_snapshot(
 }
 
 /// Records the clean stop of a secondary that has closed its session and flushed the tree.
-pub(super) fn record_secondary_stop(meta_dir: &OwnedFd, identity: &Identity) {
+pub(super) fn record_clean_secondary_stop(meta_dir: &OwnedFd, identity: &Identity) {
     let boot = boot_id().unwrap_or_default();
-    let (record, lost_power) = (FlushRecord::load(meta_dir), identity.has_lost_cache(&boot));
+    let (record, lost_power) = (
+        FlushRecord::load(meta_dir),
+        identity.has_lost_page_cache(&boot),
+    );
     if let SnapshotPlan::Create {
         consistency,
         is_flushed: false,
         ..
     } = plan_snapshot(Some(identity), record.as_ref(), &boot, lost_power)
     {
-        record_stop(meta_dir, identity, consistency);
+        write_flush_record(meta_dir, identity, consistency);
     }
 }
 
 /// Records the clean stop of a primary that has flushed the tree. The application has run on this
 /// data, so an earlier crash no longer matters.
-pub(super) fn record_primary_stop(meta_dir: &OwnedFd, identity: &Identity) {
-    record_stop(meta_dir, identity, Consistency::Full);
+pub(super) fn record_clean_primary_stop(meta_dir: &OwnedFd, identity: &Identity) {
+    write_flush_record(meta_dir, identity, Consistency::Full);
 }
 
 /// Writes the flush record. A failure is only logged: without the record, the next pre-resync
 /// snapshot is labelled crash-consistent.
-fn record_stop(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {
+fn write_flush_record(meta_dir: &OwnedFd, identity: &Identity, consistency: Consistency) {
     if let Err(err) = FlushRecord::new(identity, consistency).store(meta_dir) {
         tracing::warn!(
             %err,
@@ -200,7 +203,8 @@ pub(super) fn read_snapshot_status(
         }
         Err(err) => return Some(missing(format!("it cannot be read: {err}"))),
     };
-    let is_crash = header.consistency_in_boot(&boot_id().unwrap_or_default()) == Consistency::Crash;
+    let is_crash =
+        header.consistency_given_boot_id(&boot_id().unwrap_or_default()) == Consistency::Crash;
     let (state, reason) = match header.stage {
         Stage::Prepared | Stage::Recording => (SnapshotState::Kept, None),
         Stage::Abandoned(reason) => (SnapshotState::GivenUp, Some(reason)),
@@ -230,7 +234,7 @@ mod tests {
     use super::*;
 
     fn create_in_sync_identity() -> Identity {
-        let mut identity = Identity::create("n");
+        let mut identity = Identity::for_new_replica_set("n");
         identity.record_in_sync(identity::Side::Primary, "first".into());
         identity
     }
@@ -240,7 +244,12 @@ mod tests {
         record: Option<&FlushRecord>,
         boot: &str,
     ) -> Consistency {
-        match plan_snapshot(Some(identity), record, boot, identity.has_lost_cache(boot)) {
+        match plan_snapshot(
+            Some(identity),
+            record,
+            boot,
+            identity.has_lost_page_cache(boot),
+        ) {
             SnapshotPlan::Create { consistency, .. } => consistency,
             other => panic!("no snapshot: {other:?}"),
         }
@@ -297,7 +306,7 @@ mod tests {
 
     #[test]
     fn an_initial_copy_has_no_snapshot() {
-        let joining = Identity::join(&create_in_sync_identity(), "m", "first");
+        let joining = Identity::for_joining_replica(&create_in_sync_identity(), "m", "first");
         for local in [None, Some(&joining)] {
             assert_eq!(
                 plan_snapshot(local, None, "first", false),

@@ -47,7 +47,7 @@ impl EngineFiles {
     }
 
     /// Returns true if the engine's name cannot be recovered from the file names.
-    fn is_truncated(&self) -> bool {
+    fn is_name_truncated(&self) -> bool {
         self.socket
             .file_stem()
             .and_then(|stem| stem.to_str())
@@ -174,7 +174,7 @@ fn listen(run: &Path, files: &EngineFiles, name: &str) -> io::Result<UnixListene
     }
     // The file is needed only to list engines with truncated names, so the engine still starts if
     // the disk is full.
-    if files.is_truncated()
+    if files.is_name_truncated()
         && let Err(err) = fs::write(&files.name, name)
     {
         tracing::warn!(
@@ -266,7 +266,7 @@ impl Drop for ClientGuard<'_> {
 fn serve_client(shared: &ControlShared, client: &UnixStream) -> io::Result<()> {
     let mut reader = BufReader::new(client);
     while let Some(line) = read_line(&mut reader)? {
-        let reply = build_response(handle_line(shared, &line));
+        let reply = build_response(handle_request_line(shared, &line));
         send_json_line(client, &reply)?;
     }
     Ok(())
@@ -281,7 +281,7 @@ fn invalid_request(reason: impl ToString) -> Failure {
     )
 }
 
-fn handle_line(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
+fn handle_request_line(shared: &ControlShared, line: &[u8]) -> Result<Value, Failure> {
     let request: Value = serde_json::from_slice(line).map_err(invalid_request)?;
     if request["schema"] != SCHEMA {
         return Err(invalid_request(format!(
@@ -608,7 +608,12 @@ mod tests {
         }
     }
 
-    fn call(run: &Path, name: &str, verb: &str, timeout: Duration) -> Result<Value, Failure> {
+    fn send_test_command(
+        run: &Path,
+        name: &str,
+        verb: &str,
+        timeout: Duration,
+    ) -> Result<Value, Failure> {
         super::call_engine(run, name, &json!({ "verb": verb }), timeout)
     }
 
@@ -617,10 +622,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let control = ControlServer::start(temp.path(), "/a b", echo_request).unwrap();
         assert_eq!(
-            call(temp.path(), "/a b", "status", TIMEOUT).unwrap(),
+            send_test_command(temp.path(), "/a b", "status", TIMEOUT).unwrap(),
             json!({ "schema": 1, "verb": "status", "args": {} })
         );
-        let failure = call(temp.path(), "/a b", "refuse", TIMEOUT).unwrap_err();
+        let failure = send_test_command(temp.path(), "/a b", "refuse", TIMEOUT).unwrap_err();
         assert_eq!(
             (failure.kind, failure.to_string().as_str()),
             (FailureKind::Refused, "a: b; c")
@@ -629,7 +634,9 @@ mod tests {
         drop(control);
         assert!(list_running_engines(temp.path()).is_empty());
         assert_eq!(
-            call(temp.path(), "/a b", "s", TIMEOUT).unwrap_err().kind,
+            send_test_command(temp.path(), "/a b", "s", TIMEOUT)
+                .unwrap_err()
+                .kind,
             FailureKind::Unreachable
         );
     }
@@ -653,10 +660,10 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         drop(UnixListener::bind(temp.path().join("n.sock")).unwrap());
         assert!(list_running_engines(temp.path()).is_empty());
-        let failure = call(temp.path(), "n", "s", TIMEOUT).unwrap_err();
+        let failure = send_test_command(temp.path(), "n", "s", TIMEOUT).unwrap_err();
         assert_eq!(failure.kind, FailureKind::Unreachable);
         let _control = ControlServer::start(temp.path(), "n", echo_request).unwrap();
-        call(temp.path(), "n", "s", TIMEOUT).unwrap();
+        send_test_command(temp.path(), "n", "s", TIMEOUT).unwrap();
     }
 
     #[test]
@@ -665,7 +672,7 @@ mod tests {
         let run = temp.path().join("r".repeat(150));
         let name = format!("/{}", "n".repeat(300));
         let _control = ControlServer::start(&run, &name, echo_request).unwrap();
-        call(&run, &name, "s", TIMEOUT).unwrap();
+        send_test_command(&run, &name, "s", TIMEOUT).unwrap();
         assert_eq!(list_running_engines(&run), [name]);
     }
 
@@ -679,7 +686,8 @@ mod tests {
             Ok(Value::Null)
         })
         .unwrap();
-        let failure = call(temp.path(), "n", "s", Duration::from_millis(50)).unwrap_err();
+        let failure =
+            send_test_command(temp.path(), "n", "s", Duration::from_millis(50)).unwrap_err();
         assert_eq!(failure.kind, FailureKind::TimedOut);
         drop(go);
     }
@@ -698,7 +706,9 @@ mod tests {
             .collect();
         clients.iter().for_each(|client| drop(request(client)));
         assert_eq!(
-            call(temp.path(), "n", "s", TIMEOUT).unwrap_err().kind,
+            send_test_command(temp.path(), "n", "s", TIMEOUT)
+                .unwrap_err()
+                .kind,
             FailureKind::Refused
         );
 

@@ -44,7 +44,7 @@ pub(super) fn is_changed_in(spans: &[Span], stat: &Stat) -> bool {
     spans.iter().any(|span| span.contains(ctime(stat)))
 }
 
-fn create_marker(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
+fn create_timestamp_file(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
     // Recreate the file, because only a change updates its `ctime`.
     match rustix::fs::unlinkat(meta_dir, name, AtFlags::empty()) {
         Ok(()) | Err(Errno::NOENT) => {}
@@ -59,20 +59,20 @@ fn create_marker(meta_dir: &OwnedFd, name: &CStr) -> Sys<Timestamp> {
 
 /// Records a clean shutdown. Call it when the engine will make no further changes to the tree and
 /// all data is durable.
-pub fn record_stop(meta_dir: &OwnedFd) -> Sys<()> {
-    create_marker(meta_dir, STOPPED).map(drop)
+pub fn record_clean_stop(meta_dir: &OwnedFd) -> Sys<()> {
+    create_timestamp_file(meta_dir, STOPPED).map(drop)
 }
 
 /// Returns the periods that must be scanned: the one since the last clean stop, if there was one,
 /// and those whose scan an earlier run did not complete. Call it before the tree is changed.
-pub fn record_start(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
+pub fn record_start_and_list_unscanned_periods(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
     let after = match statat(meta_dir, STOPPED, AtFlags::SYMLINK_NOFOLLOW) {
         Ok(stat) => ctime(&stat),
-        Err(Errno::NOENT) => return Marker::Unscanned.list_spans(meta_dir),
+        Err(Errno::NOENT) => return Marker::Unscanned.list_marked_periods(meta_dir),
         Err(err) => return Err(err),
     };
-    let before = create_marker(meta_dir, STARTED)?;
-    crate::faults::step("marker-rename")?;
+    let before = create_timestamp_file(meta_dir, STARTED)?;
+    crate::faults::inject_at_disk_step("marker-rename")?;
     if after < before {
         let name = Marker::Unscanned.file_name(Span { after, before });
         rustix::fs::renameat(meta_dir, STOPPED, meta_dir, name)?;
@@ -80,20 +80,20 @@ pub fn record_start(meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
         rustix::fs::unlinkat(meta_dir, STOPPED, AtFlags::empty())?;
     }
     rustix::fs::fsync(meta_dir)?;
-    Marker::Unscanned.list_spans(meta_dir)
+    Marker::Unscanned.list_marked_periods(meta_dir)
 }
 
 /// Returns the period from the epoch until now.
-pub(super) fn span_until_now(meta_dir: &OwnedFd) -> Sys<Span> {
+pub(super) fn period_until_now(meta_dir: &OwnedFd) -> Sys<Span> {
     Ok(Span {
         after: Timestamp::default(),
-        before: create_marker(meta_dir, STARTED)?,
+        before: create_timestamp_file(meta_dir, STARTED)?,
     })
 }
 
 /// Returns the period of the given length that ends now.
-fn recent_span(meta_dir: &OwnedFd, duration: Duration) -> Sys<Span> {
-    let before = create_marker(meta_dir, STARTED)?;
+fn recent_period(meta_dir: &OwnedFd, duration: Duration) -> Sys<Span> {
+    let before = create_timestamp_file(meta_dir, STARTED)?;
     Ok(Span {
         after: Timestamp {
             sec: before.sec - duration.as_secs() as i64,
@@ -116,7 +116,7 @@ pub fn spawn_scanner(
     let (sender, requests) = bounded::<Instant>(1);
     std::thread::Builder::new().name("ctime-scan".into()).spawn(move || {
         for exposed_at in requests {
-            match recent_span(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
+            match recent_period(&meta_dir, exposed_at.elapsed() + UNGUARDED_SCAN_WINDOW) {
                 Ok(span) => run_scan(span),
                 Err(err) => {
                     tracing::error!(%err, "failed to scan for out-of-band modifications; compare \
@@ -240,7 +240,7 @@ impl Scan<'_> {
     /// # Errors
     /// A directory cannot be read.
     pub(super) fn run(&self, mut report: impl FnMut(Finding)) -> Sys<ScanResult> {
-        crate::faults::delay("UNDERSTUDY_TEST_SCAN_DELAY");
+        crate::faults::sleep_if_env_set("UNDERSTUDY_TEST_SCAN_DELAY");
         credentials::switch_to_root();
         let mut result = ScanResult::default();
         let root = rustix::io::dup(self.objects.root())?;
@@ -415,12 +415,12 @@ mod tests {
         }
         let meta_dir = open(&root.join(META_DIR));
         assert_eq!(
-            record_start(&meta_dir).unwrap(),
+            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
             [],
             "there was no previous clean shutdown"
         );
         wait_for_clock_tick(root);
-        record_stop(&meta_dir).unwrap();
+        record_clean_stop(&meta_dir).unwrap();
         wait_for_clock_tick(root);
         fs::write(root.join("d/changed"), "other").unwrap();
         fs::set_permissions(
@@ -430,7 +430,7 @@ mod tests {
         .unwrap();
         fs::write(root.join("d/e/new"), "new").unwrap();
         wait_for_clock_tick(root);
-        let spans = record_start(&meta_dir).unwrap();
+        let spans = record_start_and_list_unscanned_periods(&meta_dir).unwrap();
         wait_for_clock_tick(root);
         fs::write(root.join("same"), "by the application, later").unwrap();
         let objects = Objects::new(open(root)).unwrap();
@@ -451,13 +451,13 @@ mod tests {
             1
         );
         assert_eq!(
-            record_start(&meta_dir).unwrap(),
+            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
             spans,
             "an interrupted scan is repeated"
         );
-        Marker::Unscanned.remove_for_spans(&meta_dir, &spans);
+        Marker::Unscanned.remove_for_periods(&meta_dir, &spans);
         assert_eq!(
-            record_start(&meta_dir).unwrap(),
+            record_start_and_list_unscanned_periods(&meta_dir).unwrap(),
             [],
             "a shutdown marker applies to one start only"
         );

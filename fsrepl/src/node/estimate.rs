@@ -59,7 +59,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        record_aspect(
+        record_dirty_part(
             touched.entry(first.0).or_default(),
             key.aspect(),
             key.level() == Level::Extent,
@@ -73,17 +73,17 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     ]);
     for (first, last, aspect) in spans {
         for (id, _) in objects.table.objects_in_range(first, last) {
-            record_aspect(touched.entry(id.0).or_default(), aspect, false, 0);
+            record_dirty_part(touched.entry(id.0).or_default(), aspect, false, 0);
         }
     }
     estimate.more = touched.len() > ESTIMATE_OBJECTS;
     for (id, touched) in touched.into_iter().take(ESTIMATE_OBJECTS) {
-        add_object(&mut estimate, objects, ObjectId(id), &touched);
+        add_object_to_estimate(&mut estimate, objects, ObjectId(id), &touched);
     }
     estimate
 }
 
-fn record_aspect(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
+fn record_dirty_part(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
     match aspect {
         Aspect::Content if extent => touched.extents += bytes,
         Aspect::Content => touched.fully_dirty = true,
@@ -94,7 +94,12 @@ fn record_aspect(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: 
 
 /// Adds one object to the estimate. A deleted object costs nothing, because its parent directory is
 /// counted.
-fn add_object(estimate: &mut Estimate, objects: &Objects, id: ObjectId, touched: &DirtyParts) {
+fn add_object_to_estimate(
+    estimate: &mut Estimate,
+    objects: &Objects,
+    id: ObjectId,
+    touched: &DirtyParts,
+) {
     let Some(kind) = objects.table.with_entry(id, |entry| entry.kind) else {
         return;
     };
@@ -126,7 +131,7 @@ mod tests {
     use rustix::fs::{AtFlags, Mode, OFlags, statat};
 
     #[test]
-    fn counts_dirty_objects_and_those_above_high_water() {
+    fn estimate_counts_dirty_and_newly_created_objects() {
         testbed::require_root();
         let temp = tempfile::tempdir().unwrap();
         let root = rustix::fs::open(

@@ -46,7 +46,7 @@ pub(super) fn record_patterns(meta_dir: &OwnedFd, patterns: &[String]) {
         return;
     }
     let write = || -> io::Result<()> {
-        crate::faults::step("exclusions-write")?;
+        crate::faults::inject_at_disk_step("exclusions-write")?;
         let flags = OPEN | OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC;
         let mut file = File::from(openat(meta_dir, TEMP_FILE, flags, Mode::RUSR | Mode::WUSR)?);
         file.write_all(&serde_json::to_vec(patterns)?)?;

@@ -54,9 +54,11 @@ pub(super) fn handle_primary_request(
 ) -> Result<Value, Failure> {
     match request {
         Request::Status {} => encode_response(build_status(shared)),
-        Request::Watch { seen, wait_ms } => {
-            encode_response(wait_for_view(shared, seen, clamp_watch_timeout(wait_ms)))
-        }
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
+            shared,
+            seen,
+            clamp_watch_timeout(wait_ms),
+        )),
         Request::Record { change } => encode_response(record_identity_change(shared, &change)?),
         Request::Fence {} => {
             tracing::warn!(
@@ -66,7 +68,7 @@ pub(super) fn handle_primary_request(
             encode_response(DONE)
         }
         Request::Degrade { from } => handle_degrade_request(shared, from),
-        Request::Renew { from } => encode_response(handle_renew_request(shared, from)?),
+        Request::Renew { from } => encode_response(handle_new_generation_request(shared, from)?),
         Request::ConnectNow {} => {
             shared.retry.set();
             encode_response(DONE)
@@ -146,7 +148,7 @@ pub(super) fn clamp_watch_timeout(wait_ms: u64) -> Duration {
     Duration::from_millis(wait_ms).min(MAX_WATCH_TIMEOUT)
 }
 
-fn wait_for_view(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineView {
+fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> EngineView {
     let version = shared.status.wait_for_change(seen, timeout);
     // Read the I/O suspension before the state, because the state changes before the suspended
     // replies are released.
@@ -173,7 +175,7 @@ fn wait_for_view(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> E
         verifying: shared.verify.summary().is_some_and(|verify| verify.running),
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
-        session: shared.primary.attached_epoch().is_some(),
+        session: shared.primary.connected_session_epoch().is_some(),
         transport: shared.primary.transport(),
         in_sync: shared.primary.mode() == Mode::Mirror && line.state == State::Prim,
         is_retired: shared.fenced.load(SeqCst),
@@ -182,12 +184,16 @@ fn wait_for_view(shared: &Arc<PrimaryShared>, seen: u64, timeout: Duration) -> E
         kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared)),
         resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
-        ..build_base_view(version, line, since)
+        ..build_common_engine_view(version, line, since)
     }
 }
 
 /// Returns the fields of a [`EngineView`] that are common to the primary and the secondary.
-pub(super) fn build_base_view(version: u64, line: StateLine, since: SystemTime) -> EngineView {
+pub(super) fn build_common_engine_view(
+    version: u64,
+    line: StateLine,
+    since: SystemTime,
+) -> EngineView {
     EngineView {
         version,
         pid: std::process::id(),
@@ -224,7 +230,10 @@ fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Val
 /// Handles a request from the engine of another directory of this module to replace generation
 /// `from` with a new one. Returns the generation that this replica has begun since `from`, if any,
 /// and the generations in between.
-fn handle_renew_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<RenewResponse, Failure> {
+fn handle_new_generation_request(
+    shared: &Arc<PrimaryShared>,
+    from: Uuid,
+) -> Result<RenewResponse, Failure> {
     let identity = shared.identity.lock().clone();
     if identity.current == from {
         let (line, _) = shared.status.get();
@@ -326,12 +335,12 @@ fn build_status(shared: &Arc<PrimaryShared>) -> Status {
         verify: shared.verify.summary(),
         kept: list_conflict_copies(shared),
         counters: counters.map(|(key, count)| (key.to_owned(), count)).into(),
-        ..build_base_status(line, since)
+        ..build_common_status(line, since)
     }
 }
 
 /// Returns the fields of a [`Status`] that are common to the primary and the secondary.
-pub(super) fn build_base_status(line: StateLine, since: SystemTime) -> Status {
+pub(super) fn build_common_status(line: StateLine, since: SystemTime) -> Status {
     Status {
         schema: SCHEMA,
         state: line.state,
@@ -361,12 +370,14 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
     shared.replicated_dir.objects.write_pending_mtimes(0);
     let (sender, receiver) = bounded(1);
     let was_in_sync = shared.primary.mode() == Mode::Mirror;
-    shared.primary.request_flush(
+    shared.primary.request_secondary_flush(
         kind::SYNC_ALL,
         (shared.replicated_dir.objects.table.id_high_water(), 0),
         sender,
     );
-    shared.flush().map_err(|err| failed(err.to_string()))?;
+    shared
+        .flush_backing_fs()
+        .map_err(|err| failed(err.to_string()))?;
     match receiver.recv_timeout(crate::limits::SYNC_TIMEOUT) {
         Ok(Ok(())) => written_back.map(|()| SyncResponse {
             schema: SCHEMA,

@@ -88,7 +88,7 @@ impl Holder {
 }
 
 /// Formats a list of processes as one line.
-pub fn describe_holders(holders: &[Holder]) -> String {
+pub fn describe_processes(holders: &[Holder]) -> String {
     let descriptions: Vec<String> = holders.iter().map(Holder::to_string).collect();
     match holders.len() {
         0 => "no process could be identified".to_owned(),
@@ -102,7 +102,7 @@ pub fn describe_holders(holders: &[Holder]) -> String {
 /// Processes in this mount namespace are matched by path. In other namespaces, the same directory
 /// may have another path (a container's volume), and the same path may be another directory. Their
 /// own mount tables are therefore used to find where our file systems appear.
-pub fn find_holders(dir: &Path) -> Vec<Holder> {
+pub fn find_processes_using_dir(dir: &Path) -> Vec<Holder> {
     let dir = mounts::canonicalize_mount_point(dir).unwrap_or_else(|_| dir.to_path_buf());
     let mut scan = Scan::new(dir);
     list_other_pids()
@@ -115,7 +115,7 @@ pub fn find_holders(dir: &Path) -> Vec<Holder> {
 /// `dir` in this mount namespace or anywhere in other namespaces, where it may still be mounted
 /// after it was unmounted here. Processes in the directory under the mount, or in a nested mount,
 /// are not included.
-pub fn find_device_users(device: &str, dir: &Path) -> Vec<Holder> {
+pub fn find_processes_using_device(device: &str, dir: &Path) -> Vec<Holder> {
     let directories = vec![(device.to_owned(), PathBuf::from("/"))];
     let mut scan = Scan {
         directories,
@@ -136,7 +136,7 @@ pub fn find_device_users(device: &str, dir: &Path) -> Vec<Holder> {
 /// Returns the other processes that have files open through the mounts `ids` of the file system
 /// `device`. These mounts were detached while in use and no longer appear in any mount table or
 /// path.
-pub fn find_detached_mount_users(device: &str, ids: &[u64]) -> Vec<Holder> {
+pub fn find_processes_using_detached_mounts(device: &str, ids: &[u64]) -> Vec<Holder> {
     if ids.is_empty() {
         return Vec::new();
     }
@@ -314,7 +314,7 @@ fn find_directory_use(
             if is_engine() {
                 None
             } else {
-                find_mapping(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
+                find_memory_mapped_file(&process.join("maps"), prefixes, device).map(HeldBy::Mapped)
             }
         })
 }
@@ -333,7 +333,11 @@ fn is_under_any(path: &[u8], prefixes: &[PathBuf]) -> bool {
     prefixes.iter().any(|dir| is_within(path, dir))
 }
 
-fn find_mapping(maps: &Path, prefixes: &[PathBuf], device: Option<&str>) -> Option<PathBuf> {
+fn find_memory_mapped_file(
+    maps: &Path,
+    prefixes: &[PathBuf],
+    device: Option<&str>,
+) -> Option<PathBuf> {
     let mut table = Vec::new();
     // A read error means that the process has exited. The lines read so far are still used.
     let _ = fs::File::open(maps)
@@ -402,9 +406,9 @@ mod tests {
         }
     }
 
-    fn expect_single_holder(dir: &Path) -> Holder {
-        let found = find_holders(dir);
-        assert_eq!(found.len(), 1, "{}", describe_holders(&found));
+    fn expect_single_process_using(dir: &Path) -> Holder {
+        let found = find_processes_using_dir(dir);
+        assert_eq!(found.len(), 1, "{}", describe_processes(&found));
         found.into_iter().next().unwrap()
     }
 
@@ -412,11 +416,11 @@ mod tests {
     fn finds_working_directory_and_open_file() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
-        assert_eq!(find_holders(&dir), []);
+        assert_eq!(find_processes_using_dir(&dir), []);
         fs::create_dir(dir.join("sub")).unwrap();
         {
             let other = TestProcess::spawn_shell("true", &dir.join("sub"));
-            let holder = expect_single_holder(&dir);
+            let holder = expect_single_process_using(&dir);
             assert_eq!((holder.pid, holder.command.as_str()), (other.0.id(), "sh"));
             assert_eq!(holder.how, HeldBy::WorkingDirectory(dir.join("sub")));
         }
@@ -425,10 +429,10 @@ mod tests {
             Path::new("/"),
         );
         assert_eq!(
-            expect_single_holder(&dir).how,
+            expect_single_process_using(&dir).how,
             HeldBy::Open(PathBuf::from(format!("{}/file (deleted)", dir.display())))
         );
-        assert_eq!(find_holders(&dir.join("sub")), []);
+        assert_eq!(find_processes_using_dir(&dir.join("sub")), []);
     }
 
     #[test]
@@ -442,12 +446,12 @@ mod tests {
             .unwrap();
         let other = TestProcess(child);
         assert_eq!(
-            expect_single_holder(&dir).how,
+            expect_single_process_using(&dir).how,
             HeldBy::Program(dir.join("cat"))
         );
         let maps = PathBuf::from(format!("/proc/{}/maps", other.0.id()));
         assert_eq!(
-            find_mapping(&maps, std::slice::from_ref(&dir), None),
+            find_memory_mapped_file(&maps, std::slice::from_ref(&dir), None),
             Some(dir.join("cat"))
         );
     }
@@ -464,7 +468,7 @@ mod tests {
             TestProcess::spawn_shell("true", &volume)
         });
         assert_eq!(
-            expect_single_holder(&dir).how,
+            expect_single_process_using(&dir).how,
             HeldBy::WorkingDirectory(volume)
         );
     }
@@ -472,7 +476,7 @@ mod tests {
     /// A process in the directory under a mount, or in a nested mount, does not use the mounted
     /// file system itself.
     #[test]
-    fn device_users_exclude_covered_and_nested_mounts() {
+    fn device_users_exclude_overmounted_and_nested_mounts() {
         let temp = tempfile::tempdir().unwrap();
         let dir = fs::canonicalize(temp.path()).unwrap();
         let under_mount = TestProcess::spawn_shell("true", &dir);
@@ -483,9 +487,9 @@ mod tests {
             tmpfs(&dir.join("sub"));
             let device = device_of_link_target(&dir).unwrap();
             let _inside = TestProcess::spawn_shell("true", &dir.join("sub"));
-            assert_eq!(find_device_users(&device, &dir), []);
+            assert_eq!(find_processes_using_device(&device, &dir), []);
             let shell = TestProcess::spawn_shell("true", &dir);
-            let found = find_device_users(&device, &dir);
+            let found = find_processes_using_device(&device, &dir);
             assert_eq!(
                 found.iter().map(|holder| holder.pid).collect::<Vec<_>>(),
                 [shell.0.id()],
@@ -511,7 +515,8 @@ mod tests {
                 .read_exact(&mut [0])
                 .unwrap();
             let maps = PathBuf::from(format!("/proc/{}/maps", running.0.id()));
-            let mapped = |device| find_mapping(&maps, std::slice::from_ref(&dir), Some(device));
+            let mapped =
+                |device| find_memory_mapped_file(&maps, std::slice::from_ref(&dir), Some(device));
             assert_eq!(
                 (mapped(&device), mapped("0:0")),
                 (Some(program.clone()), None)
@@ -527,11 +532,11 @@ mod tests {
             mount("none", &dir, "tmpfs", MountFlags::empty(), None).unwrap();
             TestProcess::spawn_shell("true", &dir)
         });
-        assert_eq!(find_holders(&dir), []);
+        assert_eq!(find_processes_using_dir(&dir), []);
     }
 
     #[test]
-    fn holder_is_described_in_one_line() {
+    fn process_using_directory_is_described_in_one_line() {
         let holder = Holder {
             pid: 812,
             command: "bash".into(),
@@ -539,7 +544,7 @@ mod tests {
             how: HeldBy::WorkingDirectory("/data/x".into()),
         };
         assert_eq!(
-            describe_holders(&[holder]),
+            describe_processes(&[holder]),
             "bash (pid 812: working directory /data/x, user alice)"
         );
         assert_eq!(Holder::from_pid(1, HeldBy::Root("/".into())).user, "root");

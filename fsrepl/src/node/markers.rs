@@ -63,7 +63,7 @@ impl Marker {
     }
 
     /// Returns the periods that have this marker.
-    pub(super) fn list_spans(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
+    pub(super) fn list_marked_periods(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
         let names = list_names(meta_dir)?;
         let spans = names
             .iter()
@@ -72,10 +72,10 @@ impl Marker {
     }
 
     /// Sets this marker for `spans`, durably.
-    pub(super) fn set_for_spans(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
+    pub(super) fn create_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for span in spans {
-            crate::faults::step("marker-create")?;
+            crate::faults::inject_at_disk_step("marker-create")?;
             let name = self.file_name(*span);
             fsync(openat(meta_dir, name, flags, Mode::RUSR | Mode::WUSR)?)?;
         }
@@ -84,10 +84,10 @@ impl Marker {
 
     /// Removes this marker from `spans`. A failure is only logged, because a leftover marker costs
     /// at most another scan or another conflict copy.
-    pub(super) fn remove_for_spans(self, meta_dir: &OwnedFd, spans: &[Span]) {
+    pub(super) fn remove_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) {
         for span in spans {
             let name = self.file_name(*span);
-            let removed = crate::faults::step("marker-remove")
+            let removed = crate::faults::inject_at_disk_step("marker-remove")
                 .and_then(|()| unlinkat(meta_dir, &name, AtFlags::empty()));
             match removed {
                 Ok(()) | Err(Errno::NOENT) => {}

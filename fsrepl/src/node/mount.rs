@@ -24,14 +24,17 @@ use std::sync::mpsc;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
 /// ensures that no process uses the directory, and opens private access to its files.
-pub(super) fn take_over_directory(dir: &Path, report: &Reporter) -> Result<PrivateTree, Failure> {
+pub(super) fn clean_up_and_open_backing_dir(
+    dir: &Path,
+    report: &Reporter,
+) -> Result<PrivateTree, Failure> {
     privilege::check_prerequisites(true)?;
     for removed in remove_stale_mounts(dir)? {
         report(EngineEvent::Notice(removed));
     }
     ensure_not_in_use(dir)?;
     let tree = PrivateTree::open(dir)?;
-    privilege::protect_process();
+    privilege::apply_oom_and_limit_settings();
     Ok(tree)
 }
 
@@ -45,11 +48,11 @@ pub(super) fn replication_failure(dir: &Path, err: impl std::fmt::Display) -> Fa
 }
 
 fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
-    let holders = holders::find_holders(dir);
+    let holders = holders::find_processes_using_dir(dir);
     if holders.is_empty() {
         return Ok(());
     }
-    let reason = format!("it is in use by {}", holders::describe_holders(&holders));
+    let reason = format!("it is in use by {}", holders::describe_processes(&holders));
     let hint = "stop these processes first, because files that they have open would not be \
         replicated (for a service, run `systemctl disable --now` on both servers)";
     Err(Failure::new(
@@ -110,7 +113,7 @@ pub(super) fn unmount(
     let mut pause = UNMOUNT_BACKOFF.0;
     let users = loop {
         if !is_mounted() {
-            break disconnect_mount_copies(
+            break disconnect_fuse_in_other_namespaces(
                 fuse_mount,
                 writeback,
                 dir,
@@ -130,9 +133,9 @@ pub(super) fn unmount(
         let users = if pause < UNMOUNT_BACKOFF.1 {
             Vec::new()
         } else {
-            holders::find_holders(dir)
+            holders::find_processes_using_dir(dir)
         };
-        let description = holders::describe_holders(&users);
+        let description = holders::describe_processes(&users);
         if !users.is_empty() && description != reported {
             report(EngineEvent::Notice(format!(
                 "{} is still in use by {description}: stop these processes, or send the signal \
@@ -142,7 +145,7 @@ pub(super) fn unmount(
             reported = description;
         }
         if let Some(StopReason::Terminate) = stop.wait(pause) {
-            let users = holders::find_holders(dir);
+            let users = holders::find_processes_using_dir(dir);
             if is_mounted() {
                 fuse_mount
                     .unmount(true)
@@ -158,7 +161,7 @@ pub(super) fn unmount(
         .join()
         .map_err(|err| replication_failure(dir, err))?;
     Ok(users.map(|users| {
-        let err = format!("it was in use by {}", holders::describe_holders(&users));
+        let err = format!("it was in use by {}", holders::describe_processes(&users));
         Failure::new(
             FailureKind::Failed,
             format!("{} was forcibly unmounted", dir.display()),
@@ -173,7 +176,7 @@ pub(super) fn unmount(
 /// Other mount namespaces (containers, services with private mounts) may have inherited copies of
 /// the mount. Unused copies must not keep the engine from exiting. Returns the processes that were
 /// cut off, or `None` after a clean end.
-fn disconnect_mount_copies(
+fn disconnect_fuse_in_other_namespaces(
     fuse_mount: &mut FuseMount,
     writeback: &Writeback,
     dir: &Path,
@@ -183,8 +186,8 @@ fn disconnect_mount_copies(
 ) -> Result<Option<Vec<holders::Holder>>, Failure> {
     let mut reported = false;
     while !fuse_mount.has_exited() {
-        let mut users = holders::find_device_users(fuse_mount.device(), dir);
-        users.extend(holders::find_detached_mount_users(
+        let mut users = holders::find_processes_using_device(fuse_mount.device(), dir);
+        users.extend(holders::find_processes_using_detached_mounts(
             fuse_mount.device(),
             detached_mounts,
         ));
@@ -213,7 +216,7 @@ fn disconnect_mount_copies(
             return Ok(None);
         }
         if !reported {
-            let users = holders::describe_holders(&users);
+            let users = holders::describe_processes(&users);
             let hint = "stop these processes, or send the signal again to force the unmount";
             report(EngineEvent::Notice(format!(
                 "{} is still in use through a detached mount or another mount namespace by \
@@ -297,13 +300,13 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
 
 /// Returns true if a read-only cover (a read-only bind mount of the directory over itself) is
 /// mounted on `dir`.
-pub fn has_read_only_cover(dir: &Path) -> bool {
+pub fn has_write_guard(dir: &Path) -> bool {
     mounts::canonicalize_mount_point(dir)
-        .is_ok_and(|dir| matches!(find_cover_mount_id(&dir), Ok(Some(_))))
+        .is_ok_and(|dir| matches!(find_write_guard_mount_id(&dir), Ok(Some(_))))
 }
 
 /// Returns the mount ID of the topmost mount on `dir` if it is a read-only cover.
-pub(super) fn find_cover_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
+pub(super) fn find_write_guard_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
     Ok(find_topmost_stale_mount(dir)?
         .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))
 }
@@ -335,8 +338,9 @@ fn find_topmost_stale_mount(dir: &Path) -> Result<Option<(StaleMountKind, u64)>,
         return Ok(Some((StaleMountKind::Engine, top.id)));
     }
     let parent_mount = mounts.iter().find(|m| m.id == top.parent);
-    let is_cover =
-        |parent_mount: &&Mount| top.read_only && mounts::is_self_bind(top, parent_mount, dir);
+    let is_cover = |parent_mount: &&Mount| {
+        top.read_only && mounts::is_bind_mount_onto_itself(top, parent_mount, dir)
+    };
     Ok(parent_mount
         .filter(is_cover)
         .map(|_| (StaleMountKind::Cover, top.id)))
@@ -412,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn stacked_dead_mounts_and_covers_are_removed() {
+    fn stacked_dead_mounts_and_write_guards_are_removed() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("data"), "").unwrap();
@@ -430,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_cover_leaves_underlying_mount() {
+    fn removing_write_guard_leaves_underlying_mount() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();

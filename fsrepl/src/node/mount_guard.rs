@@ -7,7 +7,7 @@
 //! From the bottom, the stack consists of the directory, two read-only covers (so that one `umount`
 //! does not expose it), and on the primary the replica.
 
-use super::holders::{Holder, find_holders};
+use super::holders::{Holder, find_processes_using_dir};
 use super::mount;
 use super::mounts::{self, Mount};
 use super::private::{clone_mount, clone_mount_at};
@@ -125,7 +125,7 @@ impl MountGuard {
 
     /// Starts guarding the replica, a file system of `device` that has just been mounted on the
     /// directory.
-    pub fn guard_replica(&self, device: &str) -> Result<(), Failure> {
+    pub fn start_guarding_replica_mount(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
             let mut replica = Replica {
                 fs_device: device.to_owned(),
@@ -137,7 +137,7 @@ impl MountGuard {
                 .filter(|top| top.device == device)
                 .map(|top| top.id);
             let mount = top.map_or(Ok(None), |top| mounts::open_if_on_top(&self.dir, top))?;
-            replica.refill_spare_mounts(
+            replica.refill_spare_mount_clones(
                 &mount.ok_or_else(|| io::Error::other("it was unmounted immediately"))?,
             )?;
             let mut state = GuardState {
@@ -244,7 +244,7 @@ impl MountGuard {
             let lookup_result = self.look_up_directory()?;
             let table = mounts::list_mounts()?;
             let stack = mounts::mounts_stacked_on(&table, &self.dir)?;
-            match self.plan_next_step(
+            match self.plan_next_repair_step(
                 &table,
                 &stack,
                 state
@@ -273,10 +273,9 @@ impl MountGuard {
                     state
                         .detached
                         .extend(state.last_good.take().map(|(mount, ..)| mount));
-                    state
-                        .replica
-                        .as_mut()
-                        .map_or(Ok(()), |replica| replica.attach_spare_mount(&self.dir))?;
+                    state.replica.as_mut().map_or(Ok(()), |replica| {
+                        replica.remount_from_spare_clone(&self.dir)
+                    })?;
                 }
                 MountStep::Unmount(mount) => {
                     found.was_exposed = true;
@@ -298,7 +297,7 @@ impl MountGuard {
         ))
     }
 
-    fn plan_next_step(
+    fn plan_next_repair_step(
         &self,
         table: &[Mount],
         stack: &[&Mount],
@@ -314,7 +313,8 @@ impl MountGuard {
         };
         let is_self_bind = |mount: &Mount| {
             table.iter().any(|below| {
-                below.id == mount.parent && mounts::is_self_bind(mount, below, &self.dir)
+                below.id == mount.parent
+                    && mounts::is_bind_mount_onto_itself(mount, below, &self.dir)
             })
         };
         let is_cover = |mount: &Mount| mount.read_only && is_self_bind(mount);
@@ -389,7 +389,7 @@ impl MountGuard {
 }
 
 impl Replica {
-    fn refill_spare_mounts(&mut self, mount: &OwnedFd) -> io::Result<()> {
+    fn refill_spare_mount_clones(&mut self, mount: &OwnedFd) -> io::Result<()> {
         while self.spares.len() < SPARE_MOUNTS {
             self.spares.push(clone_mount_at(
                 mount,
@@ -400,7 +400,7 @@ impl Replica {
         Ok(())
     }
 
-    fn attach_spare_mount(&mut self, dir: &Path) -> io::Result<()> {
+    fn remount_from_spare_clone(&mut self, dir: &Path) -> io::Result<()> {
         let spare = self
             .spares
             .pop()
@@ -417,7 +417,7 @@ impl Replica {
         }
         // Cloning fails if the replica has been unmounted again already, in which case the next
         // repair uses another spare clone.
-        let _ = self.refill_spare_mounts(&spare);
+        let _ = self.refill_spare_mount_clones(&spare);
         Ok(())
     }
 }
@@ -533,7 +533,7 @@ impl ReadOnlyCover {
     /// through them.
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
-        while let Some(id) = mount::find_cover_mount_id(dir)? {
+        while let Some(id) = mount::find_write_guard_mount_id(dir)? {
             readers.extend(
                 ReadOnlyCover {
                     dir: dir.to_owned(),
@@ -556,7 +556,7 @@ impl ReadOnlyCover {
         match unmount(&self.dir, UnmountFlags::NOFOLLOW) {
             Ok(()) => Ok(Vec::new()),
             Err(rustix::io::Errno::BUSY) => {
-                let readers = find_holders(&self.dir);
+                let readers = find_processes_using_dir(&self.dir);
                 // Finding the readers takes time, so the cover may be gone by now.
                 mounts::detach_if_on_top(&self.dir, self.id)
                     .map_err(|error| self.removal_failure(&error.to_string()))?;
@@ -602,7 +602,7 @@ mod tests {
     }
 
     /// Runs `test` in a private mount namespace, on a covered directory that contains one file.
-    fn with_covered_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
+    fn with_write_guarded_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             let dir = fs::canonicalize(temp.path()).unwrap().join("data");
@@ -616,8 +616,8 @@ mod tests {
 
     /// Regression test: the removal of the cover went unnoticed, which left the secondary writable.
     #[test]
-    fn one_unmount_exposes_nothing_and_covers_are_restored() {
-        with_covered_dir(|dir, guard| {
+    fn one_unmount_exposes_nothing_and_write_guards_are_restored() {
+        with_write_guarded_dir(|dir, guard| {
             for _ in 0..3 {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
@@ -649,10 +649,10 @@ mod tests {
     /// directory and not replicated.
     #[test]
     fn replica_is_remounted_after_every_unmount() {
-        with_covered_dir(|dir, guard| {
+        with_write_guarded_dir(|dir, guard| {
             let engine = mount_unresponsive_engine(dir);
             let device = mounts::engine_device_on(dir).unwrap();
-            guard.guard_replica(&device).unwrap();
+            guard.start_guarding_replica_mount(&device).unwrap();
             for _ in 0..5 {
                 lazy_unmount(dir);
                 assert!(is_write_refused(dir));
@@ -676,7 +676,7 @@ mod tests {
 
     #[test]
     fn foreign_mount_is_relocated() {
-        with_covered_dir(|dir, guard| {
+        with_write_guarded_dir(|dir, guard| {
             mount("none", dir, "tmpfs", MountFlags::empty(), None).unwrap();
             fs::write(dir.join("theirs"), "x").unwrap();
             let found = guard.check_and_repair().unwrap().unwrap();
@@ -697,8 +697,8 @@ mod tests {
     }
 
     #[test]
-    fn writable_cover_is_replaced() {
-        with_covered_dir(|dir, guard| {
+    fn writable_guard_mount_is_replaced() {
+        with_write_guarded_dir(|dir, guard| {
             rustix::mount::mount_remount(dir, MountFlags::BIND, "").unwrap();
             assert!(!is_write_refused(dir));
             assert!(
@@ -731,7 +731,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_engine_can_write_below_the_cover() {
+    fn only_engine_can_write_below_guard_mount() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("old"), "x").unwrap();
@@ -801,7 +801,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_a_cover_leaves_foreign_mounts_alone() {
+    fn removing_write_guard_leaves_foreign_mounts_alone() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();

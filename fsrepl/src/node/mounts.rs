@@ -189,7 +189,7 @@ pub fn resolve_device_and_path(mounts: &[Mount], dir: &Path) -> io::Result<(Stri
 }
 
 /// Returns true if `top` is a bind mount of the same `dir` that `lower` shows.
-pub fn is_self_bind(top: &Mount, lower: &Mount, dir: &Path) -> bool {
+pub fn is_bind_mount_onto_itself(top: &Mount, lower: &Mount, dir: &Path) -> bool {
     top.device == lower.device && path_in_fs(lower, dir).is_some_and(|root| root == top.root)
 }
 

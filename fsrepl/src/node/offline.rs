@@ -1,13 +1,13 @@
 //! Access to a replica while no engine is running, which lets the cluster read and change its
 //! identity.
 
-use super::admission::has_data;
+use super::admission::contains_application_data;
 use super::change::IdentityChange;
 use super::mount;
 use super::private::PrivateTree;
 use super::registry::Registry;
 use crate::conflict_copy::{self, copy};
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::identity::{self, Identity, META_DIR, boot_id};
 use crate::objects::trees::remove_tree;
 use crate::report::{Failure, FailureKind};
@@ -45,7 +45,10 @@ impl OfflineReplica {
     ///
     /// # Errors
     /// As for [`OfflineReplica::open`].
-    pub fn open_for_release(dir: &Path, state: &Path) -> Result<OfflineReplica, Failure> {
+    pub fn open_for_conversion_to_ordinary_dir(
+        dir: &Path,
+        state: &Path,
+    ) -> Result<OfflineReplica, Failure> {
         let offline = OfflineReplica::load(dir)?;
         let released = format!("{META_DIR}/{RELEASED}");
         if statat(&offline.tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
@@ -80,7 +83,7 @@ impl OfflineReplica {
             return true;
         };
         let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
-        has_data(names.iter().map(|name| name.as_bytes()))
+        contains_application_data(names.iter().map(|name| name.as_bytes()))
             || crate::conflict_copy::has_recovered_files(&self.tree)
     }
 
@@ -112,7 +115,10 @@ impl OfflineReplica {
     /// # Errors
     /// Fails if the directory is not a replica, if the change refers to another session or
     /// generation, or if the identity cannot be written.
-    pub fn record_change(&mut self, change: &IdentityChange) -> Result<&Identity, Failure> {
+    pub fn record_identity_change(
+        &mut self,
+        change: &IdentityChange,
+    ) -> Result<&Identity, Failure> {
         let Some(current) = &self.identity else {
             return Err(Failure::new(
                 FailureKind::Refused,
@@ -163,21 +169,21 @@ impl OfflineReplica {
         let name = CString::new(META_DIR).expect("the constant contains no NUL");
         let never_cancel = AtomicBool::new(false);
         let meta_dir = copy::open_directory(root.as_fd(), &name).map_err(failed)?;
-        step("release-revoke").map_err(failed)?;
+        inject_at_disk_step("release-revoke").map_err(failed)?;
         if self.identity.is_some() {
             renameat(&meta_dir, identity::FILE, &meta_dir, RELEASED).map_err(failed)?;
         }
-        step("release-flush")
+        inject_at_disk_step("release-flush")
             .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
-        conflict_copy::remove_all(&meta_dir)
+        conflict_copy::remove_all_copies(&meta_dir)
             .map_err(|err| failed(Errno::from_io_error(&err).unwrap_or(Errno::IO)))?;
         for inner in copy::list_names(meta_dir.as_fd()).map_err(failed)? {
             if inner.as_bytes() != RELEASED.as_bytes() {
                 remove_tree(&meta_dir, &inner, &never_cancel).map_err(failed)?;
             }
         }
-        step("release-forget")
+        inject_at_disk_step("release-forget")
             .and_then(|()| fsync(&meta_dir))
             .map_err(failed)?;
         Registry::new(state).unregister(self.tree.path())?;

@@ -6,7 +6,7 @@
 //! anything dirty, and starts no resync until the secondary has flushed a conflict copy of every
 //! object that the primary cannot show to be unmodified (ADR 67).
 
-use super::admission::has_data;
+use super::admission::contains_application_data;
 use super::ctime_scan::{self, Scan, StartupScan};
 use super::markers::{Marker, Span};
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
@@ -38,16 +38,16 @@ pub(super) fn mark_modified_if_empty(
     meta_dir: &OwnedFd,
     activity_log: &ActivityLog,
 ) -> io::Result<()> {
-    if has_data(list_names(root)?.iter().map(|name| name.as_bytes())) {
+    if contains_application_data(list_names(root)?.iter().map(|name| name.as_bytes())) {
         return Ok(());
     }
-    let earlier = Marker::Modified.list_spans(meta_dir)?;
-    let span = ctime_scan::span_until_now(meta_dir)?;
-    Marker::Modified.set_for_spans(meta_dir, &[span])?;
+    let earlier = Marker::Modified.list_marked_periods(meta_dir)?;
+    let span = ctime_scan::period_until_now(meta_dir)?;
+    Marker::Modified.create_for_periods(meta_dir, &[span])?;
     // The new marker's period contains those of the earlier markers. Remove them, or they would
     // pile up in a crash loop.
     let earlier: Vec<Span> = earlier.into_iter().filter(|old| *old != span).collect();
-    Marker::Modified.remove_for_spans(meta_dir, &earlier);
+    Marker::Modified.remove_for_periods(meta_dir, &earlier);
     activity_log
         .merge_peer_regions(whole_object_regions(ObjectId::ROOT, Kind::Directory).into_iter())
 }
@@ -83,7 +83,7 @@ impl OutOfBand {
             sink,
             scan: StartupScan::default(),
             has_marker: Mutex::new(false),
-            modified: Mutex::new(Marker::Modified.list_spans(meta_dir)?),
+            modified: Mutex::new(Marker::Modified.list_marked_periods(meta_dir)?),
         });
         if !unscanned.is_empty() {
             out_of_band.scan.begin(unscanned);
@@ -104,7 +104,7 @@ impl OutOfBand {
     fn record_before_change(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
         let keys = id.into_iter().flat_map(|id| whole_object_regions(id, kind));
         self.record_finding(spans)
-            .and_then(|()| self.activity_log.begin_op().mark_keys(keys))
+            .and_then(|()| self.activity_log.begin_op().mark_regions_dirty(keys))
             .map_err(|err| {
                 tracing::error!(
                     %err,
@@ -125,7 +125,7 @@ impl OutOfBand {
             self.disconnect();
         }
         if !*has_marker {
-            Marker::Modified.set_for_spans(&self.meta_dir, spans)?;
+            Marker::Modified.create_for_periods(&self.meta_dir, spans)?;
             *has_marker = true;
         }
         Ok(())
@@ -156,7 +156,11 @@ impl OutOfBand {
         });
         let is_interrupted = stop.load(SeqCst);
         let outcome = recorded
-            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()))
+            .and_then(|()| {
+                self.activity_log
+                    .begin_op()
+                    .mark_regions_dirty(keys.into_iter())
+            })
             .and(found.map_err(io::Error::from));
         match outcome {
             Ok(found) => {
@@ -169,7 +173,7 @@ impl OutOfBand {
                     );
                 }
                 if !is_interrupted {
-                    Marker::Unscanned.remove_for_spans(&self.meta_dir, spans);
+                    Marker::Unscanned.remove_for_periods(&self.meta_dir, spans);
                 }
             }
             Err(err) => {
@@ -207,7 +211,7 @@ impl OutOfBand {
     ///
     /// # Errors
     /// The cause, if this tree cannot be read or the secondary has not confirmed the copy.
-    pub(super) fn preserve_on_secondary(
+    pub(super) fn request_conflict_copy_on_secondary(
         &self,
         objects: &Objects,
         bulk: &mut dyn BulkChannel,
@@ -238,7 +242,7 @@ impl OutOfBand {
             _ => return Err("the secondary sent an unexpected response".into()),
         }
         self.modified.lock().retain(|span| !spans.contains(span));
-        Marker::Modified.remove_for_spans(&self.meta_dir, &spans);
+        Marker::Modified.remove_for_periods(&self.meta_dir, &spans);
         Ok(())
     }
 }
@@ -298,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_never_cover_a_missing_id() {
+    fn selected_id_ranges_contain_only_given_ids() {
         let ids = [9, 3, 4, 4, 5, 20, 21, 7].map(ObjectId).to_vec();
         let ranges = |limit| -> Vec<_> {
             let ranges = select_longest_id_ranges(ids.clone(), limit);

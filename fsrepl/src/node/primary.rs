@@ -2,7 +2,7 @@
 
 use super::identity::{Activity, Cache, Identity, Side, boot_id};
 use super::mount::{
-    open_meta_dir, open_replicated_dir, replication_failure, take_over_directory, unmount,
+    clean_up_and_open_backing_dir, open_meta_dir, open_replicated_dir, replication_failure, unmount,
 };
 use super::mount_guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::options::{EngineResult, MountOptions};
@@ -37,22 +37,22 @@ use uuid::Uuid;
 
 /// Runs a primary until it is asked to stop.
 pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
-    let tree = take_over_directory(&options.dir, &report)?;
+    let tree = clean_up_and_open_backing_dir(&options.dir, &report)?;
     let stop =
         StopSignal::install_handlers().map_err(|err| replication_failure(&options.dir, err))?;
-    if let Err(err) = privilege::drop_sys_resource() {
+    if let Err(err) = privilege::drop_cap_sys_resource() {
         tracing::warn!(
             %err,
             "failed to drop CAP_SYS_RESOURCE: quotas and reserved blocks are not enforced"
         );
     }
     if options.passthrough {
-        return run_passthrough(&options, &tree, &stop, &report);
+        return run_without_replication(&options, &tree, &stop, &report);
     }
     run_replicated(&options, &tree, &stop, report)
 }
 
-fn run_passthrough(
+fn run_without_replication(
     options: &MountOptions,
     tree: &PrivateTree,
     stop: &StopSignal,
@@ -88,10 +88,10 @@ fn run_replicated(
     let registry = Registry::new(&options.dirs.state);
     let found = Identity::load(tree)?;
     registry.check_identity_present(tree.path(), found.as_ref().map(|identity| identity.set))?;
-    let mut identity = check_may_serve(options, found)?;
+    let mut identity = ensure_data_may_be_served(options, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
     // whether the disk rejects them.
-    if identity.state.cache_state() == Some(Cache::Intact)
+    if identity.state.page_cache_state() == Some(Cache::Intact)
         && let Err(err) = crate::sys::syncfs(tree)
     {
         tracing::error!(
@@ -101,7 +101,7 @@ fn run_replicated(
         identity.record_failed_flush(tree);
     }
     let lost_power = identity
-        .has_lost_cache(&boot_id().map_err(|error| replication_failure(&options.dir, error))?);
+        .has_lost_page_cache(&boot_id().map_err(|error| replication_failure(&options.dir, error))?);
     if lost_power && options.alone {
         tracing::warn!(
             "this host crashed while the replicas were in sync, so acknowledged but unflushed \
@@ -117,7 +117,7 @@ fn run_replicated(
         .unwrap_or_default();
     let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
     let meta_dir = open_meta_dir(tree)?;
-    let spans = ctime_scan::record_start(&meta_dir)
+    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
         .map_err(|error| replication_failure(&options.dir, error))?;
     let (activity_log, high_water) =
         open_activity_log(&meta_dir).map_err(|error| replication_failure(&options.dir, error))?;
@@ -130,9 +130,9 @@ fn run_replicated(
     let mut volume = open_replicated_dir(options, tree, Some(&meta_dir))?;
     volume
         .objects
-        .init_unnamed_dir(&meta_dir)
+        .init_unlinked_files_dir(&meta_dir)
         .map_err(|error| replication_failure(&options.dir, error))?;
-    if identity.state.cache_state() == Some(Cache::Lost) {
+    if identity.state.page_cache_state() == Some(Cache::Lost) {
         evict_cached_pages(&volume.objects, &activity_log.dirty_regions());
     }
     // IDs must never be reused, because dirty regions of an earlier run and the handles of file
@@ -216,17 +216,17 @@ fn run_replicated(
         let scanning = shared.clone();
         std::thread::Builder::new()
             .name("ctime-scan".into())
-            .spawn(move || scanning.scan_out_of_band(&spans))
+            .spawn(move || scanning.scan_for_out_of_band_changes(&spans))
             .map_err(|err| replication_failure(&options.dir, err))?;
     }
     let outcome = serve_until_stopped(&shared, tree, stop, &report, losses);
     // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed the tree.
     if outcome.is_ok() && shared.serving.load(SeqCst) {
-        super::consistency::record_primary_stop(&meta_dir, &shared.identity.lock());
+        super::consistency::record_clean_primary_stop(&meta_dir, &shared.identity.lock());
     }
     let stop_recorded = outcome
         .as_ref()
-        .map_or(Ok(()), |()| ctime_scan::record_stop(&meta_dir));
+        .map_or(Ok(()), |()| ctime_scan::record_clean_stop(&meta_dir));
     // Changes made from here on are detected at the next start.
     if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
         tracing::warn!(
@@ -259,14 +259,14 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
 /// Marks as dirty the objects that were modified while the backing directory was briefly writable
 /// without replication, and starts a resync. No conflict copy is requested, because `span` also
 /// covers the application's latest writes, which cannot be told apart from out-of-band ones.
-fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
+fn rescan_after_unguarded_period(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
     let found = ctime_scan::scan_for_changes(
         &shared.replicated_dir.objects,
         &[span],
         &shared.stopping,
         |id, kind| {
             let keys = out_of_band::whole_object_regions(id, kind).into_iter();
-            if let Err(err) = shared.activity_log.begin_op().mark_keys(keys) {
+            if let Err(err) = shared.activity_log.begin_op().mark_regions_dirty(keys) {
                 tracing::error!(
                     %err,
                     %id,
@@ -302,13 +302,16 @@ fn rescan_after_exposure(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
 }
 
 /// Checks that this node's data may be served, and returns its identity.
-fn check_may_serve(options: &MountOptions, found: Option<Identity>) -> Result<Identity, Failure> {
+fn ensure_data_may_be_served(
+    options: &MountOptions,
+    found: Option<Identity>,
+) -> Result<Identity, Failure> {
     let promotion = options
         .clustered
         .as_ref()
         .map(|clustered| &clustered.promotion);
     let Some(identity) = found else {
-        let mut first = Identity::create(&options.name);
+        let mut first = Identity::for_new_replica_set(&options.name);
         first.current = promotion.map_or(first.current, |promotion| promotion.generation);
         return Ok(first);
     };
@@ -480,7 +483,7 @@ fn mount_replica(
     )?);
     let mounted =
         fuse::mount(shared.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
-    guard.guard_replica(mounted.device())?;
+    guard.start_guarding_replica_mount(mounted.device())?;
     let reporting = shared.clone();
     let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
     shared
@@ -495,7 +498,7 @@ fn mount_replica(
     let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
     let meta_dir = open_meta_dir(tree)?;
     let scan_requests = ctime_scan::spawn_scanner(meta_dir, move |span| {
-        rescan_after_exposure(&scan_shared, span)
+        rescan_after_unguarded_period(&scan_shared, span)
     })
     .map_err(failed)?;
     let on_repair = move |found: Result<MountRepair, Failure>| match found {
@@ -518,7 +521,7 @@ fn mount_replica(
 fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
     shared.replicated_dir.objects.write_pending_mtimes(0);
     // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
-    shared.flush().map_err(|err| {
+    shared.flush_backing_fs().map_err(|err| {
         Failure::new(
             FailureKind::Failed,
             format!("cannot flush {}", shared.options.dir.display()),
@@ -533,7 +536,7 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     let highest_id = ObjectId(table.next_id().0 - 1);
     shared
         .primary
-        .request_flush(kind::LEAVE, (highest_id, 0), sender);
+        .request_secondary_flush(kind::LEAVE, (highest_id, 0), sender);
     let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
     let still_mirrored = shared.primary.mode() == Mode::Mirror;
     let (highest, _) = shared.primary.assigned_and_acked_seq();
@@ -556,11 +559,11 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     // With `ack = "async"`, flushed changes that the secondary has not confirmed may exist only on
     // this node. In that case, do not record a clean close, so that they are saved as a conflict
     // copy when this node next becomes secondary, as after a crash.
-    let activity = shared.identity.lock().state.activity();
+    let activity = shared.identity.lock().state.last_activity();
     if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
-        shared.store_identity(Identity::close_after_flush)?;
+        shared.store_identity(Identity::record_clean_close)?;
     }
-    super::faults::point("left-before-journal");
+    super::faults::inject_at("left-before-journal");
     shared
         .activity_log
         .close_clean(stable, highest_id)

@@ -1,8 +1,8 @@
 //! The privileges that an engine requires, and the settings that protect the engine and its host.
 //!
-//! At startup, call [`check_prerequisites`], then [`protect_process`] on the main thread before any
-//! other thread starts, and then [`drop_sys_resource`] on the threads that apply the application's
-//! writes.
+//! At startup, call [`check_prerequisites`], then [`apply_oom_and_limit_settings`] on the main
+//! thread before any other thread starts, and then [`drop_cap_sys_resource`] on the threads that
+//! apply the application's writes.
 
 use crate::report::{Failure, FailureKind};
 use rustix::mm::{MlockAllFlags, mlockall};
@@ -94,7 +94,7 @@ fn evaluate_prerequisites(
 ///
 /// This is best effort: a failed step is logged and replication continues. Threads that were
 /// started earlier do not become I/O flushers.
-pub fn protect_process() {
+pub fn apply_oom_and_limit_settings() {
     warn_on_error("raise the open file limit", raise_descriptor_limit());
     // Otherwise an allocation could wait for writeback that in turn waits for this process.
     warn_on_error(
@@ -141,9 +141,9 @@ fn raise_descriptor_limit() -> io::Result<()> {
 }
 
 /// Drops `CAP_SYS_RESOURCE` from this thread and the threads that it starts, so that quotas and
-/// reserved blocks apply to their writes. Call this after [`protect_process`], which needs the
-/// capability.
-pub fn drop_sys_resource() -> io::Result<()> {
+/// reserved blocks apply to their writes. Call this after [`apply_oom_and_limit_settings`], which
+/// needs the capability.
+pub fn drop_cap_sys_resource() -> io::Result<()> {
     let mut sets = capabilities(None)?;
     sets.effective.remove(CapabilitySet::SYS_RESOURCE);
     sets.permitted.remove(CapabilitySet::SYS_RESOURCE);
@@ -210,7 +210,7 @@ mod tests {
         };
         let before = has();
         let after = std::thread::spawn(move || {
-            drop_sys_resource().unwrap();
+            drop_cap_sys_resource().unwrap();
             (has(), std::thread::spawn(has).join().unwrap())
         });
         assert_eq!(after.join().unwrap(), (false, false));
@@ -219,11 +219,11 @@ mod tests {
 
     /// Runs in a separate process, because the settings are process-wide and inherited.
     #[test]
-    fn protect_applies_process_settings() {
+    fn oom_and_limit_settings_are_applied() {
         testbed::require_root();
         const INSIDE: &str = "UNDERSTUDY_TEST_PROTECT";
         if std::env::var_os(INSIDE).is_some() {
-            protect_process();
+            apply_oom_and_limit_settings();
             if capabilities(None)
                 .unwrap()
                 .effective
@@ -248,7 +248,7 @@ mod tests {
         inside
             .args([
                 "--exact",
-                "node::privilege::tests::protect_applies_process_settings",
+                "node::privilege::tests::oom_and_limit_settings_are_applied",
             ])
             .env(INSIDE, "1");
         let output = inside.output().unwrap();

@@ -6,7 +6,7 @@ use super::api::{
 };
 use super::identity::Identity;
 use super::listen::start_listener;
-use super::mount::{open_meta_dir, take_over_directory};
+use super::mount::{clean_up_and_open_backing_dir, open_meta_dir};
 use super::mount_guard::{MountGuard, ReadOnlyCover};
 use super::options::{EngineResult, Listen, ReceiveOptions};
 use super::registry::Registry;
@@ -32,7 +32,7 @@ pub(super) fn build_receive_failure(dir: &Path, err: impl std::fmt::Display) -> 
 
 /// Runs a secondary until it is asked to stop.
 pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
-    let tree = take_over_directory(&options.dir, &report)?;
+    let tree = clean_up_and_open_backing_dir(&options.dir, &report)?;
     let stop = StopSignal::install_handlers()
         .map_err(|error| build_receive_failure(&options.dir, error))?;
     let registry = Registry::new(&options.dirs.state);
@@ -42,7 +42,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     let root = tree
         .duplicate_root_fd()
         .map_err(|error| build_receive_failure(&options.dir, error))?;
-    let spans = ctime_scan::record_start(&meta_dir)
+    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
         .map_err(|error| build_receive_failure(&options.dir, error))?;
     let (activity_log, _) = ActivityLog::open(&meta_dir, activity_log::Limits::default())
         .map_err(|error| build_receive_failure(&options.dir, error))?;
@@ -50,7 +50,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log)
             .map_err(|err| build_receive_failure(&options.dir, err))?;
     }
-    conflict_copy::remove_unfinished(&meta_dir)
+    conflict_copy::remove_unfinished_copies(&meta_dir)
         .map_err(|error| build_receive_failure(&options.dir, error))?;
     rollback::remove_stale_snapshot(&meta_dir, identity.as_ref());
     let guard = Arc::new(MountGuard::install(
@@ -83,7 +83,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         outcome
     });
     if outcome.is_ok() {
-        ctime_scan::record_stop(secondary.meta_dir())
+        ctime_scan::record_clean_stop(secondary.meta_dir())
             .map_err(|error| build_receive_failure(&options.dir, error))?;
     }
     guard.stop_guarding();
@@ -115,7 +115,7 @@ fn start_mount_guard(
     // is made.
     let scan_requests =
         ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
-            scan_secondary.rescan_after_exposure(span)
+            scan_secondary.rescan_after_unguarded_period(span)
         })?;
     guard.spawn_watcher(move |found| match found {
         Ok(found) => {
@@ -158,7 +158,7 @@ fn serve_until_stopped(
     };
     secondary.stop();
     listening.stop();
-    secondary.close();
+    secondary.prepare_for_exit();
     match wake {
         StopReason::Terminate => Ok(()),
         StopReason::Fatal(failure) => Err(failure),
@@ -176,7 +176,7 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
     };
     match request {
         Request::Status {} => encode_response(build_status(secondary)),
-        Request::Watch { seen, wait_ms } => encode_response(wait_for_engine_view(
+        Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
             secondary,
             seen,
             handlers::clamp_watch_timeout(wait_ms),
@@ -190,7 +190,7 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
                     "stop the module on this node",
                 )
             };
-            secondary.close_session().map_err(failed)?;
+            secondary.quiesce_replication().map_err(failed)?;
             encode_response(DONE)
         }
         Request::Record { change } => {
@@ -291,7 +291,7 @@ fn build_status(secondary: &Arc<Secondary>) -> Status {
         role: "secondary".into(),
         directory: secondary.options.dir.clone(),
         peer: secondary.peer_address(),
-        transport: secondary.transport(),
+        transport: secondary.transport_status(),
         generation: secondary.generation(),
         consistent: secondary.snapshot_status(),
         crash_consistent: secondary.is_crash_consistent(),
@@ -301,11 +301,11 @@ fn build_status(secondary: &Arc<Secondary>) -> Status {
             ("objects".to_owned(), objects as u64),
         ]
         .into(),
-        ..handlers::build_base_status(line, since)
+        ..handlers::build_common_status(line, since)
     }
 }
 
-fn wait_for_engine_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
+fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Duration) -> EngineView {
     let version = secondary.status.wait_for_change(seen, timeout);
     let (line, since) = secondary.status.get();
     let session = secondary.has_session();
@@ -313,13 +313,13 @@ fn wait_for_engine_view(secondary: &Arc<Secondary>, seen: u64, timeout: Duration
         role: "secondary".into(),
         serving: true,
         session,
-        transport: secondary.transport(),
+        transport: secondary.transport_status(),
         in_sync: session && line.reason_code == "in_sync",
         is_retired: secondary.is_quiesced(),
         resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),
         kept: conflict_commands::summarize_newest_copies(list_conflict_copies(secondary)),
         identity: secondary.identity(),
-        ..handlers::build_base_view(version, line, since)
+        ..handlers::build_common_engine_view(version, line, since)
     }
 }

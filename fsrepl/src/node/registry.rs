@@ -41,7 +41,7 @@ impl Registry {
     }
 
     /// Returns the path of the record of `dir`, which must be canonical.
-    pub fn record_path(&self, dir: &Path) -> PathBuf {
+    pub fn record_file_path(&self, dir: &Path) -> PathBuf {
         let digest = blake3::hash(dir.as_os_str().as_bytes()).to_hex();
         self.records
             .join(format!("{}.json", &digest.as_str()[..32]))
@@ -59,13 +59,13 @@ impl Registry {
             return Ok(());
         }
         let bytes = serde_json::to_vec(&record).expect("plain data always encodes as JSON");
-        self.write_record_atomically(&self.record_path(dir), &bytes)
+        self.write_record_atomically(&self.record_file_path(dir), &bytes)
             .map_err(|error| self.build_io_failure("write", &error))
     }
 
     /// Returns the record of `dir`, or `None` if it is not registered.
     pub fn lookup(&self, dir: &Path) -> Result<Option<ReplicaRecord>, Failure> {
-        self.read_record(&self.record_path(dir))
+        self.read_record(&self.record_file_path(dir))
     }
 
     fn read_record(&self, path: &Path) -> Result<Option<ReplicaRecord>, Failure> {
@@ -106,7 +106,7 @@ impl Registry {
 
     /// Removes the record of `dir`, if there is one.
     pub fn unregister(&self, dir: &Path) -> Result<(), Failure> {
-        let removed = fs::remove_file(self.record_path(dir))
+        let removed = fs::remove_file(self.record_file_path(dir))
             .and_then(|()| File::open(&self.records)?.sync_all());
         match removed {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -134,7 +134,7 @@ impl Registry {
             ),
             format!(
                 "mount the disk that contains it; if the replica was deleted on purpose, remove {}",
-                self.record_path(dir).display()
+                self.record_file_path(dir).display()
             ),
         ))
     }
@@ -142,11 +142,11 @@ impl Registry {
     fn write_record_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.records)?;
         let new = path.with_extension("new");
-        crate::faults::step("record-write")?;
+        crate::faults::inject_at_disk_step("record-write")?;
         let mut file = File::create(&new)?;
         file.write_all(bytes)?;
         file.sync_all()?;
-        crate::faults::step("record-rename")?;
+        crate::faults::inject_at_disk_step("record-rename")?;
         fs::rename(&new, path)?;
         File::open(&self.records)?.sync_all()
     }
@@ -214,10 +214,10 @@ mod tests {
         assert!(
             failure
                 .hint
-                .contains(registry.record_path(dir).to_str().unwrap()),
+                .contains(registry.record_file_path(dir).to_str().unwrap()),
             "{failure}"
         );
-        fs::remove_file(registry.record_path(dir)).unwrap();
+        fs::remove_file(registry.record_file_path(dir)).unwrap();
         registry.check_identity_present(dir, None).unwrap();
     }
 
@@ -227,7 +227,7 @@ mod tests {
         let registry = Registry::new(temp.path());
         let dir = Path::new("/some/dir");
         registry.register("n", dir, Uuid::new_v4()).unwrap();
-        fs::write(registry.record_path(dir), "{").unwrap();
+        fs::write(registry.record_file_path(dir), "{").unwrap();
         assert!(registry.check_identity_present(dir, None).is_err());
     }
 }

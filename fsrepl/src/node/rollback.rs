@@ -6,7 +6,7 @@ use super::offline::OfflineReplica;
 use crate::conflict_copy::snapshot::{
     self, Consistency, PreResyncSnapshot, RollbackReport, Stage, UndoHeader,
 };
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::id::ObjectId;
 use crate::identity::{Identity, boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
@@ -127,7 +127,7 @@ fn discard_snapshot_in_background(meta_dir: &OwnedFd) -> io::Result<()> {
     snapshot::discard_snapshot(meta_dir)?;
     let meta_dir = rustix::io::dup(meta_dir)?;
     let work = move || {
-        if let Err(err) = snapshot::remove_discarded(&meta_dir) {
+        if let Err(err) = snapshot::delete_discarded_snapshot(&meta_dir) {
             tracing::warn!(
                 %err,
                 "failed to delete the discarded pre-resync snapshot; the next start retries"
@@ -149,7 +149,7 @@ pub(super) fn remove_stale_snapshot(meta_dir: &OwnedFd, identity: Option<&Identi
     } else {
         Ok(())
     };
-    if let Err(err) = discarded.and_then(|()| Ok(snapshot::remove_discarded(meta_dir)?)) {
+    if let Err(err) = discarded.and_then(|()| Ok(snapshot::delete_discarded_snapshot(meta_dir)?)) {
         tracing::warn!(
             %err,
             "failed to remove a stale pre-resync snapshot; this is retried at the next connection"
@@ -254,7 +254,7 @@ pub(super) fn restore_snapshot(
     };
     FlushRecord::new(identity, consistency)
         .store(meta_dir)
-        .and_then(|()| Ok(step("rollback-record")?))
+        .and_then(|()| Ok(inject_at_disk_step("rollback-record")?))
         .map_err(failed)?;
     store(&|identity| identity.record_rollback(report.source_generation))?;
     tracing::warn!(
@@ -298,7 +298,7 @@ impl OfflineReplica {
             self.update_identity(change)
         })?;
         // The next start must not mistake the rollback for an out-of-band modification.
-        if let Err(err) = super::ctime_scan::record_stop(&meta_dir) {
+        if let Err(err) = super::ctime_scan::record_clean_stop(&meta_dir) {
             tracing::warn!(%err, "failed to record that the pre-resync snapshot was restored");
         }
         Ok(Some(report))

@@ -103,7 +103,7 @@ pub(super) struct Secondary {
     /// True once no primary is admitted any more, because the old session must not continue after a
     /// new generation has begun.
     quiesced: AtomicBool,
-    /// True once [`Secondary::close_session`] has flushed the tree, which cannot have changed
+    /// True once [`Secondary::quiesce_replication`] has flushed the tree, which cannot have changed
     /// since.
     flushed_on_close: AtomicBool,
 }
@@ -160,7 +160,7 @@ impl Secondary {
     /// Closes the session permanently and admits no primary until the engine restarts. Anything
     /// that the old session still sends is dropped. All applied operations are durable when this
     /// returns.
-    pub fn close_session(&self) -> Result<(), String> {
+    pub fn quiesce_replication(&self) -> Result<(), String> {
         self.quiesced.store(true, SeqCst);
         // After this, a primary whose admission was in progress is visible in `current`.
         drop(self.admission_lock.lock());
@@ -206,18 +206,18 @@ impl Secondary {
 
     /// Prepares for the engine's exit. Unless the local data is inconsistent, it is flushed, so
     /// that it is still preferred to a crashed primary's data after a reboot of this node.
-    pub fn close(&self) {
+    pub fn prepare_for_exit(&self) {
         if self.data_state() == DataState::Inconsistent {
             return self.persist_object_ids();
         }
-        // A promotion calls `close_session` first and should not wait for a second flush.
+        // A promotion calls `quiesce_replication` first and should not wait for a second flush.
         if !self.flushed_on_close.load(SeqCst)
-            && let Err(err) = self.close_session()
+            && let Err(err) = self.quiesce_replication()
         {
             return tracing::error!(%err, "cannot close the replica cleanly");
         }
         if let Some(identity) = self.identity() {
-            consistency::record_secondary_stop(&self.meta_dir, &identity);
+            consistency::record_clean_secondary_stop(&self.meta_dir, &identity);
         }
     }
 
@@ -238,7 +238,7 @@ impl Secondary {
     /// or generation is refused.
     pub fn apply_identity_change(&self, change: &IdentityChange) -> Result<Identity, String> {
         if change.ends_session() {
-            self.close_session()?;
+            self.quiesce_replication()?;
         }
         self.store_change_if_applicable(change)?;
         let data = self.data_state();
@@ -288,7 +288,7 @@ impl Secondary {
     }
 
     /// Returns the transport of the current session, if there is one.
-    pub fn transport(&self) -> Option<TransportStatus> {
+    pub fn transport_status(&self) -> Option<TransportStatus> {
         let current = self.current.lock();
         let session = current.as_ref()?.active_session.as_ref()?;
         (!session.has_ended()).then(|| session.transport())
@@ -368,7 +368,7 @@ impl Secondary {
             std::thread::sleep(Duration::from_millis(5));
         }
         session.close();
-        if session.was_in_sync() && !self.primary_stopped_cleanly.load(SeqCst) {
+        if session.has_been_in_sync() && !self.primary_stopped_cleanly.load(SeqCst) {
             self.record_outdated();
         }
     }
@@ -376,7 +376,8 @@ impl Secondary {
     /// Records that this copy is outdated, after the primary has been notified to continue without
     /// it.
     fn record_outdated(&self) {
-        if let Err(err) = self.update_identity(|identity| identity.state = identity.state.outdate())
+        if let Err(err) =
+            self.update_identity(|identity| identity.state = identity.state.mark_outdated())
         {
             tracing::error!(%err, "failed to record that this copy is outdated");
         }
@@ -389,26 +390,26 @@ impl Secondary {
         }
         let objects = Arc::new(Objects::open(self.root.try_clone()?, &self.meta_dir)?);
         // This only removes the leftovers of a primary that was killed.
-        objects.init_unnamed_dir(&self.meta_dir)?;
+        objects.init_unlinked_files_dir(&self.meta_dir)?;
         self.start_ctime_checks(&objects);
         *cached = Some(objects.clone());
         Ok(objects)
     }
 
-    fn serve_ordered_connection(
+    fn serve_replication_stream(
         self: &Arc<Secondary>,
         stream: TcpStream,
         established: Established,
     ) -> io::Result<()> {
         let (link, receiver) =
-            transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
+            transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
         let objects = self.get_or_open_objects()?;
         let (timeout, exclude, from, compare, sender_dirty) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
             };
-            self.discard_unshared_ids(&objects, current)?;
+            self.discard_ids_not_shared_with_primary(&objects, current)?;
             (
                 current.timeout,
                 current.exclude.clone(),
@@ -444,9 +445,11 @@ impl Secondary {
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
             .and_then(|()| self.wait_for_scan(&session, compare))
-            .and_then(|()| self.preserve_replaced_data(&session, &exclude, compare, &sender_dirty))
+            .and_then(|()| {
+                self.save_conflict_copy_before_resync(&session, &exclude, compare, &sender_dirty)
+            })
             .and_then(|()| self.preserve_recovered_files(&objects, &exclude))
-            .and_then(|()| self.preserve_newly_included(&included, &exclude));
+            .and_then(|()| self.save_conflict_copy_of_newly_included(&included, &exclude));
         *self.declined.lock() = prepared.clone().err();
         self.status.notify_watchers();
         let ended = match prepared {
@@ -472,7 +475,7 @@ impl Secondary {
                 .unwrap_or_else(|| (format!("lost the primary: {ended}"), "primary_lost"))
         };
         if session.has_failed()
-            && session.was_in_sync()
+            && session.has_been_in_sync()
             && !self.primary_stopped_cleanly.load(SeqCst)
         {
             self.record_outdated();
@@ -491,17 +494,21 @@ impl Secondary {
     /// Discards the object IDs that may differ from the primary's. Before a full comparison, all
     /// are discarded. If the primary has restarted, only IDs up to the common high-water mark are
     /// retained, because it may have assigned higher ones to other objects.
-    fn discard_unshared_ids(&self, objects: &Objects, current: &AdmittedPrimary) -> io::Result<()> {
+    fn discard_ids_not_shared_with_primary(
+        &self,
+        objects: &Objects,
+        current: &AdmittedPrimary,
+    ) -> io::Result<()> {
         if current.compare != Compare::Changed {
             objects.clear()?;
-        } else if objects.table.incarnation() != current.incarnation {
+        } else if objects.table.primary_run_id() != current.incarnation {
             objects.forget_ids_above(
                 current
                     .id_high_water
                     .min(self.common_id_high_water(objects)),
             )?;
         }
-        objects.table.set_incarnation(current.incarnation);
+        objects.table.set_primary_run_id(current.incarnation);
         Ok(())
     }
 
@@ -555,20 +562,24 @@ impl Secondary {
         }
     }
 
-    fn serve_bulk_connection(&self, stream: TcpStream, established: Established) -> io::Result<()> {
+    fn serve_resync_connection(
+        &self,
+        stream: TcpStream,
+        established: Established,
+    ) -> io::Result<()> {
         let (link, receiver) =
-            transport::open(stream, self.options.transport, ReaderThread::Fixed)?;
+            transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
         if let Some(current) = self.current.lock().as_mut() {
             current.bulk = Some(link.clone());
         }
-        let outcome = self.serve_queries(&link, receiver, established);
+        let outcome = self.serve_resync_queries(&link, receiver, established);
         // Close the connection now, so that the primary does not wait for a response until the
         // session ends.
         link.shutdown();
         outcome
     }
 
-    fn serve_queries(
+    fn serve_resync_queries(
         &self,
         link: &Link,
         receiver: Receiver,
@@ -578,7 +589,7 @@ impl Secondary {
         let mut sealer = established.sealer;
         let mut out = Vec::new();
         loop {
-            while let Some(frame) = reader.next().map_err(io::Error::other)? {
+            while let Some(frame) = reader.next_frame().map_err(io::Error::other)? {
                 if frame.header.kind != kind::QUERY {
                     return Err(io::Error::other(
                         "unexpected frame on the bulk connection: expected a query",
@@ -597,7 +608,7 @@ impl Secondary {
                         // the page cache can hold data that is not on disk.
                         let cache = self
                             .identity()
-                            .and_then(|identity| identity.state.cache_state());
+                            .and_then(|identity| identity.state.page_cache_state());
                         let direct = cache == Some(Cache::Lost);
                         QueryResult::Digests(digest::compute_digests(
                             session.objects(),
@@ -614,7 +625,7 @@ impl Secondary {
                     QueryRequest::PreserveModified {
                         request,
                         unmodified,
-                    } => QueryResult::PreservedModified(self.preserve_modified(
+                    } => QueryResult::PreservedModified(self.save_conflict_copy_of_modified(
                         session.objects(),
                         *request,
                         unmodified,
@@ -635,13 +646,11 @@ impl Secondary {
                         *block,
                         chunks,
                     )),
-                    QueryRequest::Data(id, from) => QueryResult::Data(verify::build_data_response(
-                        session.objects(),
-                        *id,
-                        *from,
-                    )),
+                    QueryRequest::Data(id, from) => QueryResult::Data(
+                        verify::find_next_data_offset(session.objects(), *id, *from),
+                    ),
                     QueryRequest::Preserve(selection) => {
-                        let copy = crate::conflict_copy::preserve_differing_objects(
+                        let copy = crate::conflict_copy::save_selection_as_conflict_copy(
                             session.objects(),
                             &self.meta_dir,
                             selection,
@@ -665,7 +674,7 @@ impl Secondary {
                     .map_err(io::Error::other)?;
                 link.send_all(&out)?;
             }
-            match reader.fill() {
+            match reader.fill_buffer() {
                 Err(wire::WireError::Closed) => return Ok(()),
                 other => other.map_err(io::Error::other)?,
             };
@@ -693,7 +702,7 @@ impl Secondary {
         let deadline = Instant::now() + crate::faults::handshake_timeout();
         let mut own_session_id = None;
         let response = |channel: Channel, hello: &[u8]| {
-            let response = self.respond_to_greeting(from, channel, hello);
+            let response = self.respond_to_handshake(from, channel, hello);
             own_session_id = match op::decode(hello) {
                 Ok(Hello::Ordered { session, .. }) if response.is_ok() => Some(session),
                 _ => None,
@@ -709,9 +718,9 @@ impl Secondary {
         drop(slot);
         let outcome = match accepted {
             Ok(established) if established.channel == Channel::Ordered => {
-                self.serve_ordered_connection(stream, established)
+                self.serve_replication_stream(stream, established)
             }
-            Ok(established) => self.serve_bulk_connection(stream, established),
+            Ok(established) => self.serve_resync_connection(stream, established),
             Err(HandshakeError::Refusing(text)) => {
                 self.report_refusal(from, &Refusal::from_text(&text));
                 Ok(())
@@ -757,15 +766,15 @@ impl SessionObserver for Secondary {
         let cleared = if out_of_band_keys.is_empty() {
             // The resync has undone every out-of-band modification that was found.
             let undone = Marker::Modified
-                .list_spans(&self.meta_dir)
+                .list_marked_periods(&self.meta_dir)
                 .unwrap_or_default();
-            Marker::Modified.remove_for_spans(&self.meta_dir, &undone);
+            Marker::Modified.remove_for_periods(&self.meta_dir, &undone);
             self.activity_log.clear_all(id_high_water)
         } else {
             // These out-of-band modifications were found after this session had queried the dirty
             // regions. Retain the whole activity log for the next session.
             out_of_band_keys.clear();
-            self.activity_log.raise_high_water(id_high_water)
+            self.activity_log.raise_id_high_water(id_high_water)
         };
         cleared.map_err(|err| err.to_string())?;
         drop(out_of_band_keys);
@@ -793,7 +802,7 @@ impl SessionObserver for Secondary {
 
     fn record_checkpoint(&self, id_high_water: ObjectId, number: u32) -> Result<(), String> {
         self.activity_log
-            .raise_high_water(id_high_water)
+            .raise_id_high_water(id_high_water)
             .map_err(|err| err.to_string())?;
         self.update_identity(|identity| {
             identity.checkpoint = u64::from(number);
@@ -807,9 +816,9 @@ impl SessionObserver for Secondary {
     fn record_clean_shutdown(&self, id_high_water: ObjectId) -> Result<(), String> {
         self.primary_stopped_cleanly.store(true, SeqCst);
         self.activity_log
-            .raise_high_water(id_high_water)
+            .raise_id_high_water(id_high_water)
             .map_err(|err| err.to_string())?;
-        self.update_identity(Identity::close_after_flush)
+        self.update_identity(Identity::record_clean_close)
     }
 
     fn record_flush_failure(&self) {
@@ -829,7 +838,8 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
             let mut pause = LAZY_MTIME_DELAY;
             crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
             while !session.wait_for_end(pause) {
-                pause = housekeeper.run_once(session.objects(), session.last_applied_seq());
+                pause = housekeeper
+                    .write_mtimes_and_trim_table(session.objects(), session.last_applied_seq());
             }
         })
 }

@@ -31,7 +31,7 @@ impl StatusCell {
 
     /// Sets the state, and reports it if it has changed.
     pub fn set(&self, state: State, data: DataState, reason: impl Into<String>, code: &str) {
-        self.set_line(StateLine {
+        self.set_state_line(StateLine {
             state,
             data,
             reason: reason.into(),
@@ -41,7 +41,7 @@ impl StatusCell {
     }
 
     /// Like [`StatusCell::set`], for a complete state line.
-    pub fn set_line(&self, line: StateLine) {
+    pub fn set_state_line(&self, line: StateLine) {
         self.update(|_| line);
     }
 

@@ -112,7 +112,7 @@ impl PrimaryShared {
         let mut next = identity.clone();
         change(&mut next);
         if self.has_failed_flush.load(SeqCst) {
-            next.state = next.state.lose_cache();
+            next.state = next.state.mark_page_cache_lost();
         }
         next.store(&self.root)?;
         *identity = next;
@@ -127,12 +127,12 @@ impl PrimaryShared {
     /// success proves nothing. After a failure, and until this engine exits, the replica's identity
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
-    pub fn flush(&self) -> crate::sys::Sys<()> {
+    pub fn flush_backing_fs(&self) -> crate::sys::Sys<()> {
         // Check for degraded mode before the flush. One that began while the pair was still in sync
         // may miss the last mirrored writes, so it must not be recorded as covering them.
         let completes_origin = self.unflushed_generation();
         if completes_origin.is_some() {
-            faults::delay("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
+            faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
         crate::sys::syncfs(&self.root).inspect_err(|err| {
             tracing::error!(
@@ -166,7 +166,8 @@ impl PrimaryShared {
     fn unflushed_generation(&self) -> Option<Uuid> {
         let identity = self.identity.lock();
         let state = identity.state;
-        (state.is_alone() && state.origin() == Origin::Unflushed).then_some(identity.current)
+        (state.has_run_degraded() && state.origin() == Origin::Unflushed)
+            .then_some(identity.current)
     }
 
     /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
@@ -177,7 +178,7 @@ impl PrimaryShared {
     }
 
     /// Returns this node's role in an in-sync pair.
-    fn in_sync_side(&self) -> Side {
+    fn role_when_in_sync(&self) -> Side {
         match self.options.ack {
             Ack::Async => Side::AsyncPrimary,
             Ack::Disk => Side::DiskPrimary,
@@ -197,12 +198,12 @@ impl PrimaryShared {
 
     /// Handles a fatal error. Suspended requests fail, and the engine stops.
     pub(super) fn fail_fatally(&self, failure: Failure, stop: &Sender<StopReason>) {
-        self.primary.fail_suspended(rustix::io::Errno::IO);
+        self.primary.fail_suspended_ops(rustix::io::Errno::IO);
         if self.serving.load(SeqCst) {
             // `status` reports this state until all open files have been closed.
             let (reason, reason_code, cause) =
                 (failure.to_string(), "failed".into(), Some(failure.cause));
-            self.status.set_line(StateLine {
+            self.status.set_state_line(StateLine {
                 state: State::Wait,
                 data: DataState::Uptodate,
                 reason,
@@ -214,8 +215,8 @@ impl PrimaryShared {
     }
 
     /// Returns the epoch of the current session if the pair is in sync.
-    pub(super) fn mirrored_epoch(&self) -> Option<u32> {
-        let attached = self.primary.attached_epoch();
+    pub(super) fn in_sync_session_epoch(&self) -> Option<u32> {
+        let attached = self.primary.connected_session_epoch();
         attached.filter(|_| self.primary.mode() == Mode::Mirror)
     }
 
@@ -228,13 +229,13 @@ impl PrimaryShared {
     }
 
     /// Scans for modifications made in `spans`, while no engine held the directory.
-    pub fn scan_out_of_band(&self, spans: &[super::markers::Span]) {
+    pub fn scan_for_out_of_band_changes(&self, spans: &[super::markers::Span]) {
         let objects = &self.replicated_dir.objects;
         self.out_of_band
             .scan_and_mark_dirty(objects, spans, &self.stopping);
     }
 
-    fn build_run_info(&self) -> RunInfo {
+    fn build_engine_run_info(&self) -> RunInfo {
         let dirty = self.activity_log.dirty_regions();
         let id_high_water = dirty
             .id_high_water
@@ -257,7 +258,7 @@ impl PrimaryShared {
     }
 }
 
-fn spawn_named(
+fn spawn_named_thread(
     name: &str,
     work: impl FnOnce() + Send + 'static,
 ) -> std::io::Result<JoinHandle<()>> {
@@ -273,8 +274,8 @@ pub(super) fn start_supervisor(
     stop: Sender<StopReason>,
 ) -> std::io::Result<JoinHandle<()>> {
     let housekeeping = shared.clone();
-    spawn_named("housekeeping", move || run_housekeeping(&housekeeping))?;
-    spawn_named("supervisor", move || {
+    spawn_named_thread("housekeeping", move || run_housekeeping(&housekeeping))?;
+    spawn_named_thread("supervisor", move || {
         let mut supervisor = Supervisor {
             shared,
             losses,
@@ -304,8 +305,8 @@ fn run_housekeeping(shared: &Arc<PrimaryShared>) {
             shared.checkpoint_due.clear();
         }
         let (seq, _) = shared.primary.assigned_and_acked_seq();
-        delay = housekeeper.run_once(&shared.replicated_dir.objects, seq);
-        let has_work = || seq != last_seq || shared.activity_log.is_clearable();
+        delay = housekeeper.write_mtimes_and_trim_table(&shared.replicated_dir.objects, seq);
+        let has_work = || seq != last_seq || shared.activity_log.has_clearable_regions();
         if due || last_checkpoint.elapsed() >= faults::checkpoint_interval() && has_work() {
             last_checkpoint = Instant::now();
             last_seq = seq;
@@ -328,7 +329,7 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     shared.activity_log.end_epoch(highest_id);
     wait_for_epoch_drain(&shared.activity_log);
     let started = std::time::SystemTime::now();
-    let mirrored = shared.mirrored_epoch();
+    let mirrored = shared.in_sync_session_epoch();
     let (seq, _) = shared.primary.assigned_and_acked_seq();
     // Write pending modification times first. Otherwise they would be covered by the checkpoint
     // without being on any disk.
@@ -337,13 +338,13 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     let number = shared.identity.lock().checkpoint + 1;
     shared
         .primary
-        .request_flush(kind::SYNC_ALL, (highest_id, number as u32), sender);
-    let local_flush = shared.flush();
+        .request_secondary_flush(kind::SYNC_ALL, (highest_id, number as u32), sender);
+    let local_flush = shared.flush_backing_fs();
     let remote_flush = remote_result.recv_timeout(CHECKPOINT_TIMEOUT);
     let both_flushed = matches!(remote_flush, Ok(Ok(())))
         && mirrored.is_some()
-        && shared.mirrored_epoch() == mirrored;
-    faults::point("checkpoint");
+        && shared.in_sync_session_epoch() == mirrored;
+    faults::inject_at("checkpoint");
     // Commit the object IDs in degraded mode too, because applications see them as inode numbers.
     let committed = local_flush.map_err(Into::into).and_then(|()| {
         table.commit(if both_flushed {
@@ -352,7 +353,7 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
             table.id_high_water()
         })
     });
-    faults::point("checkpoint-committed");
+    faults::inject_at("checkpoint-committed");
     let record = |identity: &mut Identity| {
         identity.checkpoint = number;
         identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
@@ -362,7 +363,7 @@ fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
     }
     let trimmed = committed.and_then(|()| {
         if both_flushed {
-            shared.activity_log.advance_stable(seq)
+            shared.activity_log.advance_stable_seq(seq)
         } else {
             Ok(())
         }
@@ -412,7 +413,7 @@ impl Supervisor {
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
             if self.shared.unflushed_generation().is_some() {
-                let _ = self.shared.flush();
+                let _ = self.shared.flush_backing_fs();
             }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
@@ -425,7 +426,7 @@ impl Supervisor {
             match connect_to_secondary(
                 &self.shared.options,
                 &identity,
-                self.shared.build_run_info(),
+                self.shared.build_engine_run_info(),
                 record_session,
             ) {
                 Ok(connected) => {
@@ -436,7 +437,7 @@ impl Supervisor {
                     }
                 }
                 Err(ConnectError::Unreachable(reason)) => {
-                    self.report_unavailable(&reason, "unreachable")
+                    self.report_secondary_unavailable(&reason, "unreachable")
                 }
                 Err(ConnectError::Refused(refusal)) => self.handle_refusal(refusal)?,
                 Err(ConnectError::Local(failure)) => return Err(failure),
@@ -466,7 +467,7 @@ impl Supervisor {
         retry_requested
     }
 
-    fn report_unavailable(&self, reason: &str, code: &str) {
+    fn report_secondary_unavailable(&self, reason: &str, code: &str) {
         if self.shared.serving.load(SeqCst) {
             tracing::debug!(reason, "the secondary is unavailable");
         } else {
@@ -484,7 +485,7 @@ impl Supervisor {
     fn handle_refusal(&self, refusal: Refusal) -> Result<(), Failure> {
         if refusal.code == "session" {
             // The session ended between its two connections. The next attempt starts a new one.
-            self.report_unavailable(&refusal.reason, &refusal.code);
+            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }
         let busy = refusal.code == "busy" && self.started.elapsed() < BUSY_TIMEOUT;
@@ -499,7 +500,7 @@ impl Supervisor {
             return Ok(());
         }
         if busy {
-            self.report_unavailable(&refusal.reason, &refusal.code);
+            self.report_secondary_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }
         let operation = format!("cannot replicate {}", self.shared.options.dir.display());
@@ -586,7 +587,7 @@ impl Supervisor {
         if self.received_data_flushed {
             return;
         }
-        match shared.flush() {
+        match shared.flush_backing_fs() {
             Ok(()) => self.received_data_flushed = true,
             Err(err) => shared
                 .primary
@@ -604,7 +605,7 @@ impl Supervisor {
         compare: Compare,
     ) -> Option<Receiver<()>> {
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
-        if let Err(reason) = self.preserve_secondary_files(progress, &mut bulk) {
+        if let Err(reason) = self.request_secondary_conflict_copy(progress, &mut bulk) {
             shared.primary.disconnect_peer(
                 format!("the resync cannot start: {reason}"),
                 "resync_failed",
@@ -633,7 +634,7 @@ impl Supervisor {
                 let boot = boot_id().unwrap_or_default();
                 let previous = shared.identity.lock().state;
                 if let Err(err) = shared.store_identity(|identity| {
-                    identity.begin_mirroring(shared.in_sync_side(), boot)
+                    identity.begin_mirroring(shared.role_when_in_sync(), boot)
                 }) {
                     shared.primary.disconnect_peer(
                         format!("failed to record the start of mirroring: {err}"),
@@ -695,20 +696,22 @@ impl Supervisor {
     /// Makes the secondary save a conflict copy of the files that the resync would overwrite with
     /// the primary's out-of-band modifications. Waits for the scan for such modifications if
     /// necessary.
-    fn preserve_secondary_files(
+    fn request_secondary_conflict_copy(
         &self,
         progress: &Progress,
         bulk: &mut BulkClient,
     ) -> Result<(), String> {
         let shared = &self.shared;
-        let is_connected = || shared.primary.attached_epoch() == Some(self.epoch);
+        let is_connected = || shared.primary.connected_session_epoch() == Some(self.epoch);
         shared.out_of_band.wait_for_scan(progress, is_connected);
         if !is_connected() {
             return Err("the replication connection was closed".into());
         }
-        shared
-            .out_of_band
-            .preserve_on_secondary(&shared.replicated_dir.objects, bulk, progress)
+        shared.out_of_band.request_conflict_copy_on_secondary(
+            &shared.replicated_dir.objects,
+            bulk,
+            progress,
+        )
     }
 
     /// Determines the regions that this session must compare.
@@ -796,22 +799,22 @@ impl Supervisor {
                     .status
                     .set(State::Alone, DataState::Uptodate, reason, "resync");
             }
-            if shared.primary.attached_epoch().is_none() {
+            if shared.primary.connected_session_epoch().is_none() {
                 return Ok(());
             }
         }
         // Losing the secondary also completes pending operations, which is not an acknowledgement.
-        if shared.primary.attached_epoch() != Some(self.epoch) {
+        if shared.primary.connected_session_epoch() != Some(self.epoch) {
             return Ok(());
         }
-        faults::point("in-sync-before-identity");
+        faults::inject_at("in-sync-before-identity");
         let boot = boot_id().unwrap_or_default();
         shared.store_identity(|identity| {
             identity.checkpoint += 1;
-            identity.record_in_sync(shared.in_sync_side(), boot);
+            identity.record_in_sync(shared.role_when_in_sync(), boot);
         })?;
         shared.lost_power.store(false, SeqCst);
-        faults::point("in-sync-before-journal");
+        faults::inject_at("in-sync-before-journal");
         let (seq, _) = shared.primary.assigned_and_acked_seq();
         shared.activity_log.set_in_sync(seq);
         // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
@@ -841,7 +844,7 @@ impl Supervisor {
             // No more writes are possible and the secondary has recorded all of them, so no new
             // generation is needed.
             if lost.suspended {
-                shared.primary.resume_suspended(false);
+                shared.primary.complete_suspended_ops(false);
             }
             return Ok(());
         }
@@ -876,7 +879,7 @@ impl Supervisor {
             );
         }
         self.last_failure = (!lost.suspended).then(|| lost.reason.clone());
-        let activity = shared.identity.lock().state.activity();
+        let activity = shared.identity.lock().state.last_activity();
         if lost.suspended || !matches!(activity, Some(Activity::Alone(_))) {
             shared.enter_degraded_mode(&lost.reason, lost.code)?;
         } else {
@@ -888,7 +891,7 @@ impl Supervisor {
             );
         }
         if lost.suspended {
-            shared.primary.resume_suspended(true);
+            shared.primary.complete_suspended_ops(true);
         }
         Ok(())
     }

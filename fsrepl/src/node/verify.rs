@@ -9,7 +9,7 @@ use super::api::{self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyReque
 use super::connect::BulkClient;
 use super::identity::create_meta_dir;
 use super::supervise::PrimaryShared;
-use super::verify_job::{VerifyJob, verify_refusal};
+use super::verify_job::{VerifyJob, build_verify_refusal};
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
 use crate::report::{Failure, FailureKind};
@@ -28,19 +28,19 @@ pub(super) fn start_job(
     shared: &Arc<PrimaryShared>,
     request: VerifyRequest,
 ) -> Result<api::VerifyStatus, Failure> {
-    if !request.full && shared.mirrored_epoch().is_none() {
+    if !request.full && shared.in_sync_session_epoch().is_none() {
         let cause = format!(
             "the nodes are not in sync ({})",
             shared.status.get().0.reason
         );
-        return Err(verify_refusal(
+        return Err(build_verify_refusal(
             cause,
             "wait until the state is PRIM; the resync compares the differing data automatically",
         ));
     }
     let mut slot = shared.verify.job.lock();
     if slot.as_ref().is_some_and(|job| job.is_running()) {
-        return Err(verify_refusal(
+        return Err(build_verify_refusal(
             "a verify or a full resync is already running",
             "wait for it to finish, or stop it with `understudy verify NAME --stop`",
         ));
@@ -97,7 +97,7 @@ fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyErr
     if !request.repair {
         return Ok(());
     }
-    faults::point("repair-preserved");
+    faults::inject_at("repair-preserved");
     if request.wait_for_release {
         job.state.lock().phase = Phase::Preserved;
         let is_released = || job.released.load(SeqCst);
@@ -141,8 +141,8 @@ fn create_conflict_copies(
     differences: &Differences,
 ) -> Result<(), VerifyError> {
     for side in [Side::Primary, Side::Secondary] {
-        let selection = differences.selection(side);
-        if !job.request.should_preserve(side) || selection.is_empty() {
+        let selection = differences.conflict_copy_selection(side);
+        if !job.request.needs_conflict_copy_on(side) || selection.is_empty() {
             continue;
         }
         job.state.lock().phase = Phase::Preserving;
@@ -175,10 +175,10 @@ fn create_conflict_copy_on_primary(
     })?;
     // Only a secondary removes incomplete conflict copies when it starts, so the primary has to do
     // it here.
-    if let Err(err) = conflict_copy::remove_unfinished(&meta_dir) {
+    if let Err(err) = conflict_copy::remove_unfinished_copies(&meta_dir) {
         tracing::warn!(%err, "failed to remove an incomplete conflict copy");
     }
-    let copy = conflict_copy::preserve_differing_objects(
+    let copy = conflict_copy::save_selection_as_conflict_copy(
         &shared.replicated_dir.objects,
         &meta_dir,
         selection,
@@ -192,7 +192,7 @@ fn create_conflict_copy_on_secondary(
     job: &VerifyJob,
     selection: &Selection,
 ) -> Result<Option<Preserved>, VerifyError> {
-    let request = |verify: Verifier<'_>| verify.preserve_on_secondary(selection);
+    let request = |verify: Verifier<'_>| verify.save_conflict_copy_on_secondary(selection);
     with_verifier(shared, job, &job.progress, request).map_err(|err| match err {
         VerifyError::Peer(reason) => {
             let code = PreserveFailure::Interrupted;
@@ -228,7 +228,7 @@ fn with_verifier<T>(
     progress: &VerifyProgress,
     operation: impl FnOnce(Verifier<'_>) -> Result<T, VerifyError>,
 ) -> Result<T, VerifyError> {
-    let mut bulk = take_bulk_connection(shared)?;
+    let mut bulk = take_resync_connection(shared)?;
     let options = VerifyOptions {
         direct: job.request.direct,
         max_rate: job.request.max_rate,
@@ -243,16 +243,16 @@ fn with_verifier<T>(
     ));
     // A failed connection cannot be reused.
     if !matches!(result, Err(VerifyError::Peer(_))) {
-        return_bulk_connection(shared, bulk);
+        return_resync_connection(shared, bulk);
     }
     result
 }
 
 /// Takes the bulk connection for exclusive use. Waits briefly, because a session whose resync has
 /// just completed may not have made it available yet.
-fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
+fn take_resync_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, VerifyError> {
     let deadline = Instant::now() + HANDSHAKE_TIMEOUT;
-    while shared.mirrored_epoch().is_some() {
+    while shared.in_sync_session_epoch().is_some() {
         if Instant::now() > deadline {
             return Err(VerifyError::Peer(
                 "the connection for resync and verify is closed; run `understudy resync NAME` to \
@@ -261,7 +261,7 @@ fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Verif
             ));
         }
         let bulk = shared.bulk.lock().take();
-        if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.mirrored_epoch()) {
+        if let Some(bulk) = bulk.filter(|bulk| bulk.epoch() == shared.in_sync_session_epoch()) {
             return Ok(bulk);
         }
         std::thread::sleep(Duration::from_millis(5));
@@ -270,9 +270,9 @@ fn take_bulk_connection(shared: &Arc<PrimaryShared>) -> Result<BulkClient, Verif
 }
 
 /// Returns the bulk connection for reuse, unless its session has ended.
-fn return_bulk_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
+fn return_resync_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
     let mut slot = shared.bulk.lock();
-    if slot.is_none() && shared.mirrored_epoch() == bulk.epoch() {
+    if slot.is_none() && shared.in_sync_session_epoch() == bulk.epoch() {
         *slot = Some(bulk);
     }
 }
@@ -288,7 +288,7 @@ fn overwrite_secondary_by_resync(
     }
     job.state.lock().phase = Phase::Repairing;
     let regions = &shared.verify.repair_regions;
-    let previous = shared.mirrored_epoch();
+    let previous = shared.in_sync_session_epoch();
     let (reason, code) = if job.request.full {
         shared.full_resync_requested.store(true, SeqCst);
         ("a full comparison was requested", "asked")
@@ -306,7 +306,7 @@ fn overwrite_secondary_by_resync(
         let is_planned = regions.lock().is_empty() && !shared.full_resync_requested.load(SeqCst);
         is_planned
             && shared
-                .mirrored_epoch()
+                .in_sync_session_epoch()
                 .is_some_and(|now| Some(now) != previous)
     };
     let result = wait_until(shared, job, is_repaired, resync_timeout_error());
@@ -318,7 +318,7 @@ fn overwrite_secondary_by_resync(
 }
 
 fn wait_until_in_sync(shared: &PrimaryShared, job: &VerifyJob) -> Result<(), VerifyError> {
-    let is_in_sync = || shared.mirrored_epoch().is_some();
+    let is_in_sync = || shared.in_sync_session_epoch().is_some();
     wait_until(shared, job, is_in_sync, resync_timeout_error())
 }
 

@@ -146,7 +146,7 @@ impl VerifySlot {
     pub(super) fn status(&self) -> Result<api::VerifyStatus, Failure> {
         let job = self.job.lock().clone();
         job.map(|job| job.detailed_status()).ok_or_else(|| {
-            verify_refusal(
+            build_verify_refusal(
                 "no verify has been run since replication was started",
                 "start one with `understudy verify NAME`",
             )
@@ -177,6 +177,6 @@ impl VerifySlot {
     }
 }
 
-pub(super) fn verify_refusal(reason: impl Into<String>, hint: &str) -> Failure {
+pub(super) fn build_verify_refusal(reason: impl Into<String>, hint: &str) -> Failure {
     Failure::new(FailureKind::Refused, "cannot verify", reason, hint)
 }

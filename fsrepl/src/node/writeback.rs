@@ -114,7 +114,7 @@ impl Writeback {
         if files.is_empty() {
             return Ok(());
         }
-        let Some(mount) = self.duplicate_mount()? else {
+        let Some(mount) = self.duplicate_mount_fd()? else {
             return Ok(());
         };
         let mut list = File::from(memfd_create("writeback", MemfdFlags::CLOEXEC)?);
@@ -140,7 +140,7 @@ impl Writeback {
     }
 
     /// Returns a descriptor of the mount for a helper, or `None` if inactive.
-    fn duplicate_mount(&self) -> io::Result<Option<OwnedFd>> {
+    fn duplicate_mount_fd(&self) -> io::Result<Option<OwnedFd>> {
         let active = self.0.lock();
         active
             .as_ref()
@@ -172,7 +172,7 @@ impl Writeback {
     }
 
     fn run_periodic_helper(&self) -> io::Result<()> {
-        let Some(mount) = self.duplicate_mount()? else {
+        let Some(mount) = self.duplicate_mount_fd()? else {
             return Ok(());
         };
         let mut child = spawn_helper(helper::PERIODIC, Stdio::piped(), mount)?;

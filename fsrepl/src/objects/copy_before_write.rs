@@ -25,20 +25,24 @@ pub trait SnapshotWriter: Send + Sync {
     /// Saves the bytes `from..to` of a file before they change.
     fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()>;
     /// Saves the given entries of `dir` before they change, with one flush for all of them.
-    fn save_names(&self, dir: BorrowedFd<'_>, names: &mut dyn Iterator<Item = &CStr>) -> Sys<()>;
+    fn save_directory_entries(
+        &self,
+        dir: BorrowedFd<'_>,
+        names: &mut dyn Iterator<Item = &CStr>,
+    ) -> Sys<()>;
     /// Called before `name` in `dir` is removed or replaced. If it is the last link to the object
     /// that `stat` describes, the object gets another link in the snapshot.
-    fn save_last_link(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
+    fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()>;
     /// Moves the directory `name` in `dir` into the snapshot instead of removing it, if it is
     /// empty. Returns false if the caller must remove it.
-    fn save_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
+    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool>;
     /// Moves `name` in `dir`, with its whole subtree, into the snapshot instead of removing it.
-    /// Returns a name to pass to [`SnapshotWriter::charge_trees_to_budget`], or `None` if the
-    /// caller must remove the tree.
-    fn save_tree(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>>;
+    /// Returns a name to pass to [`SnapshotWriter::count_trees_against_space_limit`], or `None` if
+    /// the caller must remove the tree.
+    fn move_tree_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>>;
     /// Counts the size of the trees that were moved into the snapshot against its space limit. This
     /// walks them, so it must not run in the thread that applies operations.
-    fn charge_trees_to_budget(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
+    fn count_trees_against_space_limit(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
     /// Registers a directory that is not part of the replicated tree.
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
     /// Abandons the snapshot to release its space, because the file system is full.
@@ -111,14 +115,14 @@ impl Objects {
             .clone()
             .try_for_each(|name| self.check_entry_ctime(dir.as_fd(), name))?;
         let mut names = names;
-        self.with_snapshot(|writer| writer.save_names(dir.as_fd(), &mut names))
+        self.with_snapshot(|writer| writer.save_directory_entries(dir.as_fd(), &mut names))
     }
 
     /// Must be called before a name is removed or replaced. `stat` describes its current object.
     pub fn snapshot_before_removal(&self, dir: impl AsFd, name: &CStr, stat: &Stat) -> Sys<()> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
-        self.with_snapshot(|writer| writer.save_last_link(dir.as_fd(), name, stat))
+        self.with_snapshot(|writer| writer.save_before_last_unlink(dir.as_fd(), name, stat))
     }
 
     /// Moves an empty directory into the snapshot instead of removing it. Returns false if the
@@ -126,13 +130,14 @@ impl Objects {
     pub fn move_directory_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<bool> {
         self.check_ctime(&dir)?;
         self.check_entry_ctime(dir.as_fd(), name)?;
-        self.with_snapshot(|writer| writer.save_directory(dir.as_fd(), name))
+        self.with_snapshot(|writer| writer.move_empty_dir_into_snapshot(dir.as_fd(), name))
     }
 
     /// Moves a whole tree into the snapshot instead of removing it. Returns a name for
-    /// [`SnapshotWriter::charge_trees_to_budget`], or `None` if the caller must remove the tree.
+    /// [`SnapshotWriter::count_trees_against_space_limit`], or `None` if the caller must remove the
+    /// tree.
     pub fn move_tree_to_snapshot(&self, dir: impl AsFd, name: &CStr) -> Sys<Option<CString>> {
-        self.with_snapshot(|writer| writer.save_tree(dir.as_fd(), name))
+        self.with_snapshot(|writer| writer.move_tree_into_snapshot(dir.as_fd(), name))
     }
 
     /// Registers a directory that is not part of the replicated tree.

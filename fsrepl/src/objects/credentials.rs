@@ -24,7 +24,7 @@ thread_local! {
     static UMASK: Cell<Option<u32>> = const { Cell::new(None) };
 }
 
-fn switch_to(ids: FsIds) {
+fn switch_fs_ids(ids: FsIds) {
     CURRENT_IDS.with(|current| {
         if current.get() != ids {
             sys::set_fs_ids(ids.uid, ids.gid);
@@ -35,7 +35,7 @@ fn switch_to(ids: FsIds) {
 
 /// Switches this thread to root's file system credentials.
 pub fn switch_to_root() {
-    switch_to(ROOT);
+    switch_fs_ids(ROOT);
 }
 
 /// Switches this thread to the file system credentials of a request's caller, or to root if the
@@ -44,7 +44,7 @@ pub fn switch_to_caller(uid: u32, gid: u32) {
     if uid == NO_CALLER {
         return switch_to_root();
     }
-    switch_to(FsIds { uid, gid });
+    switch_fs_ids(FsIds { uid, gid });
 }
 
 /// Sets the umask of this thread only.

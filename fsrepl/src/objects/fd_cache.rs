@@ -122,7 +122,7 @@ impl OpenObject {
     /// Returns true if the file has set-ID bits, which a write by most callers clears.
     ///
     /// A negative result is cached. The caller must hold the object's lock, and code that changes
-    /// the mode must call [`OpenObject::invalidate_mode`].
+    /// the mode must call [`OpenObject::invalidate_cached_mode`].
     pub fn has_set_id_bits(&self) -> bool {
         if self.known_no_set_id.load(Ordering::Relaxed) {
             return false;
@@ -133,7 +133,7 @@ impl OpenObject {
     }
 
     /// Invalidates the cached result of `has_set_id_bits`. Call it before changing the mode.
-    pub fn invalidate_mode(&self) {
+    pub fn invalidate_cached_mode(&self) {
         self.known_no_set_id.store(false, Ordering::Relaxed);
     }
 
@@ -317,7 +317,7 @@ impl DescriptorCache {
     /// Pins an object that is losing its last name. A cached descriptor is reused. Otherwise `pin`
     /// is kept and the object is opened on demand ([`DescriptorCache::open_orphan`]), because most
     /// orphans are released immediately.
-    pub(super) fn pin_orphan(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
+    pub(super) fn keep_unlinked_file_open(&self, id: ObjectId, pin: OwnedFd, kind: Kind) {
         let object = self
             .take(id)
             .unwrap_or_else(|| Arc::new(OpenObject::new(id, kind, pin, Err(Errno::BADF))));
@@ -335,7 +335,7 @@ impl DescriptorCache {
     }
 
     /// Returns true if orphans hold at least half of the descriptor limit.
-    pub(super) fn has_many_orphans(&self) -> bool {
+    pub(super) fn has_many_unlinked_open_files(&self) -> bool {
         self.pinned.load(Ordering::Relaxed) >= self.limit / 2
     }
 

@@ -20,7 +20,7 @@ static FLAGS_LOCK: ReentrantMutex<()> = ReentrantMutex::new(());
 ///
 /// Without it, a reader could mistake the temporary flags for the real ones, and a concurrent
 /// update could be lost. The holder may only make system calls and must not take other locks.
-pub fn lock_flags() -> ReentrantMutexGuard<'static, ()> {
+pub fn lock_inode_flag_changes() -> ReentrantMutexGuard<'static, ()> {
     FLAGS_LOCK.lock()
 }
 
@@ -41,7 +41,7 @@ pub fn get_flags(object: &OpenObject) -> Option<u32> {
 
 /// Like [`get_flags`], for any descriptor that was not opened with `O_PATH`.
 pub fn get_flags_by_fd(fd: BorrowedFd<'_>) -> Option<u32> {
-    let _guard = lock_flags();
+    let _guard = lock_inode_flag_changes();
     read_raw_flags(fd).map(|data| decode_flags(data) & REPLICATED_FLAGS)
 }
 
@@ -52,7 +52,7 @@ pub fn set_flags(object: &OpenObject, desired: u32) -> bool {
 
 /// Like [`set_flags`], for any descriptor that was not opened with `O_PATH`.
 pub fn set_flags_by_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
-    let _guard = lock_flags();
+    let _guard = lock_inode_flag_changes();
     let Some(mut data) = read_raw_flags(fd) else {
         return false;
     };
@@ -69,7 +69,7 @@ pub fn set_flags_by_fd(fd: BorrowedFd<'_>, desired: u32) -> bool {
 pub fn inherit_project_id(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> {
     /// The position of `fsx_projid` in `struct fsxattr`.
     const PROJECT_ID: std::ops::Range<usize> = 12..16;
-    let _guard = lock_flags();
+    let _guard = lock_inode_flag_changes();
     let (mut file_attrs, mut dir_attrs) = ([0; 28], [0; 28]);
     sys::inode_flags_ioctl(dir, sys::GET_FSXATTR, &mut dir_attrs)?;
     sys::inode_flags_ioctl(file, sys::GET_FSXATTR, &mut file_attrs)?;
@@ -78,8 +78,8 @@ pub fn inherit_project_id(file: BorrowedFd<'_>, dir: BorrowedFd<'_>) -> Sys<()> 
 }
 
 /// Runs `action` with the object's immutable and append-only flags cleared, and then restores them.
-pub fn with_locking_flags_cleared<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
-    let _guard = lock_flags();
+pub fn with_immutable_and_append_cleared<T>(object: &OpenObject, action: impl FnOnce() -> T) -> T {
+    let _guard = lock_inode_flag_changes();
     let flags = get_flags(object).unwrap_or(0);
     set_flags(object, flags & !LOCKING);
     let outcome = action();
@@ -97,7 +97,7 @@ pub struct UnlockGuard<'a> {
 impl<'a> UnlockGuard<'a> {
     /// Clears the immutable and append-only flags. Returns `None` if the object has neither.
     fn new(fd: BorrowedFd<'a>) -> Sys<Option<UnlockGuard<'a>>> {
-        let guard = lock_flags();
+        let guard = lock_inode_flag_changes();
         let mut data = [0; 8];
         match sys::inode_flags_ioctl(fd, sys::GET_FLAGS, &mut data) {
             // The file system does not support inode flags.
@@ -127,7 +127,7 @@ impl Drop for UnlockGuard<'_> {
 }
 
 /// Clears the immutable and append-only flags of all `fds` until the returned guards are dropped.
-pub fn clear_locking_flags<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
+pub fn clear_immutable_and_append_flags<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a>>> {
     fds.iter()
         .filter_map(|fd| UnlockGuard::new(*fd).transpose())
         .collect()
@@ -135,7 +135,7 @@ pub fn clear_locking_flags<'a>(fds: &[BorrowedFd<'a>]) -> Sys<Vec<UnlockGuard<'a
 
 /// Runs `action`. If it fails with `EPERM`, retries it with the immutable and append-only flags of
 /// all `fds` temporarily cleared.
-pub fn retry_with_locking_flags_cleared<T>(
+pub fn retry_with_immutable_and_append_cleared<T>(
     fds: &[BorrowedFd<'_>],
     action: impl Fn() -> Sys<T>,
 ) -> Sys<T> {
@@ -143,6 +143,6 @@ pub fn retry_with_locking_flags_cleared<T>(
         Err(Errno::PERM) => {}
         other => return other,
     }
-    let _unlocked = clear_locking_flags(fds)?;
+    let _unlocked = clear_immutable_and_append_flags(fds)?;
     action()
 }

@@ -115,7 +115,7 @@ impl Objects {
         let floor = floor.max(ObjectId::ROOT);
         self.write_pending_mtimes(0);
         self.descriptors.clear();
-        self.table.remove_above(floor)
+        self.table.remove_ids_above(floor)
     }
 
     /// Forgets all objects except the root. They must not be in use.
@@ -195,15 +195,15 @@ impl Objects {
     }
 
     /// Invalidates the cached permission bits of `id`. Call it before they change.
-    pub fn invalidate_mode(&self, id: ObjectId) {
+    pub fn invalidate_cached_mode(&self, id: ObjectId) {
         if let Some(object) = self.descriptors.get(id) {
-            object.invalidate_mode();
+            object.invalidate_cached_mode();
         }
     }
 
     /// Drops the cached descriptor of `id`, so that the next use reopens the object.
-    pub fn close(&self, id: ObjectId) {
-        self.table.record_close(id);
+    pub fn close_cached_descriptor(&self, id: ObjectId) {
+        self.table.record_descriptor_close(id);
         self.descriptors.remove(id);
     }
 
@@ -329,13 +329,13 @@ impl Objects {
         before: impl Fn() -> Sys<bool>,
     ) -> Sys<ObjectId> {
         loop {
-            let evictions = self.table.eviction_count();
+            let evictions = self.table.eviction_pass_count();
             if let Some(id) = self.find_id(dir, parent, name, stat)? {
                 return Ok(id);
             }
             let handle = sys::name_to_handle(dir, name)?;
             let local = before()?;
-            if let Some(id) = self.table.add_discovered(
+            if let Some(id) = self.table.insert_found_on_disk(
                 Entry {
                     local,
                     ..Entry::new(handle, stat, parent)
@@ -370,7 +370,7 @@ impl Objects {
         }
         if self
             .table
-            .verify_handle(id, &sys::name_to_handle(dir, name)?, parent)
+            .verify_and_update_file_handle(id, &sys::name_to_handle(dir, name)?, parent)
         {
             return Ok(Some(id));
         }
@@ -391,7 +391,7 @@ impl Objects {
     }
 
     /// Sets up the directory in `meta_dir` that holds unlinked files when descriptors are scarce.
-    pub fn init_unnamed_dir(&self, meta_dir: impl AsFd) -> Sys<()> {
+    pub fn init_unlinked_files_dir(&self, meta_dir: impl AsFd) -> Sys<()> {
         self.unnamed.initialize(meta_dir)
     }
 
@@ -400,7 +400,7 @@ impl Objects {
     pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
-            .clear_for_staging(|id, inode| self.forget_staged(id, inode))?
+            .clear_for_incoming_files(|id, inode| self.forget_staged_file(id, inode))?
         else {
             return Ok(());
         };
@@ -418,7 +418,7 @@ impl Objects {
 
     /// Forgets a file that is being removed from the secondary's staging directory. Otherwise its
     /// cached descriptor would keep its disk space allocated.
-    fn forget_staged(&self, id: ObjectId, inode: u64) {
+    fn forget_staged_file(&self, id: ObjectId, inode: u64) {
         if self.table.with_entry(id, |entry| entry.inode) == Some(inode) {
             self.record_removal(id, inode);
         }
@@ -439,8 +439,8 @@ impl Objects {
 
     /// Gives a file a hidden link if descriptors are scarce. Call it before the file's last name is
     /// removed.
-    pub fn prepare_last_unlink(&self, id: ObjectId, pin: impl AsFd) {
-        if self.descriptors.has_many_orphans()
+    pub fn add_hidden_link_if_fds_scarce(&self, id: ObjectId, pin: impl AsFd) {
+        if self.descriptors.has_many_unlinked_open_files()
             && let Err(err) = self.unnamed.add_link(id, pin)
         {
             // A full disk must not prevent an unlink. An open descriptor pins the file instead.
@@ -448,17 +448,17 @@ impl Objects {
         }
     }
 
-    /// Undoes [`Self::prepare_last_unlink`] after the unlink has failed.
-    pub fn cancel_last_unlink(&self, id: ObjectId) {
+    /// Undoes [`Self::add_hidden_link_if_fds_scarce`] after the unlink has failed.
+    pub fn undo_hidden_link(&self, id: ObjectId) {
         self.unnamed.remove_link(id);
     }
 
     /// Records that the last name of `id` was removed. `pin` keeps the inode reachable until
     /// [`Objects::release_if_orphan`].
     pub fn mark_orphan(&self, id: ObjectId, inode: u64, pin: OwnedFd) {
-        self.table.unlink_inode(inode, id);
+        self.table.record_last_unlink(inode, id);
         if !self.unnamed.contains(id) {
-            self.descriptors.pin_orphan(
+            self.descriptors.keep_unlinked_file_open(
                 id,
                 pin,
                 self.table.get(id).map_or(Kind::File, |entry| entry.kind),
@@ -469,14 +469,14 @@ impl Objects {
 
     /// Registers a file created with `O_TMPFILE` in `parent` as an orphan. Returns its new ID and
     /// its attributes.
-    pub fn add_orphan(&self, parent: ObjectId, file: OwnedFd) -> Sys<(ObjectId, Stat)> {
+    pub fn register_tmpfile(&self, parent: ObjectId, file: OwnedFd) -> Sys<(ObjectId, Stat)> {
         let stat = rustix::fs::fstat(&file)?;
         let id = self.table.insert_with_new_id(Entry {
             unlinked: true,
             ..Entry::new(sys::name_to_handle(file.as_fd(), c"")?, &stat, parent)
         })?;
         credentials::switch_to_root();
-        self.prepare_last_unlink(id, &file);
+        self.add_hidden_link_if_fds_scarce(id, &file);
         self.mark_orphan(id, stat.st_ino, file);
         Ok((id, stat))
     }
@@ -496,9 +496,9 @@ impl Objects {
             .ok_or(Errno::STALE)?;
         // Register the inode number before linking. Otherwise a thread that finds the new name
         // first would assign a second ID.
-        self.table.link_inode(inode, id);
+        self.table.restore_inode_mapping(inode, id);
         self.retry_on_no_space(link)
-            .inspect_err(|_| self.table.unlink_inode(inode, id))?;
+            .inspect_err(|_| self.table.record_last_unlink(inode, id))?;
         if is_excluded {
             self.table.mark_excluded(id);
         }
@@ -573,7 +573,7 @@ impl Objects {
     /// Drops all state of an object that no longer exists on this node. On the secondary, this
     /// happens when its last name is removed.
     pub fn record_removal(&self, id: ObjectId, inode: u64) {
-        self.table.unlink_inode(inode, id);
+        self.table.record_last_unlink(inode, id);
         self.table.remove(id);
         self.descriptors.remove(id);
         self.times.take_pending_mtime(id);
@@ -603,7 +603,9 @@ impl Objects {
                 let object = self.get_or_open(id)?;
                 // The change that set this time has checked the ctime already.
                 self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
-                flags::with_locking_flags_cleared(&object, || set_mtime(object.as_fd(), stamp))
+                flags::with_immutable_and_append_cleared(&object, || {
+                    set_mtime(object.as_fd(), stamp)
+                })
             }
             other => other,
         }
@@ -612,7 +614,7 @@ impl Objects {
     /// Writes the pending modification times that are older than `age_ms` and returns their number.
     /// A time that cannot be written is dropped.
     pub fn write_pending_mtimes(&self, age_ms: u64) -> usize {
-        let _guard = self.times.pause_writeback();
+        let _guard = self.times.pause_mtime_writeback();
         let old = self.times.objects_pending_longer_than(age_ms);
         let written = old.len();
         for id in old {
@@ -670,9 +672,11 @@ mod tests {
                 let (objects, pin) = (&objects, &pin);
                 threads.spawn(move || {
                     for id in (first..first + 20_000).map(ObjectId) {
-                        objects
-                            .descriptors
-                            .pin_orphan(id, pin.try_clone().unwrap(), Kind::File);
+                        objects.descriptors.keep_unlinked_file_open(
+                            id,
+                            pin.try_clone().unwrap(),
+                            Kind::File,
+                        );
                         assert!(
                             objects.descriptors.forget_orphan(id),
                             "{id} was not forgotten"
@@ -726,7 +730,7 @@ mod tests {
         // caching.
         let entry = objects.table.get(id).unwrap();
         let opened = objects.open_object(id, &entry).unwrap();
-        objects.close(id);
+        objects.close_cached_descriptor(id);
         assert!(
             objects
                 .descriptors

@@ -152,7 +152,7 @@ impl Store {
     /// were not durable are lost.
     pub fn reopen(&self) -> io::Result<Meta> {
         let mut open = self.open.write();
-        catch_corruption(|| {
+        catch_panic_as_corruption(|| {
             *open = None;
             Ok(())
         })?;
@@ -169,7 +169,7 @@ impl Store {
         let open = open
             .as_ref()
             .ok_or_else(|| io::Error::other("the object table is closed"))?;
-        catch_corruption(|| {
+        catch_panic_as_corruption(|| {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
     }
@@ -238,7 +238,7 @@ impl Store {
         let open = open
             .as_ref()
             .ok_or_else(|| io::Error::other("the object table is closed"))?;
-        let outcome = catch_corruption(|| {
+        let outcome = catch_panic_as_corruption(|| {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
                 .set_durability(if durable {
@@ -353,7 +353,7 @@ fn unmap_inode(inodes: &mut Inodes<'_>, inode: u64, id: ObjectId) -> Result<(), 
 
 /// Runs `work` and converts a panic into an `InvalidData` error. redb panics on some kinds of
 /// corruption, and such a panic affects no state outside the database.
-fn catch_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+fn catch_panic_as_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_panic(work).unwrap_or_else(|| {
         Err(io::Error::new(
             io::ErrorKind::InvalidData,
@@ -364,7 +364,7 @@ fn catch_corruption<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 
 fn open_or_recreate(dir: &OwnedFd, root: &Handle) -> io::Result<(OpenDatabase, Meta)> {
     // redb can panic on a damaged page in any call, including the first read and closing the file.
-    match catch_corruption(|| open_database(dir, root)) {
+    match catch_panic_as_corruption(|| open_database(dir, root)) {
         Err(err) if err.kind() == io::ErrorKind::InvalidData => {
             tracing::warn!(%err, aside = DAMAGED_FILE, "the object table is unreadable and is being recreated; the next resync will \
                  compare all files");
@@ -473,7 +473,7 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
         return Err(damaged("the database belongs to another directory"));
     }
     let id = |key: &str| {
-        ObjectId::checked(number(key)?)
+        ObjectId::try_from_raw(number(key)?)
             .ok_or_else(|| damaged("the database contains an object ID that is out of range"))
     };
     let incarnation = Uuid::from_slice(&get("incarnation")?)

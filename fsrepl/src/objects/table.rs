@@ -136,13 +136,13 @@ impl Table {
 
     /// Returns the incarnation (run) of the primary that this table was last replicated from, or
     /// nil if none.
-    pub fn incarnation(&self) -> Uuid {
+    pub fn primary_run_id(&self) -> Uuid {
         *self.incarnation.lock()
     }
 
     /// Records the incarnation of the primary. This becomes durable with the next
     /// [`Table::commit`].
-    pub fn set_incarnation(&self, incarnation: Uuid) {
+    pub fn set_primary_run_id(&self, incarnation: Uuid) {
         *self.incarnation.lock() = incarnation;
     }
 
@@ -225,7 +225,7 @@ impl Table {
 
     /// Reads from the store. After an error, waits for the writer to reopen the database and
     /// retries once. Returns the default value if that fails too.
-    fn read_store<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
+    fn read_store_or_default<T: Default>(&self, read: impl Fn(&Store) -> io::Result<T>) -> T {
         let Some(store) = &self.store else {
             return T::default();
         };
@@ -252,7 +252,7 @@ impl Table {
             if self.changes.lock().is_removed(id) {
                 return self.entry_shard(id).read().contains_key(&id.0);
             }
-            let found = self.read_store(|store| store.get(id));
+            let found = self.read_store_or_default(|store| store.get(id));
             let _changes_guard = self.changes.lock();
             if self.shard_version(id).load(SeqCst) != version {
                 continue;
@@ -263,7 +263,7 @@ impl Table {
             {
                 entry.close_count = self.close_count.load(Relaxed);
                 (entry.names_epoch, entry.content_epoch) =
-                    self.evicted_epochs.lock().take_epochs(id);
+                    self.evicted_epochs.lock().take_resync_epochs(id);
                 shard.insert(id.0, entry);
                 self.count.fetch_add(1, Relaxed);
             }
@@ -278,7 +278,7 @@ impl Table {
         if let Some(id) = inodes.get(&inode) {
             return Some(ObjectId(*id));
         }
-        let id = self.read_store(|store| store.find_by_inode(inode))?;
+        let id = self.read_store_or_default(|store| store.find_by_inode(inode))?;
         if !self.load_from_disk(id)
             || self
                 .entry_shard(id)
@@ -367,17 +367,21 @@ impl Table {
         Ok(id)
     }
 
-    /// Returns the number of eviction passes, for [`Table::add_discovered`].
-    pub(super) fn eviction_count(&self) -> u64 {
+    /// Returns the number of eviction passes, for [`Table::insert_found_on_disk`].
+    pub(super) fn eviction_pass_count(&self) -> u64 {
         self.evictions.load(SeqCst)
     }
 
     /// Inserts an object that was found on the backing file system. Returns `None` if another
     /// thread may have inserted it in the meantime. `evictions` is the eviction count from before
     /// the caller's lookup.
-    pub(super) fn add_discovered(&self, entry: Entry, evictions: u64) -> Sys<Option<ObjectId>> {
+    pub(super) fn insert_found_on_disk(
+        &self,
+        entry: Entry,
+        evictions: u64,
+    ) -> Sys<Option<ObjectId>> {
         let mut inodes = self.inode_shard(entry.inode).lock();
-        if inodes.contains_key(&entry.inode) || self.eviction_count() != evictions {
+        if inodes.contains_key(&entry.inode) || self.eviction_pass_count() != evictions {
             return Ok(None);
         }
         let inode = entry.inode;
@@ -391,7 +395,12 @@ impl Table {
     /// Checks that `handle`, found in `parent` under the object's inode number, is the object's
     /// handle, and updates the entry if so. Returns false if the object was deleted and its inode
     /// number reused.
-    pub(super) fn verify_handle(&self, id: ObjectId, handle: &Handle, parent: ObjectId) -> bool {
+    pub(super) fn verify_and_update_file_handle(
+        &self,
+        id: ObjectId,
+        handle: &Handle,
+        parent: ObjectId,
+    ) -> bool {
         let mut same = false;
         self.update(id, |entry| {
             same = entry.handle == *handle;
@@ -411,14 +420,14 @@ impl Table {
 
     /// Records that the object has lost its last name. Its inode number no longer resolves to it
     /// and may already belong to a newer object. The entry does not survive a restart.
-    pub fn unlink_inode(&self, inode: u64, id: ObjectId) {
+    pub fn record_last_unlink(&self, inode: u64, id: ObjectId) {
         self.update(id, |entry| entry.unlinked = true);
         self.forget_inode(inode, id);
     }
 
     /// Makes the inode number of an unlinked file that is still held open resolve to that file
     /// again. Call it before the file gets a new name.
-    pub(super) fn link_inode(&self, inode: u64, id: ObjectId) {
+    pub(super) fn restore_inode_mapping(&self, inode: u64, id: ObjectId) {
         self.inode_shard(inode).lock().insert(inode, id.0);
     }
 
@@ -501,7 +510,7 @@ impl Table {
     }
 
     /// Records that the object's descriptor is being closed and must be reopened.
-    pub(super) fn record_close(&self, id: ObjectId) {
+    pub(super) fn record_descriptor_close(&self, id: ObjectId) {
         let mut shard = self.entry_shard(id).write();
         let close_count = self.close_count.fetch_add(1, Relaxed).wrapping_add(1);
         if let Some(entry) = shard.get_mut(&id.0) {
@@ -524,7 +533,7 @@ impl Table {
         let in_memory = self.entries.iter().filter_map(first).min().map(ObjectId);
         in_memory
             .into_iter()
-            .chain(self.read_store(|store| store.first_id_from(id)))
+            .chain(self.read_store_or_default(|store| store.first_id_from(id)))
             .min()
     }
 
@@ -557,7 +566,9 @@ impl Table {
         // return a removed object whose removal is committed, and so no longer pending, by the time
         // of the check below.
         let removed = self.changes.lock().removed_ids();
-        for (id, kind) in self.read_store(|store| store.list_objects_in_range(first.0..=last.0)) {
+        for (id, kind) in
+            self.read_store_or_default(|store| store.list_objects_in_range(first.0..=last.0))
+        {
             if !removed.contains(&id.0) {
                 known.entry(id.0).or_insert(kind);
             }

@@ -105,7 +105,7 @@ impl Times {
     /// Prevents the housekeeper from writing pending modification times until the guard is dropped.
     /// Without the guard, a time that the housekeeper has taken but not yet written is visible
     /// neither in memory nor on disk. Take this lock before any object lock.
-    pub fn pause_writeback(&self) -> MutexGuard<'_, ()> {
+    pub fn pause_mtime_writeback(&self) -> MutexGuard<'_, ()> {
         self.writing.lock()
     }
 
@@ -165,9 +165,9 @@ impl Housekeeper {
 
     /// Writes the pending times that are old enough, and maintains the object table. Returns the
     /// delay until the next run, which is longer if `progress` has not changed.
-    pub fn run_once(&mut self, objects: &Objects, progress: u64) -> Duration {
+    pub fn write_mtimes_and_trim_table(&mut self, objects: &Objects, progress: u64) -> Duration {
         objects.write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
-        objects.table.maintain();
+        objects.table.write_back_and_evict();
         if std::mem::replace(&mut self.progress, progress) == progress {
             IDLE_MTIME_DELAY
         } else {

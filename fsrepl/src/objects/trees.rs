@@ -1,7 +1,7 @@
 //! Helpers for locating, listing and recursively removing directories.
 
 use super::Kind;
-use super::flags::{self, retry_with_locking_flags_cleared};
+use super::flags::{self, retry_with_immutable_and_append_cleared};
 use crate::sys::Sys;
 use rustix::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use rustix::fs::{AtFlags, Mode, OFlags};
@@ -101,12 +101,12 @@ pub fn remove_tree(parent: &OwnedFd, name: &CStr, stop: &AtomicBool) -> Sys<()> 
 }
 
 fn force_unlink(dir: &OwnedFd, name: &CStr, flags: AtFlags) -> Sys<()> {
-    crate::faults::step("remove")?;
+    crate::faults::inject_at_disk_step("remove")?;
     match rustix::fs::unlinkat(dir, name, flags) {
         Err(Errno::PERM) => {
             let object = open_file_or_dir(dir.as_fd(), name)?;
             let fds: Vec<BorrowedFd<'_>> = object.iter().map(AsFd::as_fd).collect();
-            retry_with_locking_flags_cleared(&fds, || rustix::fs::unlinkat(dir, name, flags))
+            retry_with_immutable_and_append_cleared(&fds, || rustix::fs::unlinkat(dir, name, flags))
         }
         other => other,
     }

@@ -52,7 +52,7 @@ impl Unnamed {
     /// Empties the directory so that a secondary can fill new files in it before they get their
     /// names. Returns the directory, or `None` before [`Unnamed::initialize`]. `on_removal`
     /// receives the ID and inode number of each removed file that has no other name.
-    pub fn clear_for_staging(
+    pub fn clear_for_incoming_files(
         &self,
         on_removal: impl Fn(ObjectId, u64),
     ) -> Sys<Option<BorrowedFd<'_>>> {

@@ -76,7 +76,7 @@ impl<T> Default for InFlight<T> {
 impl<T> InFlight<T> {
     /// Records an operation of `bytes` bytes that was queued at `now`, or that a later resync will
     /// deliver. Sequence numbers must not decrease.
-    pub fn record(&mut self, seq: Seq, bytes: u64, now: Duration) {
+    pub fn record_queued_op(&mut self, seq: Seq, bytes: u64, now: Duration) {
         debug_assert!(
             self.unacked.back().is_none_or(|last| last.seq <= seq),
             "sequence numbers must not decrease"
@@ -103,7 +103,9 @@ impl<T> InFlight<T> {
                 self.stable.insert(seq, done);
                 return None;
             }
-            CompletionPoint::Ordered if !self.check_and_record_full(now) => return Some(done),
+            CompletionPoint::Ordered if !self.check_backlog_full_and_track_congestion(now) => {
+                return Some(done);
+            }
             // The backlog is full. Wait only until half of it is acknowledged, so that the
             // connection stays busy while the writer wakes up.
             CompletionPoint::Ordered => self
@@ -126,7 +128,7 @@ impl<T> InFlight<T> {
     }
 
     /// Like [`InFlight::is_full`], and records the result for congestion detection.
-    fn check_and_record_full(&mut self, now: Duration) -> bool {
+    fn check_backlog_full_and_track_congestion(&mut self, now: Duration) -> bool {
         self.full_period
             .take_if(|(_, last)| now.saturating_sub(*last) > CONGESTED_AFTER);
         let is_full = self.is_full(now);
@@ -139,7 +141,7 @@ impl<T> InFlight<T> {
     /// Returns true if writes have exceeded the capacity of the network and the peer for longer
     /// than a burst.
     pub fn is_congested(&mut self, now: Duration) -> bool {
-        self.check_and_record_full(now);
+        self.check_backlog_full_and_track_congestion(now);
         self.full_period
             .is_some_and(|(first, last)| last.saturating_sub(first) >= CONGESTED_AFTER)
     }
@@ -179,7 +181,7 @@ impl<T> InFlight<T> {
 
     /// Removes and returns all completions after the peer is lost. The backlog still counts until
     /// [`InFlight::clear_backlog`].
-    pub fn drain(&mut self) -> Vec<T> {
+    pub fn drain_completions(&mut self) -> Vec<T> {
         let mut all: Vec<T> = self.applied.drain(..).map(|(_, done)| done).collect();
         all.extend(self.stable.drain().map(|(_, done)| done));
         all
@@ -198,13 +200,13 @@ mod tests {
 
     const NOW: Duration = Duration::from_secs(7);
 
-    fn record_and_register(
+    fn record_op_with_completion(
         in_flight: &mut InFlight<&'static str>,
         seq: Seq,
         point: CompletionPoint,
         done: &'static str,
     ) -> Option<&'static str> {
-        in_flight.record(seq, 100, NOW);
+        in_flight.record_queued_op(seq, 100, NOW);
         in_flight.register_completion(seq, point, done, NOW)
     }
 
@@ -219,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn applied_completes_in_order_and_stable_individually() {
+    fn apply_acks_are_cumulative_and_flush_acks_individual() {
         let mut in_flight = InFlight::default();
         for (seq, point, done) in [
             (1, CompletionPoint::Applied, "write 1"),
@@ -227,7 +229,10 @@ mod tests {
             (3, CompletionPoint::Applied, "write 3"),
             (4, CompletionPoint::Stable, "fsync 4"),
         ] {
-            assert_eq!(record_and_register(&mut in_flight, seq, point, done), None);
+            assert_eq!(
+                record_op_with_completion(&mut in_flight, seq, point, done),
+                None
+            );
         }
         assert_eq!(
             (
@@ -238,7 +243,7 @@ mod tests {
         );
         assert_eq!(acknowledge(&mut in_flight, 4, &[4]), ["fsync 4"]);
         assert_eq!(in_flight.backlog(), Backlog::default());
-        assert_eq!(in_flight.drain(), ["fsync 2"]);
+        assert_eq!(in_flight.drain_completions(), ["fsync 2"]);
     }
 
     #[test]
@@ -247,12 +252,12 @@ mod tests {
         let limit = WRITE_BEHIND_OPERATIONS as Seq;
         for seq in 1..=limit {
             assert_eq!(
-                record_and_register(&mut in_flight, seq, CompletionPoint::Ordered, "ahead"),
+                record_op_with_completion(&mut in_flight, seq, CompletionPoint::Ordered, "ahead"),
                 Some("ahead")
             );
         }
         assert_eq!(
-            record_and_register(
+            record_op_with_completion(
                 &mut in_flight,
                 limit + 1,
                 CompletionPoint::Ordered,
@@ -261,7 +266,7 @@ mod tests {
             None
         );
         assert_eq!(
-            record_and_register(&mut in_flight, limit + 2, CompletionPoint::Stable, "fsync"),
+            record_op_with_completion(&mut in_flight, limit + 2, CompletionPoint::Stable, "fsync"),
             None
         );
         assert_eq!(acknowledge(&mut in_flight, limit / 4, &[]), [""; 0]);
@@ -271,7 +276,7 @@ mod tests {
             "completes when half of the backlog is acknowledged, without waiting for its own ack"
         );
         assert_eq!(
-            record_and_register(&mut in_flight, limit + 3, CompletionPoint::Ordered, "ahead"),
+            record_op_with_completion(&mut in_flight, limit + 3, CompletionPoint::Ordered, "ahead"),
             Some("ahead")
         );
     }
@@ -281,13 +286,13 @@ mod tests {
     #[test]
     fn backlog_is_bounded_by_bytes_and_age() {
         let mut in_flight = InFlight::default();
-        in_flight.record(1, WRITE_BEHIND_BYTES + 1, NOW);
+        in_flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, NOW);
         assert_eq!(
             in_flight.register_completion(1, CompletionPoint::Ordered, "large", NOW),
             None
         );
         assert_eq!(acknowledge(&mut in_flight, 1, &[]), ["large"]);
-        in_flight.record(2, 1, NOW);
+        in_flight.record_queued_op(2, 1, NOW);
         assert_eq!(
             (
                 in_flight.is_full(NOW + WRITE_BEHIND_AGE),
@@ -296,7 +301,8 @@ mod tests {
             (false, true)
         );
         assert!(
-            in_flight.drain().is_empty() && in_flight.is_full(NOW + WRITE_BEHIND_AGE * 2),
+            in_flight.drain_completions().is_empty()
+                && in_flight.is_full(NOW + WRITE_BEHIND_AGE * 2),
             "the backlog still counts after the peer is lost"
         );
         in_flight.clear_backlog();
@@ -304,9 +310,9 @@ mod tests {
     }
 
     #[test]
-    fn congestion_outlasts_a_burst_and_then_expires() {
+    fn congestion_needs_sustained_backlog_and_later_expires() {
         let (mut flight, moment) = (InFlight::<()>::default(), Duration::from_millis(1));
-        flight.record(1, WRITE_BEHIND_BYTES + 1, Duration::ZERO);
+        flight.record_queued_op(1, WRITE_BEHIND_BYTES + 1, Duration::ZERO);
         assert!(
             !flight.is_congested(Duration::ZERO) && !flight.is_congested(CONGESTED_AFTER - moment)
         );

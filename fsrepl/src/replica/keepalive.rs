@@ -47,7 +47,7 @@ pub struct Keepalive {
 impl Keepalive {
     /// Schedules the next check and returns the time until then. The check happens when a keepalive
     /// or the timeout is due, so a loss is detected promptly and an idle pair costs little.
-    pub fn next_check_in(
+    pub fn schedule_next_check(
         &mut self,
         now: Duration,
         last_received: Duration,
@@ -65,7 +65,7 @@ impl Keepalive {
 
     /// Returns the end of the last local stall. Earlier delays may have been caused by this process
     /// not running.
-    pub fn grace_start(&self) -> Duration {
+    pub fn last_local_stall_end(&self) -> Duration {
         self.grace_start
     }
 
@@ -100,7 +100,7 @@ impl Keepalive {
     }
 
     /// Checks the connection at `now`, given the times of the last receive and the last send.
-    pub fn tick(
+    pub fn check_peer_health(
         &mut self,
         now: Duration,
         last_received: Duration,
@@ -150,7 +150,7 @@ impl StallDetector {
     /// advances. Time before `grace_start` does not count.
     ///
     /// Returns the duration of the stall once it reaches the timeout.
-    pub fn tick(
+    pub fn check_for_stall(
         &mut self,
         now: Duration,
         grace_start: Duration,
@@ -166,7 +166,7 @@ impl StallDetector {
     }
 
     /// Shortens `delay`, counted from `now`, so that a stall is detected on time.
-    pub fn next_check_in(&self, now: Duration, delay: Duration) -> Duration {
+    pub fn cap_delay_to_stall_deadline(&self, now: Duration, delay: Duration) -> Duration {
         self.since.map_or(delay, |since| {
             delay
                 .min((since + self.timeout).saturating_sub(now))
@@ -188,13 +188,13 @@ mod tests {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
         for now in (50..1000).step_by(50) {
             assert_ne!(
-                keepalive.tick(ms(now), ms(0), ms(now)),
+                keepalive.check_peer_health(ms(now), ms(0), ms(now)),
                 PeerHealth::Lost(ms(now)),
                 "at {now}"
             );
         }
         assert_eq!(
-            keepalive.tick(ms(1000), ms(0), ms(1000)),
+            keepalive.check_peer_health(ms(1000), ms(0), ms(1000)),
             PeerHealth::Lost(ms(1000))
         );
     }
@@ -203,14 +203,17 @@ mod tests {
     fn local_stall_does_not_count_against_the_peer() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
         assert_eq!(
-            keepalive.tick(ms(10_000), ms(0), ms(10_000)),
+            keepalive.check_peer_health(ms(10_000), ms(0), ms(10_000)),
             PeerHealth::Healthy
         );
         for now in (10_050..11_000).step_by(50) {
-            assert_eq!(keepalive.tick(ms(now), ms(0), ms(now)), PeerHealth::Healthy);
+            assert_eq!(
+                keepalive.check_peer_health(ms(now), ms(0), ms(now)),
+                PeerHealth::Healthy
+            );
         }
         assert!(matches!(
-            keepalive.tick(ms(11_000), ms(0), ms(11_000)),
+            keepalive.check_peer_health(ms(11_000), ms(0), ms(11_000)),
             PeerHealth::Lost(_)
         ));
     }
@@ -218,9 +221,12 @@ mod tests {
     #[test]
     fn idle_side_sends_a_keepalive() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
-        assert_eq!(keepalive.tick(ms(200), ms(190), ms(0)), PeerHealth::Healthy);
         assert_eq!(
-            keepalive.tick(ms(340), ms(330), ms(0)),
+            keepalive.check_peer_health(ms(200), ms(190), ms(0)),
+            PeerHealth::Healthy
+        );
+        assert_eq!(
+            keepalive.check_peer_health(ms(340), ms(330), ms(0)),
             PeerHealth::KeepaliveDue
         );
     }
@@ -248,17 +254,17 @@ mod tests {
     fn next_check_is_at_the_earliest_deadline() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
         assert_eq!(
-            keepalive.next_check_in(ms(100), ms(100), ms(50)),
+            keepalive.schedule_next_check(ms(100), ms(100), ms(50)),
             ms(50) + keepalive.interval - ms(100),
             "a keepalive is due then"
         );
         assert_eq!(
-            keepalive.next_check_in(ms(900), ms(0), ms(900)),
+            keepalive.schedule_next_check(ms(900), ms(0), ms(900)),
             ms(100),
             "the timeout expires then"
         );
         assert_eq!(
-            keepalive.next_check_in(ms(900), ms(900), ms(0)),
+            keepalive.schedule_next_check(ms(900), ms(900), ms(0)),
             MIN_CHECK_INTERVAL,
             "the keepalive is overdue, but the stream may be busy"
         );
@@ -267,11 +273,14 @@ mod tests {
     #[test]
     fn punctual_check_after_long_delay_is_not_a_stall() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
-        let delay = keepalive.next_check_in(ms(0), ms(0), ms(0));
-        assert_eq!(keepalive.tick(delay, ms(0), delay), PeerHealth::Healthy);
-        let delay = keepalive.next_check_in(ms(900), ms(0), ms(900));
+        let delay = keepalive.schedule_next_check(ms(0), ms(0), ms(0));
         assert_eq!(
-            keepalive.tick(ms(900) + delay, ms(0), ms(900)),
+            keepalive.check_peer_health(delay, ms(0), delay),
+            PeerHealth::Healthy
+        );
+        let delay = keepalive.schedule_next_check(ms(900), ms(0), ms(900));
+        assert_eq!(
+            keepalive.check_peer_health(ms(900) + delay, ms(0), ms(900)),
             PeerHealth::Lost(ms(1000))
         );
     }
@@ -282,23 +291,29 @@ mod tests {
     fn pending_work_without_progress_is_a_stall() {
         let mut detector = StallDetector::new(ms(1000));
         assert_eq!(
-            detector.tick(ms(5000), NEVER, false, 7),
+            detector.check_for_stall(ms(5000), NEVER, false, 7),
             None,
             "nothing is pending"
         );
-        assert_eq!(detector.next_check_in(ms(5000), ms(300)), ms(300));
         assert_eq!(
-            detector.tick(ms(5300), NEVER, true, 7),
+            detector.cap_delay_to_stall_deadline(ms(5000), ms(300)),
+            ms(300)
+        );
+        assert_eq!(
+            detector.check_for_stall(ms(5300), NEVER, true, 7),
             None,
             "it may have been sent just now"
         );
-        assert_eq!(detector.tick(ms(6299), NEVER, true, 7), None);
+        assert_eq!(detector.check_for_stall(ms(6299), NEVER, true, 7), None);
         assert_eq!(
-            detector.next_check_in(ms(6200), ms(300)),
+            detector.cap_delay_to_stall_deadline(ms(6200), ms(300)),
             ms(100),
             "the timeout expires then"
         );
-        assert_eq!(detector.tick(ms(6300), NEVER, true, 7), Some(ms(1000)));
+        assert_eq!(
+            detector.check_for_stall(ms(6300), NEVER, true, 7),
+            Some(ms(1000))
+        );
     }
 
     /// A modem needs 200 ms per packet, and a minute for what a fast disk produces in one burst.
@@ -307,13 +322,13 @@ mod tests {
         let mut detector = StallDetector::new(ms(1000));
         for step in 0..300_u64 {
             assert_eq!(
-                detector.tick(ms(step * 200), NEVER, true, step * 1448),
+                detector.check_for_stall(ms(step * 200), NEVER, true, step * 1448),
                 None
             );
         }
         for step in 0..300_u64 {
             assert_eq!(
-                detector.tick(ms(60_000 + step * 900), NEVER, true, step),
+                detector.check_for_stall(ms(60_000 + step * 900), NEVER, true, step),
                 None,
                 "an even slower link is not a stall either"
             );
@@ -323,19 +338,25 @@ mod tests {
     #[test]
     fn stall_detector_ignores_local_stalls() {
         let mut detector = StallDetector::new(ms(1000));
-        assert_eq!(detector.tick(ms(100), NEVER, true, 1), None);
-        assert_eq!(detector.tick(ms(9000), ms(9000), true, 1), None);
-        assert_eq!(detector.tick(ms(9900), ms(9000), true, 1), None);
-        assert_eq!(detector.tick(ms(10_000), ms(9000), true, 1), Some(ms(1000)));
+        assert_eq!(detector.check_for_stall(ms(100), NEVER, true, 1), None);
+        assert_eq!(detector.check_for_stall(ms(9000), ms(9000), true, 1), None);
+        assert_eq!(detector.check_for_stall(ms(9900), ms(9000), true, 1), None);
+        assert_eq!(
+            detector.check_for_stall(ms(10_000), ms(9000), true, 1),
+            Some(ms(1000))
+        );
     }
 
     #[test]
     fn idle_period_resets_the_stall_timer() {
         let mut detector = StallDetector::new(ms(1000));
-        assert_eq!(detector.tick(ms(0), NEVER, true, 1), None);
-        assert_eq!(detector.tick(ms(900), NEVER, false, 1), None);
-        assert_eq!(detector.tick(ms(1100), NEVER, true, 1), None);
-        assert_eq!(detector.tick(ms(2000), NEVER, true, 1), None);
-        assert_eq!(detector.tick(ms(2100), NEVER, true, 1), Some(ms(1000)));
+        assert_eq!(detector.check_for_stall(ms(0), NEVER, true, 1), None);
+        assert_eq!(detector.check_for_stall(ms(900), NEVER, false, 1), None);
+        assert_eq!(detector.check_for_stall(ms(1100), NEVER, true, 1), None);
+        assert_eq!(detector.check_for_stall(ms(2000), NEVER, true, 1), None);
+        assert_eq!(
+            detector.check_for_stall(ms(2100), NEVER, true, 1),
+            Some(ms(1000))
+        );
     }
 }

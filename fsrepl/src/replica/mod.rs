@@ -20,7 +20,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 impl ResyncStream for Arc<Primary> {
-    fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
+    fn send_op(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
         Primary::send_resync_op(self, op, flush)
     }
 

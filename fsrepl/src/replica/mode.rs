@@ -134,7 +134,7 @@ pub const PATH_MTU: &str = "path_mtu";
 
 /// Returns true if reason `code` means that this node detected the loss of the secondary by its own
 /// measurement, at the time it happened.
-pub fn is_locally_detected(code: &str) -> bool {
+pub fn is_locally_detected_peer_loss(code: &str) -> bool {
     [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
 }
 
@@ -151,7 +151,7 @@ pub fn describe_mtu_black_hole(peer: &str) -> Reason {
 
 /// Returns a network path problem if the TCP statistics show one. `mtu_stall_at` is the number of
 /// bytes that TCP had acknowledged when the secondary reported that only small packets arrive.
-pub fn diagnose_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> Option<Reason> {
+pub fn diagnose_network_path(flow: TcpSendStats, mtu_stall_at: Option<u64>) -> Option<Reason> {
     if !flow.has_unacked || flow.retransmits == 0 {
         return None;
     }
@@ -210,7 +210,7 @@ mod tests {
     ];
 
     #[test]
-    fn leaving_mirror_mode_always_suspends() {
+    fn leaving_mirror_mode_always_suspends_io() {
         for event in EVENTS {
             if let Some((next, action)) = Mode::Mirror.transition(event) {
                 assert_eq!(
@@ -251,13 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn mtu_is_reported_only_when_small_packets_arrive() {
+    fn mtu_black_hole_is_reported_if_only_small_packets_arrive() {
         let flow = |has_unacked, retransmits| TcpSendStats {
             bytes_acked: 500,
             has_unacked,
             retransmits,
         };
-        let code = |flow, mtu_stall_at| diagnose_path(flow, mtu_stall_at).map(|(_, code)| code);
+        let code =
+            |flow, mtu_stall_at| diagnose_network_path(flow, mtu_stall_at).map(|(_, code)| code);
         assert_eq!(code(flow(true, 2), Some(500)), Some(PATH_MTU));
         assert_eq!(code(flow(true, 1), Some(500)), Some(PATH_MTU));
         assert_eq!(

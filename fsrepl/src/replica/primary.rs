@@ -83,7 +83,8 @@ enum Urgency {
     Later,
 }
 
-/// An operation in the send queue. Call [`Queued::dispatch`] after releasing the stream lock.
+/// An operation in the send queue. Call [`Queued::reply_and_flush_queue`] after releasing the
+/// stream lock.
 #[must_use]
 struct Queued {
     queue: Option<Arc<SendQueue>>,
@@ -93,7 +94,7 @@ struct Queued {
 }
 
 impl Queued {
-    fn dispatch(self) {
+    fn reply_and_flush_queue(self) {
         // Reply first: the application prepares its next request while this one is sent.
         if let Some(done) = self.completed {
             done(Ok(()));
@@ -189,19 +190,19 @@ impl Primary {
     }
 
     /// Returns the time since this primary was created.
-    pub fn now(&self) -> Duration {
+    pub fn time_since_start(&self) -> Duration {
         self.start.elapsed()
     }
 
     /// Returns the times of the last receive and the last send.
-    pub fn last_received_and_sent(&self) -> (Duration, Duration) {
+    pub fn last_receive_and_send_times(&self) -> (Duration, Duration) {
         (
             Duration::from_micros(self.last_received.load(SeqCst)),
             Duration::from_micros(self.last_sent.load(SeqCst)),
         )
     }
 
-    fn now_micros(&self) -> u64 {
+    fn micros_since_start(&self) -> u64 {
         self.start.elapsed().as_micros() as u64
     }
 
@@ -235,20 +236,21 @@ impl Primary {
         let pending = self.in_flight.lock().backlog();
         (
             pending,
-            pending
-                .since
-                .map_or(Duration::ZERO, |since| self.now().saturating_sub(since)),
+            pending.since.map_or(Duration::ZERO, |since| {
+                self.time_since_start().saturating_sub(since)
+            }),
         )
     }
 
     /// Returns true if the secondary has throttled write-behind for at least `CONGESTED_AFTER`, so
     /// that the cause is not just a burst of writes.
     pub fn is_congested(&self) -> bool {
-        self.write_behind.load(SeqCst) && self.in_flight.lock().is_congested(self.now())
+        self.write_behind.load(SeqCst)
+            && self.in_flight.lock().is_congested(self.time_since_start())
     }
 
     /// Returns true if operations after `applied` have been submitted. Does not block.
-    pub fn is_behind(&self, applied: Seq) -> bool {
+    pub fn has_ops_submitted_after(&self, applied: Seq) -> bool {
         applied < self.counters.last_seq.load(SeqCst)
     }
 
@@ -262,10 +264,10 @@ impl Primary {
     fn lock_stream_for_request(&self) -> MutexGuard<'_, Stream> {
         self.stream
             .try_lock()
-            .unwrap_or_else(|| self.count_as_blocked(|| self.stream.lock()))
+            .unwrap_or_else(|| self.run_counted_as_blocked(|| self.stream.lock()))
     }
 
-    fn count_as_blocked<T>(&self, wait: impl FnOnce() -> T) -> T {
+    fn run_counted_as_blocked<T>(&self, wait: impl FnOnce() -> T) -> T {
         self.blocked_requests.fetch_add(1, SeqCst);
         let outcome = wait();
         self.blocked_requests.fetch_sub(1, SeqCst);
@@ -273,14 +275,14 @@ impl Primary {
     }
 
     /// Returns the epoch of the connected session, or `None` without a connection.
-    pub fn attached_epoch(&self) -> Option<u32> {
+    pub fn connected_session_epoch(&self) -> Option<u32> {
         let stream = self.stream.lock();
         stream.queue.as_ref().map(|_| stream.epoch)
     }
 
     /// Returns false if session `epoch` is known to be disconnected. Does not block, and returns
     /// true if the stream lock is busy.
-    pub fn may_be_attached(&self, epoch: u32) -> bool {
+    pub fn may_be_connected_in_epoch(&self, epoch: u32) -> bool {
         self.stream
             .try_lock()
             .is_none_or(|stream| stream.queue.is_some() && stream.epoch == epoch)
@@ -337,7 +339,7 @@ impl Primary {
         );
         stream.unflushed = 0;
         self.in_flight.lock().clear_backlog();
-        let now = self.now_micros();
+        let now = self.micros_since_start();
         self.last_received.store(now, SeqCst);
         self.last_sent.store(now, SeqCst);
         self.acked.store(stream.seq, SeqCst);
@@ -349,7 +351,7 @@ impl Primary {
             Ok(thread) => *ack_thread = Some(thread),
             Err(err) => {
                 let reason = format!("cannot start the acknowledgement thread: {err}");
-                self.handle_loss(&mut stream, (reason, "internal"));
+                self.handle_connection_loss(&mut stream, (reason, "internal"));
             }
         }
         Ok(())
@@ -379,7 +381,7 @@ impl Primary {
         queue.close();
         let mut stream = self.stream.lock();
         if is_current(&stream.queue) {
-            self.handle_loss(&mut stream, reason);
+            self.handle_connection_loss(&mut stream, reason);
         }
     }
 
@@ -387,13 +389,13 @@ impl Primary {
     pub fn refine_disconnect_reason(&self, link: &Link, reason: Reason) -> Reason {
         let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
         link.send_stats()
-            .and_then(|flow| mode::diagnose_path(flow, mtu_stall_at))
+            .and_then(|flow| mode::diagnose_network_path(flow, mtu_stall_at))
             .unwrap_or(reason)
     }
 
     /// Detaches the current connection and reports the loss. A reason that was recorded earlier
     /// takes precedence over `reason`.
-    fn handle_loss(&self, stream: &mut Stream, reason: Reason) {
+    fn handle_connection_loss(&self, stream: &mut Stream, reason: Reason) {
         let Some(queue) = stream.queue.take() else {
             return;
         };
@@ -405,7 +407,9 @@ impl Primary {
         if is_suspended {
             // Changes that were acknowledged early still count towards the write-behind limits, so
             // the same limits apply until the arbiter decides whether this node may continue.
-            stream.suspended.extend(self.in_flight.lock().drain());
+            stream
+                .suspended
+                .extend(self.in_flight.lock().drain_completions());
         } else {
             self.in_flight.lock().clear_backlog();
         }
@@ -420,7 +424,7 @@ impl Primary {
 
     /// Completes the suspended operations successfully. Call this when the loss of the secondary is
     /// durably recorded and the arbiter has `granted` degraded mode, or when the engine exits.
-    pub fn resume_suspended(&self, granted: bool) {
+    pub fn complete_suspended_ops(&self, granted: bool) {
         let suspended = {
             let mut stream = self.stream.lock();
             stream.apply_event(Event::Granted);
@@ -435,7 +439,7 @@ impl Primary {
 
     /// Fails all current and future suspended operations with `err`, because this node may not
     /// continue degraded.
-    pub fn fail_suspended(&self, err: rustix::io::Errno) {
+    pub fn fail_suspended_ops(&self, err: rustix::io::Errno) {
         let suspended = {
             let mut stream = self.stream.lock();
             stream.refused = Some(err);
@@ -449,7 +453,7 @@ impl Primary {
     /// Fences this node: all further operations fail, regardless of the mode.
     pub fn fence(&self, err: rustix::io::Errno) {
         self.fenced.store(true, SeqCst);
-        self.fail_suspended(err);
+        self.fail_suspended_ops(err);
     }
 
     /// Disables write-behind and waits up to `timeout` until the secondary has all changes that
@@ -517,13 +521,13 @@ impl Primary {
             return false;
         }
         stream.apply_event(Event::Synced);
-        let queued = self.enqueue(&mut stream, op, Some(done), Urgency::Now);
+        let queued = self.encrypt_and_enqueue_op(&mut stream, op, Some(done), Urgency::Now);
         drop(stream);
         debug_assert!(
             queued.completed.is_none(),
             "the operation must not complete before the secondary has flushed"
         );
-        queued.dispatch();
+        queued.reply_and_flush_queue();
         true
     }
 
@@ -533,10 +537,10 @@ impl Primary {
         let mut stream = self.stream.lock();
         stream.queue.as_ref()?;
         let urgency = if flush { Urgency::Now } else { Urgency::Later };
-        let queued = self.enqueue(&mut stream, op, None, urgency);
+        let queued = self.encrypt_and_enqueue_op(&mut stream, op, None, urgency);
         let seq = stream.queue.as_ref().map(|_| stream.seq);
         drop(stream);
-        queued.dispatch();
+        queued.reply_and_flush_queue();
         seq
     }
 
@@ -545,7 +549,7 @@ impl Primary {
     /// number, or 0 if this is not a checkpoint.
     ///
     /// The result is sent to `reply`, immediately if the pair is not in sync.
-    pub fn request_flush(
+    pub fn request_secondary_flush(
         &self,
         kind: u8,
         (high_water, checkpoint): (ObjectId, u32),
@@ -566,13 +570,13 @@ impl Primary {
             aux: checkpoint,
             ..Op::new(kind, ObjectId::ROOT)
         };
-        let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
+        let queued = self.encrypt_and_enqueue_op(&mut stream, &op, Some(done), Urgency::Now);
         drop(stream);
         debug_assert!(
             queued.completed.is_none(),
             "the operation must not complete before the secondary has flushed"
         );
-        queued.dispatch();
+        queued.reply_and_flush_queue();
     }
 
     /// Flushes the send queue. Returns false if there is no connection.
@@ -593,7 +597,7 @@ impl Primary {
         let mut ping = Header::new(kind::PING);
         if self.append_frame(&mut stream, &mut ping, &[], &[]).is_ok() {
             drop(stream);
-            self.last_sent.store(self.now_micros(), SeqCst);
+            self.last_sent.store(self.micros_since_start(), SeqCst);
             queue.flush();
         }
     }
@@ -615,7 +619,7 @@ impl Primary {
     /// Assigns the next sequence number to `op`, encrypts (seals) it and appends it to the send
     /// queue. Blocks while the queue is full. `urgency` is lowered for an operation that is
     /// acknowledged early, and raised when a batch is full.
-    fn enqueue(
+    fn encrypt_and_enqueue_op(
         &self,
         stream: &mut Stream,
         op: &Op<'_>,
@@ -627,11 +631,11 @@ impl Primary {
         self.counters.last_seq.store(seq, SeqCst);
         tracing::trace!(seq, kind = op.kind, "sent");
         let (mut flags, mut early_completion) = (op.flags, None);
-        let now = self.now();
-        let dependencies_sealed = self.seal_dependencies(stream, op);
+        let now = self.time_since_start();
+        let dependencies_sealed = self.enqueue_dependency_frames(stream, op);
         {
             let mut in_flight = self.in_flight.lock();
-            in_flight.record(seq, op.size(), now);
+            in_flight.record_queued_op(seq, op.size(), now);
             if let Some(done) = done {
                 let point = self.completion_point(op);
                 if point == CompletionPoint::Ordered {
@@ -663,7 +667,8 @@ impl Primary {
         if let Some(done) = early_completion.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }
-        match dependencies_sealed.and_then(|()| self.seal_operation(stream, seq, flags, op)) {
+        match dependencies_sealed.and_then(|()| self.encrypt_op_into_frames(stream, seq, flags, op))
+        {
             Ok(()) => drop(self.counters.operations.fetch_add(1, SeqCst)),
             Err(err) => {
                 tracing::error!(
@@ -672,14 +677,14 @@ impl Primary {
                     "failed to encrypt an operation for the secondary"
                 );
                 let reason = "an operation could not be sent".to_owned();
-                self.handle_loss(stream, (reason, "internal"));
+                self.handle_connection_loss(stream, (reason, "internal"));
             }
         }
         if urgency == Urgency::Now || stream.unflushed >= STREAM_BATCH {
             (urgency, stream.unflushed) = (Urgency::Now, 0);
         }
         if urgency != Urgency::Later {
-            self.last_sent.store(self.now_micros(), SeqCst);
+            self.last_sent.store(self.micros_since_start(), SeqCst);
         }
         Queued {
             queue: stream.queue.clone(),
@@ -706,11 +711,11 @@ impl Primary {
         else {
             return false;
         };
-        let (mut in_flight, now) = (self.in_flight.lock(), self.now());
+        let (mut in_flight, now) = (self.in_flight.lock(), self.time_since_start());
         let has_capacity = !in_flight.is_full(now);
         if has_capacity {
             self.write_order.publish_seq(LOST);
-            in_flight.record(seq, op.size(), now);
+            in_flight.record_queued_op(seq, op.size(), now);
         }
         has_capacity
     }
@@ -718,7 +723,7 @@ impl Primary {
     /// Sends AFTER frames for the operations that the module's other engines have acknowledged
     /// early, because `op` may depend on them. They are unnecessary during a resync, when the copy
     /// is inconsistent anyway, and for SYNC_ALL and LEAVE, which modify nothing.
-    fn seal_dependencies(&self, stream: &mut Stream, op: &Op<'_>) -> Result<(), WireError> {
+    fn enqueue_dependency_frames(&self, stream: &mut Stream, op: &Op<'_>) -> Result<(), WireError> {
         if stream.mode != Mode::Mirror || matches!(op.kind, kind::SYNC_ALL | kind::LEAVE) {
             return Ok(());
         }
@@ -732,7 +737,7 @@ impl Primary {
     }
 
     /// Seals `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
-    fn seal_operation(
+    fn encrypt_op_into_frames(
         &self,
         stream: &mut Stream,
         seq: Seq,
@@ -802,22 +807,24 @@ impl ReplicationSink for Primary {
         match stream.mode {
             Mode::Mirror => {
                 if let Some(op) = build_op(None) {
-                    let queued = self.enqueue(&mut stream, &op, Some(done), Urgency::Now);
+                    let queued =
+                        self.encrypt_and_enqueue_op(&mut stream, &op, Some(done), Urgency::Now);
                     let seq = stream.seq;
                     drop(stream);
-                    queued.dispatch();
+                    queued.reply_and_flush_queue();
                     return seq;
                 }
             }
             Mode::Syncing(epoch) => {
                 if let Some(op) = build_op(Some(epoch)) {
-                    let mut queued = self
-                        .count_as_blocked(|| self.enqueue(&mut stream, &op, None, Urgency::Now));
+                    let mut queued = self.run_counted_as_blocked(|| {
+                        self.encrypt_and_enqueue_op(&mut stream, &op, None, Urgency::Now)
+                    });
                     let seq = stream.seq;
                     drop(stream);
                     // During a resync, requests do not wait for the secondary.
                     queued.completed = Some(done);
-                    queued.dispatch();
+                    queued.reply_and_flush_queue();
                     return seq;
                 }
             }

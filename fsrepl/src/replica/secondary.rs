@@ -10,10 +10,10 @@
 
 use super::write_order::WriteOrder;
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
-use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply, with_context};
+use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::apply::{Exclude, flush_object};
 use crate::event_flag::EventFlag;
-use crate::faults::point;
+use crate::faults::inject_at;
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::{
     APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STALL_TIMEOUT, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US,
@@ -172,9 +172,9 @@ impl Session {
     /// Returns the times of the last receive and the last send. Unread bytes, which accumulate
     /// while an operation is being applied, count as received now unless the primary has closed the
     /// connection.
-    pub fn last_received_and_sent(&self) -> (Duration, Duration) {
+    pub fn last_receive_and_send_times(&self) -> (Duration, Duration) {
         if self.link.has_unread_bytes() {
-            self.record_receive();
+            self.record_receive_time();
         }
         (
             Duration::from_micros(self.last_received.load(SeqCst)),
@@ -182,7 +182,7 @@ impl Session {
         )
     }
 
-    fn record_receive(&self) {
+    fn record_receive_time(&self) {
         self.last_received
             .store(self.start.elapsed().as_micros() as u64, SeqCst);
     }
@@ -237,12 +237,12 @@ impl Session {
     }
 
     /// Returns true if the pair was in sync at some point in this session.
-    pub fn was_in_sync(&self) -> bool {
+    pub fn has_been_in_sync(&self) -> bool {
         self.synced.load(SeqCst)
     }
 
     /// Acknowledges everything applied so far.
-    pub fn acknowledge(&self) -> Result<(), WireError> {
+    pub fn acknowledge_applied_ops(&self) -> Result<(), WireError> {
         self.send_frame(kind::ACK, &[])
     }
 
@@ -261,7 +261,7 @@ impl Session {
         // Report that nothing was received only if the primary's TCP stack has acknowledged the
         // last frame, which proves that small packets pass in both directions.
         let nothing_received = self.last_sent.load(SeqCst) > self.last_received.load(SeqCst)
-            && self.is_sent_data_acked();
+            && self.is_sent_data_tcp_acked();
         // The receiving thread detects any connection failure.
         let _ = self.send_frame_locked(
             writer,
@@ -272,7 +272,7 @@ impl Session {
     }
 
     /// Returns true if the primary's TCP stack has acknowledged all data sent.
-    pub fn is_sent_data_acked(&self) -> bool {
+    pub fn is_sent_data_tcp_acked(&self) -> bool {
         self.link.send_stats().is_some_and(|flow| !flow.has_unacked)
     }
 
@@ -346,7 +346,7 @@ impl Session {
                 None,
             ),
         };
-        self.free_space_if_full(&ended, target);
+        self.free_space_if_disk_full(&ended, target);
         let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
         if has_diverged {
             self.mark_all_dirty();
@@ -379,8 +379,8 @@ impl Session {
     ) -> SessionEnd {
         self.report_failure_to_primary(reason);
         let ended = loop {
-            let dropped = reader.fill().and_then(|_| {
-                while reader.next()?.is_some() {}
+            let dropped = reader.fill_buffer().and_then(|_| {
+                while reader.next_frame()?.is_some() {}
                 Ok(())
             });
             if let Err(err) = dropped {
@@ -401,7 +401,7 @@ impl Session {
         };
         if let Err(err) = activity_log
             .begin_op()
-            .mark_keys(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
+            .mark_regions_dirty(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
         {
             tracing::error!(%err, "failed to write the activity log");
         }
@@ -434,7 +434,7 @@ impl Session {
             inline_flush: InlineFlushPolicy::default(),
         };
         let ended = loop {
-            if let Err(ended) = applier.process_batch(&mut reader) {
+            if let Err(ended) = applier.receive_and_apply_batch(&mut reader) {
                 break ended;
             }
         };
@@ -443,7 +443,7 @@ impl Session {
 
     /// Frees space if the session ended on a full disk. Otherwise the next resync would fail at the
     /// same point.
-    fn free_space_if_full(&self, ended: &SessionEnd, target: Option<ResyncTarget>) {
+    fn free_space_if_disk_full(&self, ended: &SessionEnd, target: Option<ResyncTarget>) {
         if !matches!(
             ended,
             SessionEnd::Apply(ApplyError::System {
@@ -516,24 +516,24 @@ impl Session {
             | FlushScope::CleanShutdown(high_water) => {
                 self.objects.write_pending_mtimes(0);
                 sys::syncfs(self.objects.root()).map_err(report_failure)?;
-                point("flushed-all");
+                inject_at("flushed-all");
                 self.objects
                     .table
                     .commit(*high_water)
                     .map_err(|commit_err| commit_err.to_string())?;
-                point("committed");
+                inject_at("committed");
                 match job.scope {
                     FlushScope::InSync(_) if self.has_failed() => {
                         Err("the replication connection has already failed".into())
                     }
                     FlushScope::InSync(high_water) => {
                         if let Some(purging) = self.purging.lock().take() {
-                            purging.wait().map_err(|err| err.to_string())?;
+                            purging.wait_for_removals().map_err(|err| err.to_string())?;
                             sys::syncfs(self.objects.root()).map_err(report_failure)?;
                         }
-                        point("done-before-record");
+                        inject_at("done-before-record");
                         self.observer.record_in_sync(high_water)?;
-                        point("done-recorded");
+                        inject_at("done-recorded");
                         self.synced.store(true, SeqCst);
                         Ok(())
                     }
@@ -595,16 +595,16 @@ impl InlineFlushPolicy {
 impl Applier<'_> {
     /// Receives once, applies all complete frames, and sends at most one cumulative
     /// acknowledgement.
-    fn process_batch(
+    fn receive_and_apply_batch(
         &mut self,
         reader: &mut FrameReader<transport::Receiver>,
     ) -> Result<(), SessionEnd> {
-        reader.fill()?;
-        self.session.record_receive();
+        reader.fill_buffer()?;
+        self.session.record_receive_time();
         let before = self.session.applied.load(SeqCst);
         self.no_waiter_ops = 0;
         let mut got_ping = false;
-        while let Some(frame) = reader.next()? {
+        while let Some(frame) = reader.next_frame()? {
             got_ping |= frame.header.kind == kind::PING;
             self.process_frame(&frame)?;
         }
@@ -618,7 +618,7 @@ impl Applier<'_> {
             self.pending_flushes.len() as Seq + self.no_waiter_ops
         };
         if applied > acked_by_flush || got_ping && applied == 0 {
-            self.session.acknowledge()?;
+            self.session.acknowledge_applied_ops()?;
         }
         self.dispatch_flushes()
     }
@@ -677,7 +677,7 @@ impl Applier<'_> {
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
         let applied = self.session.applied.load(SeqCst);
-        check_sequence((seq, header.after.get()), applied, self.open, self.first)
+        validate_sequence_number((seq, header.after.get()), applied, self.open, self.first)
             .map_err(SessionEnd::ProtocolError)?;
         self.first = false;
         let (object, offset) = validate_object_and_offset(
@@ -703,7 +703,7 @@ impl Applier<'_> {
         let scope = self.apply_frame(&op).inspect_err(|ended| {
             // A failing resync is retried repeatedly, and the reason for the end of its session is
             // logged once elsewhere.
-            if self.session.was_in_sync() {
+            if self.session.has_been_in_sync() {
                 tracing::error!(
                     kind = op.kind,
                     object = %op.object,
@@ -727,7 +727,7 @@ impl Applier<'_> {
         }
         self.open = None;
         if self.target.is_some() {
-            point("resync-applied");
+            inject_at("resync-applied");
         }
         self.session.applied.store(seq, SeqCst);
         self.session.write_order.publish_seq(seq);
@@ -778,7 +778,7 @@ impl Applier<'_> {
             kind::LEAVE => return Ok(Some(FlushScope::CleanShutdown(ObjectId(op.offset)))),
             _ => match &mut self.target {
                 Some(target) => target.apply_live_op(objects, op)?,
-                None => apply(objects, op)?,
+                None => apply_incoming_op(objects, op)?,
             },
         };
         let end = op.offset + op.payload.len() as u64;
@@ -823,7 +823,7 @@ fn validate_object_and_offset(
 /// Checks that a frame of operation `seq`, sent when everything up to `after` had been
 /// acknowledged, is valid now. `open` is the operation of which more frames are expected. `first`
 /// is true for the session's first frame, which may have any sequence number.
-fn check_sequence(
+fn validate_sequence_number(
     (seq, after): (Seq, Seq),
     applied: Seq,
     open: Option<Seq>,
@@ -848,7 +848,7 @@ fn check_sequence(
 
 #[cfg(test)]
 mod tests {
-    use super::{check_sequence, validate_object_and_offset};
+    use super::{validate_object_and_offset, validate_sequence_number};
     use crate::id::ObjectId;
     use crate::op::kind;
 
@@ -870,25 +870,31 @@ mod tests {
                     && validate_object_and_offset(kind, 1, u64::MAX - 1, 0).is_err()
             );
         }
-        assert!(check_sequence((1, 0), u64::MAX, None, false).is_err());
+        assert!(validate_sequence_number((1, 0), u64::MAX, None, false).is_err());
     }
 
     /// Regression test: a session that began with a large write failed at its second frame.
     #[test]
     fn first_operation_may_span_several_frames() {
-        assert_eq!(check_sequence((394, 393), 0, None, true), Ok(()));
-        assert_eq!(check_sequence((394, 393), 0, Some(394), false), Ok(()));
-        assert_eq!(check_sequence((395, 393), 394, None, false), Ok(()));
+        assert_eq!(validate_sequence_number((394, 393), 0, None, true), Ok(()));
+        assert_eq!(
+            validate_sequence_number((394, 393), 0, Some(394), false),
+            Ok(())
+        );
+        assert_eq!(
+            validate_sequence_number((395, 393), 394, None, false),
+            Ok(())
+        );
         for wrong in [
             ((396, 393), 394, None),
             ((395, 395), 394, None),
             ((395, 393), 393, Some(394)),
         ] {
             assert!(
-                check_sequence(wrong.0, wrong.1, wrong.2, false).is_err(),
+                validate_sequence_number(wrong.0, wrong.1, wrong.2, false).is_err(),
                 "{wrong:?}"
             );
         }
-        assert!(check_sequence((0, 0), 0, None, true).is_err());
+        assert!(validate_sequence_number((0, 0), 0, None, true).is_err());
     }
 }

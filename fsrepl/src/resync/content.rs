@@ -36,7 +36,7 @@ impl ResyncSource<'_> {
     /// Brings all queued objects in sync. Returns true if directories were queued in the meantime.
     pub(super) fn sync_content(&mut self, bulk: &mut dyn BulkChannel) -> Result<bool, ResyncError> {
         credentials::switch_to_root();
-        while let Some(round) = self.await_next_round(bulk)? {
+        while let Some(round) = self.await_next_query_round(bulk)? {
             for StatCheck {
                 id,
                 size,
@@ -51,29 +51,29 @@ impl ResyncSource<'_> {
                 let id = part.id;
                 let mut file = self.contents.files.remove(&id.0).unwrap_or_default();
                 file.begin_part(part);
-                match self.advance_file(id, &mut file)? {
+                match self.advance_file_sync(id, &mut file)? {
                     NextAction::Refine => to_refine.push((id, file)),
-                    _ => self.store_or_complete_file(id, file),
+                    _ => self.save_progress_or_count_file_done(id, file),
                 }
                 self.throttle()?;
             }
             if !to_refine.is_empty() {
                 self.request_fine_digests(bulk, &mut to_refine)?;
                 for (id, mut file) in to_refine {
-                    self.advance_file(id, &mut file)?;
-                    self.store_or_complete_file(id, file);
+                    self.advance_file_sync(id, &mut file)?;
+                    self.save_progress_or_count_file_done(id, file);
                     self.throttle()?;
                 }
             }
-            self.contents.density.end_round();
+            self.contents.density.update_skip_allowance();
             if self.is_between_rounds() {
-                self.drain_resync_queue();
+                self.queue_objects_from_live_ops();
             }
         }
         Ok(!self.directories.is_empty())
     }
 
-    fn store_or_complete_file(&mut self, id: ObjectId, file: FileSync) {
+    fn save_progress_or_count_file_done(&mut self, id: ObjectId, file: FileSync) {
         if file.part.is_last {
             self.progress.files.1.fetch_add(1, Relaxed);
         } else {
@@ -94,7 +94,7 @@ impl ResyncSource<'_> {
         match self.open_if_dirty(id)? {
             Some((object, stat)) if remote_stat == Some((stat.st_size as u64, mtime(&stat))) => {
                 self.progress.bytes.1.fetch_add(size, Relaxed);
-                self.finish_object(id, &object, &stat)?;
+                self.send_attributes_and_mark_synced(id, &object, &stat)?;
             }
             Some(_) => {
                 self.contents.differing.push_back((id, size));
@@ -107,7 +107,7 @@ impl ResyncSource<'_> {
     }
 
     /// Drives the state machine of one object as far as possible in this round.
-    fn advance_file(
+    fn advance_file_sync(
         &mut self,
         id: ObjectId,
         file: &mut FileSync,
@@ -124,10 +124,10 @@ impl ResyncSource<'_> {
                 if !is_file || file.fully_dirty == self.scope.is_fully_dirty(id) {
                     match file.next_action(size, cursors.get(id)) {
                         NextAction::Compare(range) => {
-                            self.compare_chunk(id, file, &object, range)?
+                            self.compare_chunk_and_send_differences(id, file, &object, range)?
                         }
                         NextAction::Send(range) => {
-                            self.send_uncompared(id, file, &object, range)?
+                            self.send_chunk_without_comparing(id, file, &object, range)?
                         }
                         _ => {}
                     }
@@ -135,7 +135,7 @@ impl ResyncSource<'_> {
                     next = file.next_action(size, cursors.get(id));
                 }
                 if next == NextAction::Finish {
-                    self.finish_object(id, &object, &stat)?;
+                    self.send_attributes_and_mark_synced(id, &object, &stat)?;
                 }
             }
             match next {
@@ -173,7 +173,7 @@ impl ResyncSource<'_> {
         let found = if volume.is_unreplicated(id) {
             None
         } else {
-            Self::none_if_gone(id, open())?
+            Self::none_if_object_removed(id, open())?
         };
         if found.is_none() {
             self.send_object_removed(id)?;
@@ -182,7 +182,7 @@ impl ResyncSource<'_> {
     }
 
     /// Sends the attributes of the object and marks it as in sync.
-    fn finish_object(
+    fn send_attributes_and_mark_synced(
         &mut self,
         id: ObjectId,
         object: &OpenObject,
@@ -198,7 +198,7 @@ impl ResyncSource<'_> {
 
     /// Compares the first chunk of a range and sends the differences, unless fine digests are
     /// needed first.
-    fn compare_chunk(
+    fn compare_chunk_and_send_differences(
         &mut self,
         id: ObjectId,
         file: &mut FileSync,
@@ -229,7 +229,7 @@ impl ResyncSource<'_> {
         if until > at {
             repair.push(RepairOp::Hole(at, until - at));
         }
-        if !file.record_compared(until, needs_refinement) {
+        if !file.record_compared_until(until, needs_refinement) {
             return Ok(());
         }
         let sent_before = self.progress.bytes.2.load(Relaxed);
@@ -240,7 +240,7 @@ impl ResyncSource<'_> {
                 }
                 RepairOp::Hole(..) => {}
                 RepairOp::Block(offset, data) => {
-                    self.send_block(id, file, object, offset, &data)?
+                    self.send_differing_block(id, file, object, offset, &data)?
                 }
             }
         }
@@ -256,14 +256,14 @@ impl ResyncSource<'_> {
         let op = Op {
             offset,
             aux: PUNCH,
-            ..Op::new(kind::FALLOCATE, id).body(&Fallocate { length })
+            ..Op::new(kind::FALLOCATE, id).with_body(&Fallocate { length })
         };
         self.send_resync_op(&op, false).map(drop)
     }
 
     /// Sends a block that differs, or only its differing parts if fine digests (of smaller blocks)
     /// are available. Holes are preserved.
-    fn send_block(
+    fn send_differing_block(
         &mut self,
         id: ObjectId,
         file: &FileSync,
@@ -340,7 +340,7 @@ impl ResyncSource<'_> {
     }
 
     /// Sends the first chunk of a range without comparing it.
-    fn send_uncompared(
+    fn send_chunk_without_comparing(
         &mut self,
         id: ObjectId,
         file: &mut FileSync,
@@ -373,7 +373,7 @@ impl ResyncSource<'_> {
             self.buffer = buffer;
         }
         self.progress.bytes.1.fetch_add(reached - from, Relaxed);
-        file.record_sent(reached);
+        file.record_sent_until(reached);
         Ok(())
     }
 
@@ -383,7 +383,7 @@ impl ResyncSource<'_> {
         object: &OpenObject,
         stat: &Stat,
     ) -> Result<(), ResyncError> {
-        let Some(xattrs) = Self::none_if_gone(id, read_xattrs(object.as_fd()))? else {
+        let Some(xattrs) = Self::none_if_object_removed(id, read_xattrs(object.as_fd()))? else {
             return Ok(());
         };
         let is_file = object.kind == Kind::File;
@@ -402,7 +402,9 @@ impl ResyncSource<'_> {
             flags,
         };
         self.send_resync_op(
-            &Op::new(kind::SYNC_META, id).mtime(mtime(stat)).body(&body),
+            &Op::new(kind::SYNC_META, id)
+                .with_mtime(mtime(stat))
+                .with_body(&body),
             false,
         )?;
         for (name, value) in large {
@@ -413,7 +415,9 @@ impl ResyncSource<'_> {
             self.send_resync_op(
                 &Op {
                     payload: &value,
-                    ..Op::new(kind::SETXATTR, id).mtime(mtime(stat)).body(&body)
+                    ..Op::new(kind::SETXATTR, id)
+                        .with_mtime(mtime(stat))
+                        .with_body(&body)
                 },
                 false,
             )?;
@@ -442,12 +446,12 @@ fn split_large_xattrs(xattrs: Xattrs) -> (Xattrs, Xattrs) {
 impl ResyncSource<'_> {
     /// Returns the next round once the response to its query has arrived. The queries for the
     /// following rounds are sent first.
-    pub(super) fn await_next_round(
+    pub(super) fn await_next_query_round(
         &mut self,
         bulk: &mut dyn BulkChannel,
     ) -> Result<Option<Round>, ResyncError> {
         while self.contents.rounds.len() <= RESYNC_PIPELINE_DEPTH {
-            let Some(round) = self.build_round(bulk)? else {
+            let Some(round) = self.build_query_round(bulk)? else {
                 break;
             };
             self.contents.rounds.push_back(round);
@@ -490,7 +494,10 @@ impl ResyncSource<'_> {
         self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
 
-    fn build_round(&mut self, bulk: &mut dyn BulkChannel) -> Result<Option<Round>, ResyncError> {
+    fn build_query_round(
+        &mut self,
+        bulk: &mut dyn BulkChannel,
+    ) -> Result<Option<Round>, ResyncError> {
         let stat_check = self.scope.everything && !self.plan.hash;
         let (mut round, mut chunks, mut locations, mut bytes) =
             (Round::default(), Vec::new(), Vec::new(), 0);
@@ -502,7 +509,7 @@ impl ResyncSource<'_> {
             let max_bytes = RESYNC_ROUND_BYTES - bytes;
             let found = if let Some(id) = self.contents.continued.take() {
                 Some(match self.volume.objects.open_for_reading(id) {
-                    Ok(object) => self.take_next_part(id, &object, max_bytes),
+                    Ok(object) => self.take_next_file_part(id, &object, max_bytes),
                     // The file was removed or cannot be opened. A persistent error recurs when the
                     // file is sent, and is handled there.
                     Err(_) => self
@@ -600,7 +607,7 @@ impl ResyncSource<'_> {
         // The object may be in sync already: it was sent under another name, or created in sync. A
         // transfer in progress is not started twice; if its data was shifted in the meantime, the
         // object is in the resync queue again.
-        let mut is_removed = self.is_gone(id);
+        let mut is_removed = self.is_deleted_or_excluded(id);
         if !is_removed
             && !volume.is_content_in_sync(id, self.epoch)
             && !self.contents.files.contains_key(&id.0)
@@ -626,7 +633,9 @@ impl ResyncSource<'_> {
                 ));
                 return Ok(Some(file.take_remaining_ranges(id)));
             }
-            if let Some(object) = Self::none_if_gone(id, volume.objects.open_for_reading(id))? {
+            if let Some(object) =
+                Self::none_if_object_removed(id, volume.objects.open_for_reading(id))?
+            {
                 let current_size = rustix::fs::fstat(&*object)
                     .map_err(|err| ResyncError::Local(id, err))?
                     .st_size as u64;
@@ -634,7 +643,7 @@ impl ResyncSource<'_> {
                 // them.
                 let dirty_extents = || {
                     self.scope
-                        .extents(id)
+                        .dirty_extent_offsets(id)
                         .iter()
                         .map(|at| (*at, at + ACTIVITY_LOG_EXTENT))
                         .collect()
@@ -650,7 +659,7 @@ impl ResyncSource<'_> {
                     },
                 );
                 self.contents.files.insert(id.0, file);
-                return Ok(Some(self.take_next_part(id, &object, max_bytes)));
+                return Ok(Some(self.take_next_file_part(id, &object, max_bytes)));
             }
             is_removed = true;
         }
@@ -663,7 +672,7 @@ impl ResyncSource<'_> {
         }
     }
 
-    fn take_next_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
+    fn take_next_file_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
         let data = |at| {
             sys::find_next_data(object, at)
                 .ok()

@@ -65,7 +65,7 @@ impl<'a> Reader<'a> {
                 // on.
                 let end = offset + length;
                 let mut visit = visit;
-                for_each_block_with(
+                for_each_block_with_reader(
                     fd.as_fd(),
                     (offset, length.next_multiple_of(DIRECT_ALIGN as u64)),
                     block,
@@ -123,12 +123,12 @@ pub fn for_each_block(
     block: usize,
     visit: impl FnMut(u64, &[u8]),
 ) -> Sys<()> {
-    for_each_block_with(file.as_fd(), (offset, length), block, read_fully, visit)
+    for_each_block_with_reader(file.as_fd(), (offset, length), block, read_fully, visit)
 }
 
 /// Like [`for_each_block`], with a custom `read` function. Its buffer is aligned to
 /// [`DIRECT_ALIGN`] bytes.
-pub fn for_each_block_with(
+pub fn for_each_block_with_reader(
     file: BorrowedFd<'_>,
     (offset, length): (u64, u64),
     block: usize,
@@ -316,7 +316,7 @@ impl DiffDensity {
 
     /// Updates the number of bytes that may be sent without comparing, at the end of a resync
     /// round.
-    pub fn end_round(&mut self) {
+    pub fn update_skip_allowance(&mut self) {
         let (compared, sent) = (
             std::mem::take(&mut self.compared),
             std::mem::take(&mut self.sent),
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_hole_takes_one_bit() {
+    fn hole_digest_packs_into_one_bit() {
         let mut digests = [HOLE; 64];
         assert_eq!(pack_digests(&digests).len(), 2 + 8);
         digests[40] = compute_block_digest(b"data");
@@ -451,7 +451,7 @@ mod tests {
             } else {
                 compared += ROUND;
                 density.record_comparison(ROUND, if differs(round) { ROUND } else { 0 });
-                density.end_round();
+                density.update_skip_allowance();
             }
         }
         (compared, wasted)
@@ -469,7 +469,7 @@ mod tests {
         let mut density = DiffDensity::default();
         for _ in 0..100 {
             density.record_comparison(ROUND, ROUND * 9 / 10);
-            density.end_round();
+            density.update_skip_allowance();
             assert!(!density.try_skip_comparison(ROUND));
         }
     }
@@ -478,10 +478,10 @@ mod tests {
     fn small_files_do_not_cause_comparison_skipping() {
         let mut density = DiffDensity::default();
         density.record_comparison(4096, 4096);
-        density.end_round();
+        density.update_skip_allowance();
         assert!(!density.try_skip_comparison(ROUND));
         density.record_comparison(ROUND, ROUND);
-        density.end_round();
+        density.update_skip_allowance();
         assert!(
             !density.try_skip_comparison(RESYNC_CHUNK as u64 - 1)
                 && density.try_skip_comparison(ROUND)

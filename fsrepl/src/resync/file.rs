@@ -86,9 +86,9 @@ pub enum FileState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NextAction {
     /// Compare the start of this range ([`FileSync::compare_block`]), report the result
-    /// ([`FileSync::record_compared`]) and send the differences.
+    /// ([`FileSync::record_compared_until`]) and send the differences.
     Compare(Range),
-    /// Send the start of this range without comparing ([`FileSync::record_sent`]).
+    /// Send the start of this range without comparing ([`FileSync::record_sent_until`]).
     Send(Range),
     /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
     Refine,
@@ -304,26 +304,26 @@ impl FileSync {
     /// Records that everything up to `until` has been compared and that the blocks in
     /// `blocks_to_refine` need fine digests. Returns true if the differences are to be sent now. In
     /// a fully dirty file, nothing is sent past a block that is waiting for fine digests.
-    pub fn record_compared(&mut self, until: u64, blocks_to_refine: Vec<u64>) -> bool {
+    pub fn record_compared_until(&mut self, until: u64, blocks_to_refine: Vec<u64>) -> bool {
         let must_defer =
             !blocks_to_refine.is_empty() || self.fully_dirty && !self.blocks_to_refine.is_empty();
         if must_defer {
-            let waiting = self.consume_until(until);
+            let waiting = self.consume_ranges_until(until);
             self.deferred.extend(waiting);
             self.blocks_to_refine.extend(blocks_to_refine);
         } else {
-            self.record_sent(until);
+            self.record_sent_until(until);
         }
         !must_defer
     }
 
     /// Records that everything up to `until` has been sent.
-    pub fn record_sent(&mut self, until: u64) {
-        self.consume_until(until);
+    pub fn record_sent_until(&mut self, until: u64) {
+        self.consume_ranges_until(until);
         self.sent_until = until;
     }
 
-    fn consume_until(&mut self, until: u64) -> Option<Range> {
+    fn consume_ranges_until(&mut self, until: u64) -> Option<Range> {
         let (from, to) = self.part.ranges.pop_front()?;
         if until < to {
             self.part.ranges.push_front((until, to));

@@ -25,7 +25,7 @@ impl ResyncSource<'_> {
         credentials::switch_to_root();
         while !volume.is_unreplicated(id) && !volume.are_entries_in_sync(id, self.epoch) {
             {
-                let _move_guard = volume.resync_state.lock_moves();
+                let _move_guard = volume.resync_state.lock_directory_moves();
                 // A full comparison finds directories from the root down, so their ancestors are in
                 // sync. A directory that was marked fully dirty is an exception: it may be missing
                 // on the secondary because its parent is dirty too.
@@ -69,7 +69,8 @@ impl ResyncSource<'_> {
         if volume.is_unreplicated(id) {
             return Ok(false);
         }
-        let Some(directory) = Self::none_if_gone(id, volume.objects.get_or_open(id))? else {
+        let Some(directory) = Self::none_if_object_removed(id, volume.objects.get_or_open(id))?
+        else {
             return Ok(false);
         };
         self.check_unmodified(id)?;
@@ -107,7 +108,12 @@ impl ResyncSource<'_> {
                 && bytes < RESYNC_NAMES_BYTES
                 && let Some(entry) = remaining.next()
             {
-                match self.describe_entry(id, directory, &entry.name, &mut newly_replicated) {
+                match self.describe_and_queue_entry(
+                    id,
+                    directory,
+                    &entry.name,
+                    &mut newly_replicated,
+                ) {
                     Ok(Some(described)) => {
                         bytes += described.1.name.len()
                             + described.1.target.as_ref().map_or(0, |target| target.len());
@@ -127,7 +133,9 @@ impl ResyncSource<'_> {
             };
             let op = Op {
                 flags: first | more,
-                ..Op::new(kind::SYNC_NAMES, id).mtime(dir_mtime).body(&names)
+                ..Op::new(kind::SYNC_NAMES, id)
+                    .with_mtime(dir_mtime)
+                    .with_body(&names)
             };
             self.send_resync_op(&op, false)?;
             first = 0;
@@ -139,7 +147,7 @@ impl ResyncSource<'_> {
 
     /// Describes one directory entry and queues its object, or returns `None` if the entry is
     /// excluded. An object that was excluded until now is added to `newly_replicated`.
-    fn describe_entry(
+    fn describe_and_queue_entry(
         &mut self,
         parent: ObjectId,
         dir: &OpenObject,
@@ -187,7 +195,7 @@ impl ResyncSource<'_> {
             } else {
                 0
             };
-            self.queue_content_with_size(id, size);
+            self.queue_content_sync_with_size(id, size);
         }
         let create = build_create_body(
             parent,
@@ -226,14 +234,18 @@ impl ResyncSource<'_> {
                 // unbounded loop.
                 let end = run.last.0.min(self.volume.objects.table.next_id().0);
                 for id in (run.first.0..=end).map(ObjectId) {
-                    has_new_work |= self.handle_created_object(id, run.empty)?;
+                    has_new_work |= self.reconcile_object_created_on_secondary(id, run.empty)?;
                     self.throttle()?;
                 }
             }
         }
     }
 
-    fn handle_created_object(&mut self, id: ObjectId, is_empty: bool) -> Result<bool, ResyncError> {
+    fn reconcile_object_created_on_secondary(
+        &mut self,
+        id: ObjectId,
+        is_empty: bool,
+    ) -> Result<bool, ResyncError> {
         let volume = self.volume;
         let is_directory =
             volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory);
@@ -243,7 +255,7 @@ impl ResyncSource<'_> {
             volume.can_replicate_data(id, self.epoch)
         };
         // Removal is checked last: an object that exists now also existed during the lookups above.
-        if self.is_gone(id) {
+        if self.is_deleted_or_excluded(id) {
             self.send_object_removed(id)?;
             return Ok(false);
         }
@@ -277,7 +289,7 @@ impl ResyncSource<'_> {
         if is_directory {
             self.directories.push_back(id);
         } else {
-            self.queue_content(id);
+            self.queue_content_sync(id);
         }
         Ok(true)
     }

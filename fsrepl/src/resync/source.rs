@@ -5,7 +5,7 @@ use super::file::{FileSync, Part};
 use super::progress::Progress;
 use crate::activity_log::{Aspect, DirtySet, Level, RegionKey};
 use crate::apply::{Plan, ReplicatedDir, Scope};
-use crate::faults::point;
+use crate::faults::inject_at;
 use crate::id::{IdSet, ObjectId, Seq, Timestamp};
 use crate::limits::RESYNC_WINDOW;
 use crate::objects::Kind;
@@ -48,7 +48,7 @@ pub trait BulkChannel {
 pub trait ResyncStream {
     /// Sends one operation, immediately or batched with a later one. Returns `None` if the
     /// connection is closed.
-    fn push(&self, op: &Op<'_>, flush: bool) -> Option<Seq>;
+    fn send_op(&self, op: &Op<'_>, flush: bool) -> Option<Seq>;
     /// Sends the buffered operations. Returns false if the connection is closed.
     fn flush_pending(&self) -> bool;
     /// Returns the highest sequence number assigned in this session, or 0 if there is none. Numbers
@@ -77,7 +77,7 @@ pub trait ResyncStream {
 /// therefore in one order, and a change to data that the resync has yet to read need not be
 /// replicated. The lock is released between chunks. [`ResyncSource::throttle`] may wait for the
 /// secondary and is called without any lock. Directories are listed while moves are blocked
-/// (`ResyncState::lock_moves`, which is taken first).
+/// (`ResyncState::lock_directory_moves`, which is taken first).
 pub struct ResyncSource<'a> {
     pub(super) volume: &'a ReplicatedDir,
     pub(super) stream: &'a dyn ResyncStream,
@@ -162,7 +162,7 @@ impl SendWindow {
 
     /// If the window is full, removes and returns the oldest operation, which must be applied
     /// before more is sent.
-    fn pop_if_full(&mut self) -> Option<Seq> {
+    fn pop_oldest_if_full(&mut self) -> Option<Seq> {
         let (seq, bytes) = if self.bytes_in_flight > RESYNC_WINDOW {
             self.window.pop_front()?
         } else {
@@ -242,21 +242,21 @@ impl<'a> ResyncSource<'a> {
         self.start_live_replication();
         let mut purged = false;
         loop {
-            self.drain_resync_queue();
+            self.queue_objects_from_live_ops();
             while let Some(directory) = self.directories.pop_front() {
                 self.sync_directory(directory)?;
-                self.drain_resync_queue();
+                self.queue_objects_from_live_ops();
             }
             self.query_after = self.stream.last_seq();
             self.query_created_objects(bulk)?;
-            self.drain_resync_queue();
+            self.queue_objects_from_live_ops();
             if !self.directories.is_empty() {
                 continue;
             }
             if !purged {
-                point("purge-before-sending");
+                inject_at("purge-before-sending");
                 self.send_resync_op(&Op::new(kind::SYNC_PURGE, ObjectId::ROOT), true)?;
-                point("purge-sent");
+                inject_at("purge-sent");
                 self.progress.is_comparing_names.store(false, Relaxed);
                 purged = true;
             }
@@ -308,7 +308,7 @@ impl<'a> ResyncSource<'a> {
         let new_objects = if self.plan.dirty.is_everything() {
             Vec::new()
         } else {
-            self.include_new_objects()
+            self.add_new_objects_to_plan()
         };
         self.scope = self
             .volume
@@ -328,7 +328,7 @@ impl<'a> ResyncSource<'a> {
     /// must be sent. Usually the parents are dirty already. They are not if a checkpoint just
     /// missed an object, or if the secondary's dirty region was cleared before the high-water mark
     /// rose.
-    fn include_new_objects(&mut self) -> Vec<(ObjectId, Kind)> {
+    fn add_new_objects_to_plan(&mut self) -> Vec<(ObjectId, Kind)> {
         let table = &self.volume.objects.table;
         self.first_new_id = table.next_id();
         let id_high_water = self.plan.dirty.id_high_water;
@@ -391,13 +391,13 @@ impl<'a> ResyncSource<'a> {
             if is_entries {
                 self.directories.push_back(id);
             } else {
-                self.queue_content(id);
+                self.queue_content_sync(id);
             }
         }
     }
 
     /// Queues an object whose content or attributes may differ.
-    pub(super) fn queue_content(&mut self, id: ObjectId) {
+    pub(super) fn queue_content_sync(&mut self, id: ObjectId) {
         // The secondary's response about the object must reflect everything that has been sent so
         // far.
         self.query_after = self.stream.last_seq();
@@ -411,7 +411,7 @@ impl<'a> ResyncSource<'a> {
             Some(Kind::File) if self.scope.is_fully_dirty(id) => size,
             Some(Kind::File) => self
                 .scope
-                .extents(id)
+                .dirty_extent_offsets(id)
                 .iter()
                 .map(|at| {
                     size.saturating_sub(*at)
@@ -420,17 +420,17 @@ impl<'a> ResyncSource<'a> {
                 .sum(),
             _ => 0,
         };
-        self.queue_content_with_size(id, size);
+        self.queue_content_sync_with_size(id, size);
     }
 
-    pub(super) fn queue_content_with_size(&mut self, id: ObjectId, size: u64) {
+    pub(super) fn queue_content_sync_with_size(&mut self, id: ObjectId, size: u64) {
         self.contents.queued.push_back((id, size));
         self.progress.files.0.fetch_add(1, Relaxed);
         self.progress.bytes.0.fetch_add(size, Relaxed);
     }
 
     /// Queues the objects that live operations have brought into directories that are in sync.
-    pub(super) fn drain_resync_queue(&mut self) {
+    pub(super) fn queue_objects_from_live_ops(&mut self) {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
             if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)
@@ -438,7 +438,7 @@ impl<'a> ResyncSource<'a> {
             {
                 self.directories.push_back(id);
             } else if !self.volume.is_content_in_sync(id, self.epoch) {
-                self.queue_content(id);
+                self.queue_content_sync(id);
             }
         }
     }
@@ -453,8 +453,11 @@ impl<'a> ResyncSource<'a> {
     /// Sends one resync operation and accounts for it in the send window. The window is bounded
     /// because the application's operations queue behind it.
     pub(super) fn send_resync_op(&mut self, op: &Op<'_>, flush: bool) -> Result<Seq, ResyncError> {
-        let seq = self.stream.push(op, flush).ok_or(ResyncError::Connection)?;
-        point("resync-sent");
+        let seq = self
+            .stream
+            .send_op(op, flush)
+            .ok_or(ResyncError::Connection)?;
+        inject_at("resync-sent");
         self.progress.last_seq.store(seq, Relaxed);
         self.send_window
             .record_sent(seq, op.payload.len() + op.body.len() + 80);
@@ -463,7 +466,7 @@ impl<'a> ResyncSource<'a> {
 
     /// Returns true if the object has lost its last non-excluded name. Takes the object's lock, so
     /// that a removal in progress, which may still fail, is not observed.
-    pub(super) fn is_gone(&self, id: ObjectId) -> bool {
+    pub(super) fn is_deleted_or_excluded(&self, id: ObjectId) -> bool {
         let objects = &self.volume.objects;
         let _guard = objects.locks.lock_one(id);
         self.volume.is_unreplicated(id) || objects.table.with_entry(id, |_| ()).is_none()
@@ -483,7 +486,7 @@ impl<'a> ResyncSource<'a> {
         if let Some(unlocked_hook) = self.unlocked_hook {
             unlocked_hook();
         }
-        while let Some(seq) = self.send_window.pop_if_full() {
+        while let Some(seq) = self.send_window.pop_oldest_if_full() {
             if !self.stream.wait_applied(seq) {
                 return Err(ResyncError::Connection);
             }
@@ -541,7 +544,7 @@ impl<'a> ResyncSource<'a> {
         if let Some(activity_log) = &self.volume.activity_log
             && let Err(err) = activity_log
                 .begin_op()
-                .mark_keys(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
+                .mark_regions_dirty(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
         {
             tracing::error!(%err, "failed to write the activity log");
         }
@@ -550,7 +553,10 @@ impl<'a> ResyncSource<'a> {
 
     /// Maps the errors for a removed object to `None`, because it needs no resync. Any other read
     /// error aborts the resync.
-    pub(super) fn none_if_gone<T>(id: ObjectId, result: Sys<T>) -> Result<Option<T>, ResyncError> {
+    pub(super) fn none_if_object_removed<T>(
+        id: ObjectId,
+        result: Sys<T>,
+    ) -> Result<Option<T>, ResyncError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(Errno::STALE | Errno::NOENT) => Ok(None),

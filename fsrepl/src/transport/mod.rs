@@ -1,7 +1,7 @@
 //! Socket I/O for established replication connections.
 //!
-//! [`open`] turns a TCP stream into a [`Link`], which any thread may use to send, inspect or shut
-//! down the connection, and a [`Receiver`], which belongs to the thread that reads. Both use
+//! [`open_link`] turns a TCP stream into a [`Link`], which any thread may use to send, inspect or
+//! shut down the connection, and a [`Receiver`], which belongs to the thread that reads. Both use
 //! io_uring by default, and plain system calls if the configuration selects them or the kernel
 //! refuses a ring. The bytes on the wire are the same, so each node chooses independently.
 //!
@@ -112,7 +112,7 @@ pub enum ReaderThread {
 ///
 /// # Errors
 /// Fails if the socket options cannot be set.
-pub fn open(
+pub fn open_link(
     stream: TcpStream,
     preferred: Transport,
     reader: ReaderThread,
@@ -124,7 +124,7 @@ pub fn open(
 /// Creates a ring for each direction, so that sending continues while a receive waits.
 fn create_rings(reader: ReaderThread) -> io::Result<(Ring, ReceiveMethod)> {
     let send_ring = Ring::new()?;
-    let multishot = (reader == ReaderThread::Fixed && send_ring.can_wait())
+    let multishot = (reader == ReaderThread::Fixed && send_ring.can_wait_without_iowait())
         .then(MultishotRing::new)
         .and_then(Result::ok);
     let method = match multishot {

@@ -36,8 +36,8 @@ impl Variant {
             Variant::FixedReader => Some(create_rings(ReaderThread::Fixed).unwrap()),
             Variant::AnyReader => Some(create_rings(ReaderThread::Any).unwrap()),
             Variant::PollFirst => {
-                let receive = ReceiveMethod::SingleShot(Ring::without_waiting().unwrap());
-                Some((Ring::without_waiting().unwrap(), receive))
+                let receive = ReceiveMethod::SingleShot(Ring::new_without_in_ring_wait().unwrap());
+                Some((Ring::new_without_in_ring_wait().unwrap(), receive))
             }
         };
         let (link, receiver) = build_link_and_receiver(stream, rings.map(Ok)).unwrap();
@@ -94,7 +94,7 @@ impl Random {
     }
 
     /// Returns a size of at least 1: usually a small one, sometimes more than the socket buffer.
-    fn next_size(&mut self) -> usize {
+    fn next_random_size(&mut self) -> usize {
         let limit = if self.next().is_multiple_of(8) {
             400_000
         } else {
@@ -107,7 +107,7 @@ impl Random {
 fn send_in_chunks(link: &Link, mut bytes: &[u8], seed: u64) {
     let mut random = Random(seed);
     while !bytes.is_empty() {
-        let (chunk, rest) = bytes.split_at(random.next_size().min(bytes.len()));
+        let (chunk, rest) = bytes.split_at(random.next_random_size().min(bytes.len()));
         link.send_all(chunk).unwrap();
         bytes = rest;
     }
@@ -118,7 +118,7 @@ fn receive_exactly(receiver: &mut Receiver, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
     let mut filled = 0;
     while filled < len {
-        let end = (filled + random.next_size()).min(len);
+        let end = (filled + random.next_random_size()).min(len);
         let received = receiver.recv(&mut bytes[filled..end]).unwrap();
         assert!(received > 0, "unexpected end of stream");
         filled += received;
@@ -127,7 +127,7 @@ fn receive_exactly(receiver: &mut Receiver, len: usize) -> Vec<u8> {
 }
 
 /// Waits until the kernel reports that thread `tid` of this process is sleeping.
-fn wait_until_asleep(tid: i32) {
+fn wait_until_thread_sleeps(tid: i32) {
     loop {
         let stat = std::fs::read_to_string(format!("/proc/self/task/{tid}/stat")).unwrap();
         if stat.rsplit(") ").next().unwrap().starts_with('S') {
@@ -148,7 +148,7 @@ fn run_blocked_and_wake<T: Send>(blocked: impl FnOnce() -> T + Send, wake: impl 
             blocked()
         });
         let tid = tid_receiver.recv().unwrap();
-        wait_until_asleep(tid);
+        wait_until_thread_sleeps(tid);
         wake(tid);
         thread.join().unwrap()
     })
@@ -287,8 +287,8 @@ fn peer_close_ends_receiving_and_fails_sending() {
 }
 
 #[test]
-fn signals_do_not_end_a_receive() {
-    interrupting::install_handler();
+fn signals_do_not_abort_a_blocked_receive() {
+    interrupting::install_signal_handler();
     for_each_variant(|mut near, far| {
         let received = run_blocked_and_wake(
             || near.receiver.recv(&mut [0; 16]),
@@ -298,7 +298,7 @@ fn signals_do_not_end_a_receive() {
                 while interrupting::signal_count() == before {
                     thread::yield_now();
                 }
-                wait_until_asleep(tid);
+                wait_until_thread_sleeps(tid);
                 far.link.send_all(b"here").unwrap();
             },
         );
@@ -320,11 +320,11 @@ fn second_reader_thread_gets_data_or_an_error() {
 }
 
 #[test]
-fn refused_ring_falls_back_to_plain_sockets_and_reports_the_reason() {
+fn unavailable_io_uring_falls_back_to_sockets_with_reason() {
     let (near, far) = connect_socket_pair();
     let refusal = io::Error::from_raw_os_error(libc::EPERM);
     let (near, _) = build_link_and_receiver(near, Some(Err(refusal))).unwrap();
-    let (far, mut receiver) = open(far, Transport::Plain, ReaderThread::Fixed).unwrap();
+    let (far, mut receiver) = open_link(far, Transport::Plain, ReaderThread::Fixed).unwrap();
     near.send_all(b"data").unwrap();
     assert_eq!(receive_exactly(&mut receiver, 4), b"data");
     assert_eq!(
@@ -364,7 +364,7 @@ fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
                         }
                         let chunk;
                         (chunk, *remaining) =
-                            remaining.split_at(random.next_size().min(remaining.len()));
+                            remaining.split_at(random.next_random_size().min(remaining.len()));
                         queue.append(|pending| pending.extend_from_slice(chunk));
                         drop(remaining);
                         if random.next().is_multiple_of(3) {
@@ -459,7 +459,7 @@ mod interrupting {
         COUNT.load(Ordering::SeqCst)
     }
 
-    pub fn install_handler() {
+    pub fn install_signal_handler() {
         // SAFETY: an all-zero sigaction is a valid one: no flags (so no SA_RESTART), empty mask.
         let mut action: libc::sigaction = unsafe { std::mem::zeroed() };
         action.sa_sigaction = count_signal as extern "C" fn(libc::c_int) as libc::sighandler_t;

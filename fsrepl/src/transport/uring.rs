@@ -51,7 +51,7 @@ impl Ring {
 
     /// Creates a ring that behaves as on kernels before Linux 6.15.
     #[cfg(test)]
-    pub(super) fn without_waiting() -> io::Result<Ring> {
+    pub(super) fn new_without_in_ring_wait() -> io::Result<Ring> {
         Ok(Ring {
             can_wait: false,
             ..Ring::new()?
@@ -59,7 +59,7 @@ impl Ring {
     }
 
     /// Returns true if a thread can wait inside the ring without being accounted as I/O wait.
-    pub(super) fn can_wait(&self) -> bool {
+    pub(super) fn can_wait_without_iowait(&self) -> bool {
         self.can_wait
     }
 

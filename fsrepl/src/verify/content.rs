@@ -166,7 +166,7 @@ impl Verifier<'_> {
                 };
                 let next = remote.unwrap_or(u64::MAX).clamp(from, data);
                 let next = next - next % COMPARE_BLOCK as u64;
-                self.check_stopped()?;
+                self.fail_if_stop_requested()?;
                 if next > from {
                     *position = next;
                     continue;
@@ -225,7 +225,7 @@ impl Verifier<'_> {
         ids.sort_unstable();
         for id in ids.into_iter().map(ObjectId) {
             for blocks in by_object[&id.0].chunks(RESYNC_CHUNK / COMPARE_BLOCK) {
-                self.check_stopped()?;
+                self.fail_if_stop_requested()?;
                 self.recheck_file(id, blocks)?;
             }
         }

@@ -209,7 +209,7 @@ pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) ->
 }
 
 /// Builds the secondary's response to `Data`.
-pub fn build_data_response(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
+pub fn find_next_data_offset(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
     credentials::switch_to_root();
     let object = objects
         .open_for_reading(id)

@@ -137,7 +137,7 @@ impl Differences {
             difference.kind,
             DifferenceKind::Attributes | DifferenceKind::Content
         ) {
-            self.select_object(id);
+            self.select_object_for_conflict_copy(id);
         }
         let is_same_file = |last: &&mut Difference| {
             last.kind == DifferenceKind::Content && last.path == difference.path
@@ -185,14 +185,19 @@ impl Differences {
     }
 
     /// Selects both nodes' versions of an object for the conflict copy that precedes a repair.
-    pub fn select_object(&mut self, id: ObjectId) {
+    pub fn select_object_for_conflict_copy(&mut self, id: ObjectId) {
         self.on_primary.add_object(id);
         self.on_secondary.add_object(id);
     }
 
     /// Selects a directory entry for the conflict copy that precedes a repair, on each side that
     /// has it.
-    pub fn select_name(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
+    pub fn select_name_for_conflict_copy(
+        &mut self,
+        dir: ObjectId,
+        name: &[u8],
+        kind: DifferenceKind,
+    ) {
         if kind != DifferenceKind::Extra {
             self.on_primary.add_name(dir, name);
         }
@@ -202,7 +207,7 @@ impl Differences {
     }
 
     /// Returns everything that `side` would lose if it were overwritten from the other side.
-    pub fn selection(&self, side: Side) -> &Selection {
+    pub fn conflict_copy_selection(&self, side: Side) -> &Selection {
         match side {
             Side::Primary => &self.on_primary.selection,
             Side::Secondary => &self.on_secondary.selection,
@@ -371,18 +376,18 @@ mod tests {
     }
 
     #[test]
-    fn a_selection_that_outgrows_one_request_selects_everything() {
+    fn selection_too_large_for_one_request_selects_everything() {
         let mut found = Differences::default();
         let (dir, name) = (ObjectId(1 << 40), [b'n'; 255]);
         for _ in 0..VERIFY_SELECTION_BYTES / (name.len() + BoundedSelection::ENTRY_BYTES) {
-            found.select_name(dir, &name, DifferenceKind::Extra);
+            found.select_name_for_conflict_copy(dir, &name, DifferenceKind::Extra);
         }
-        let full = found.selection(Side::Secondary);
+        let full = found.conflict_copy_selection(Side::Secondary);
         assert!(!full.everything);
         assert!(crate::op::encode(full).len() <= VERIFY_SELECTION_BYTES + 16);
-        found.select_name(dir, &name, DifferenceKind::Extra);
-        assert!(found.selection(Side::Secondary).everything);
-        assert!(found.selection(Side::Primary).is_empty());
+        found.select_name_for_conflict_copy(dir, &name, DifferenceKind::Extra);
+        assert!(found.conflict_copy_selection(Side::Secondary).everything);
+        assert!(found.conflict_copy_selection(Side::Primary).is_empty());
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod differences;
 #[cfg(test)]
 mod tests;
 
-pub use detail::{build_data_response, build_details_response, build_entries_response};
+pub use detail::{build_details_response, build_entries_response, find_next_data_offset};
 pub(crate) use differences::resolve_object_path as place_of;
 pub use differences::{Difference, DifferenceKind, Differences, Side};
 
@@ -191,14 +191,14 @@ impl<'a> Verifier<'a> {
             let last = ObjectId((next_id.0 + OBJECTS_RANGE - 1).min(end.0 - 1));
             let existing = table.objects_in_range(next_id, last);
             for batch in existing.chunks(RESYNC_ROUND) {
-                self.advance_pipeline(&mut pending, batch)?;
+                self.query_batch_and_compare_previous(&mut pending, batch)?;
             }
             next_id = ObjectId(last.0 + 1);
             if existing.is_empty() {
                 next_id = table.first_id_from(next_id).unwrap_or(end);
             }
         }
-        self.finish_batch(pending)?;
+        self.finish_batch_comparison(pending)?;
         self.report_absent_objects();
         Ok(self.found)
     }
@@ -218,15 +218,15 @@ impl<'a> Verifier<'a> {
         let existing: Vec<_> = ids.iter().filter_map(kind).collect();
         let mut pending = None;
         for batch in existing.chunks(RESYNC_ROUND) {
-            self.advance_pipeline(&mut pending, batch)?;
+            self.query_batch_and_compare_previous(&mut pending, batch)?;
         }
-        self.finish_batch(pending)?;
+        self.finish_batch_comparison(pending)?;
         self.report_absent_objects();
         Ok(self.found)
     }
 
     /// Requests a conflict copy from the secondary and waits until it is durable.
-    pub fn preserve_on_secondary(
+    pub fn save_conflict_copy_on_secondary(
         mut self,
         selection: &Selection,
     ) -> Result<Option<Preserved>, VerifyError> {
@@ -238,19 +238,22 @@ impl<'a> Verifier<'a> {
     }
 
     /// Queries `batch` before comparing the previous batch, so that both nodes stay busy.
-    fn advance_pipeline(
+    fn query_batch_and_compare_previous(
         &mut self,
         pending: &mut Option<PendingDetails>,
         batch: &[(ObjectId, Kind)],
     ) -> Result<(), VerifyError> {
-        let queried = self.start_batch(batch)?;
+        let queried = self.start_batch_comparison(batch)?;
         let before = pending.replace(queried);
-        self.finish_batch(before)
+        self.finish_batch_comparison(before)
     }
 
-    fn start_batch(&mut self, batch: &[(ObjectId, Kind)]) -> Result<PendingDetails, VerifyError> {
+    fn start_batch_comparison(
+        &mut self,
+        batch: &[(ObjectId, Kind)],
+    ) -> Result<PendingDetails, VerifyError> {
         crate::objects::credentials::switch_to_root();
-        self.check_stopped()?;
+        self.fail_if_stop_requested()?;
         let objects = &self.replicated_dir.objects;
         let mirrored: Vec<_> = batch
             .iter()
@@ -276,7 +279,10 @@ impl<'a> Verifier<'a> {
         })
     }
 
-    fn finish_batch(&mut self, batch: Option<PendingDetails>) -> Result<(), VerifyError> {
+    fn finish_batch_comparison(
+        &mut self,
+        batch: Option<PendingDetails>,
+    ) -> Result<(), VerifyError> {
         let Some(PendingDetails {
             count,
             mut remaining,
@@ -287,7 +293,7 @@ impl<'a> Verifier<'a> {
             return Ok(());
         };
         while !remaining.is_empty() {
-            self.check_stopped()?;
+            self.fail_if_stop_requested()?;
             let query_number = match number.take() {
                 Some(query_number) => query_number,
                 None => self.send_query(QueryRequest::Details(remaining.clone()))?,
@@ -410,7 +416,7 @@ impl<'a> Verifier<'a> {
                 continue;
             }
             self.found.mark_for_resend(id);
-            self.found.select_object(id);
+            self.found.select_object_for_conflict_copy(id);
             let path = differences::resolve_object_path(self.replicated_dir, id);
             self.record_difference(id, Difference::new(&path, DifferenceKind::Missing));
         }
@@ -454,7 +460,7 @@ impl<'a> Verifier<'a> {
         }
     }
 
-    fn check_stopped(&self) -> Result<(), VerifyError> {
+    fn fail_if_stop_requested(&self) -> Result<(), VerifyError> {
         if self.stop.load(Relaxed) {
             Err(VerifyError::Stopped)
         } else {
@@ -467,7 +473,7 @@ impl<'a> Verifier<'a> {
     fn throttle(&self, bytes: u64) -> Result<(), VerifyError> {
         let read = self.progress.bytes.fetch_add(bytes, Relaxed) + bytes;
         loop {
-            self.check_stopped()?;
+            self.fail_if_stop_requested()?;
             if self.options.max_rate == 0 {
                 return Ok(());
             }
@@ -521,7 +527,7 @@ impl Verifier<'_> {
                     };
                     self.found.mark_for_resend(*id);
                     self.reported_by_name.insert(*id);
-                    self.report_entry(dir, name, DifferenceKind::Missing);
+                    self.report_differing_entry(dir, name, DifferenceKind::Missing);
                 }
                 Ordering::Greater => {
                     let Some((name, _)) = theirs.next() else {
@@ -531,7 +537,7 @@ impl Verifier<'_> {
                         .exclude
                         .is_entry_excluded(open_dir.as_fd(), OsStr::from_bytes(name))
                     {
-                        self.report_entry(dir, name, DifferenceKind::Extra);
+                        self.report_differing_entry(dir, name, DifferenceKind::Extra);
                     }
                 }
                 Ordering::Equal => {
@@ -543,19 +549,23 @@ impl Verifier<'_> {
                         // on both. Content is compared by ID, so the two objects cannot be compared
                         // and may be equal. Select them for the conflict copy, because a resync of
                         // the directory would overwrite one of them.
-                        self.found.select_name(dir, name, DifferenceKind::Replaced);
+                        self.found.select_name_for_conflict_copy(
+                            dir,
+                            name,
+                            DifferenceKind::Replaced,
+                        );
                     } else if our != their {
                         self.found.mark_for_resend(*our);
                         self.reported_by_name.insert(*our);
-                        self.report_entry(dir, name, DifferenceKind::Replaced);
+                        self.report_differing_entry(dir, name, DifferenceKind::Replaced);
                     }
                 }
             }
         }
     }
 
-    fn report_entry(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
-        self.found.select_name(dir, name, kind);
+    fn report_differing_entry(&mut self, dir: ObjectId, name: &[u8], kind: DifferenceKind) {
+        self.found.select_name_for_conflict_copy(dir, name, kind);
         let path = differences::resolve_entry_path(self.replicated_dir, dir, name);
         self.record_difference(dir, Difference::new(&path, kind));
     }

@@ -98,7 +98,7 @@ impl DatagramSealer {
     pub fn new(ring: &KeyRing) -> Result<Self, DatagramError> {
         let mut salt = [0; 16];
         rand::fill(&mut salt).map_err(|_| DatagramError::Exhausted)?;
-        let first = ring.first();
+        let first = ring.key_for_new_connections();
         Ok(DatagramSealer {
             key_id: first.id,
             salt,
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn datagram_opens_only_at_its_recipient() {
+    fn datagram_decrypts_only_at_its_recipient() {
         let sealer = DatagramSealer::new(&make_key_ring(&[1])).expect("random");
         let mut opener = DatagramOpener::new(make_key_ring(&[1]));
         for text in ["one", "two", ""] {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_rotate_one_step_at_a_time() {
+    fn stepwise_key_rotation_keeps_datagrams_readable() {
         let mut opener = DatagramOpener::new(make_key_ring(&[1, 2]));
         for first in [1, 2] {
             let mut sealed = DatagramSealer::new(&make_key_ring(&[first]))

@@ -356,9 +356,9 @@ impl Header {
 
 // Reading frames from a socket.
 //
-// `fill` receives all available bytes, and `next` then yields each complete frame, so a burst costs
-// one system call. Frames are decrypted in place. The buffer grows only for a frame with a valid
-// length field.
+// `fill_buffer` receives all available bytes, and `next_frame` then yields each complete frame, so
+// a burst costs one system call. Frames are decrypted in place. The buffer grows only for a frame
+// with a valid length field.
 
 /// The receiving half of a connection.
 pub trait Recv {
@@ -413,12 +413,12 @@ impl<R: Recv> FrameReader<R> {
 
     /// Performs one receive and returns the number of bytes read.
     ///
-    /// Returns `Ok(0)` if the buffer is full of frames, which `next` must consume first.
+    /// Returns `Ok(0)` if the buffer is full of frames, which `next_frame` must consume first.
     ///
     /// # Errors
     /// The end of the stream is an error. After a timeout (`WireError::is_timeout`) the reader
     /// remains usable. After any other error, all further calls fail.
-    pub fn fill(&mut self) -> Result<usize, WireError> {
+    pub fn fill_buffer(&mut self) -> Result<usize, WireError> {
         if self.failed {
             return Err(WireError::Failed);
         }
@@ -429,12 +429,12 @@ impl<R: Recv> FrameReader<R> {
         result
     }
 
-    /// Returns the next complete frame, or `None` if `fill` must be called first.
+    /// Returns the next complete frame, or `None` if `fill_buffer` must be called first.
     #[expect(
         clippy::should_implement_trait,
         reason = "the frame borrows the reader, which Iterator cannot express"
     )]
-    pub fn next(&mut self) -> Result<Option<Frame<'_>>, WireError> {
+    pub fn next_frame(&mut self) -> Result<Option<Frame<'_>>, WireError> {
         if self.failed {
             return Err(WireError::Failed);
         }
@@ -453,7 +453,7 @@ impl<R: Recv> FrameReader<R> {
         frame.map(Some)
     }
 
-    /// Returns true if `next` would return a frame or an error without another `fill`.
+    /// Returns true if `next_frame` would return a frame or an error without another `fill_buffer`.
     pub fn has_frame(&self) -> bool {
         self.failed
             || self.peek_length().map_or(true, |a| {

@@ -180,7 +180,7 @@ pub fn connect(
     deadline: Instant,
 ) -> Result<Established, HandshakeError> {
     DeadlineStream::run_with_deadline(stream, deadline, |s| {
-        connect_on(s, advertised_versions(), auth, channel, hello)
+        run_connector_handshake(s, advertised_versions(), auth, channel, hello)
     })
 }
 
@@ -198,11 +198,11 @@ pub fn accept(
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
     DeadlineStream::run_with_deadline(stream, deadline, |s| {
-        accept_on(s, advertised_versions(), auth, respond)
+        run_acceptor_handshake(s, advertised_versions(), auth, respond)
     })
 }
 
-fn connect_on<S: Read + Write>(
+fn run_connector_handshake<S: Read + Write>(
     stream: &mut S,
     versions: VersionRange,
     auth: &Auth,
@@ -210,7 +210,7 @@ fn connect_on<S: Read + Write>(
     hello: &[u8],
 ) -> Result<Established, HandshakeError> {
     check_hello_size(hello)?;
-    let (key, ephemeral) = (preferred_key(auth), generate_ephemeral(auth)?);
+    let (key, ephemeral) = (preferred_key(auth), generate_ephemeral_key(auth)?);
     let ours = Greeting {
         key_id: key.as_ref().map_or([0; 16], |k| k.id),
         channel: channel as u8,
@@ -220,7 +220,7 @@ fn connect_on<S: Read + Write>(
 
     let theirs = read_greeting(stream, ACCEPTOR_MAGIC)?;
     let version = check_acceptor_greeting(&ours, &theirs)?;
-    let schedule = derive_schedule(key.as_ref(), ephemeral, &theirs.public, &ours, &theirs)?;
+    let schedule = derive_key_schedule(key.as_ref(), ephemeral, &theirs.public, &ours, &theirs)?;
     if !schedule.verify_proof(Side::Acceptor, &read_array(stream)?) {
         // A valid proof is never zero, so this signals to the acceptor that its proof was rejected.
         stream.write_all(&[0; 32])?;
@@ -246,14 +246,14 @@ fn connect_on<S: Read + Write>(
     })
 }
 
-fn accept_on<S: Read + Write>(
+fn run_acceptor_handshake<S: Read + Write>(
     stream: &mut S,
     versions: VersionRange,
     auth: &Auth,
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
     let theirs = read_greeting(stream, CONNECTOR_MAGIC)?;
-    let ephemeral = generate_ephemeral(auth)?;
+    let ephemeral = generate_ephemeral_key(auth)?;
     let mut ours = Greeting {
         key_id: theirs.key_id,
         channel: theirs.channel,
@@ -269,7 +269,7 @@ fn accept_on<S: Read + Write>(
             return Err(error);
         }
     };
-    let schedule = derive_schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
+    let schedule = derive_key_schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
     let mut message = ours.as_bytes().to_vec();
     message.extend_from_slice(schedule.derive_proof(Side::Acceptor).as_ref());
     stream.write_all(&message)?;
@@ -387,11 +387,11 @@ fn key_mismatch_error(connector: &Greeting) -> HandshakeError {
 fn preferred_key(auth: &Auth) -> Option<Key> {
     match auth {
         Auth::Insecure => None,
-        Auth::Keys(ring) => Some(ring.first().clone()),
+        Auth::Keys(ring) => Some(ring.key_for_new_connections().clone()),
     }
 }
 
-fn generate_ephemeral(auth: &Auth) -> Result<EphemeralKey, HandshakeError> {
+fn generate_ephemeral_key(auth: &Auth) -> Result<EphemeralKey, HandshakeError> {
     EphemeralKey::new(matches!(auth, Auth::Keys(_))).ok_or(HandshakeError::Random)
 }
 
@@ -415,7 +415,7 @@ fn build_greeting(
     }
 }
 
-fn derive_schedule(
+fn derive_key_schedule(
     key: Option<&Key>,
     ours: EphemeralKey,
     peer: &[u8; 32],

@@ -125,7 +125,7 @@ impl KeyRing {
     }
 
     /// Returns the key for new connections.
-    pub fn first(&self) -> &Key {
+    pub fn key_for_new_connections(&self) -> &Key {
         &self.0[0]
     }
 
@@ -163,7 +163,7 @@ impl KeyRing {
             Err(e) if e.kind() == io::ErrorKind::AlreadyExists => {
                 return Err(KeyError::Exists(path.into()));
             }
-            Err(e) => return Err(io_error(path, "create")(e)),
+            Err(e) => return Err(io_error_mapper(path, "create")(e)),
         };
         let written = file
             .write_all(text.as_bytes())
@@ -171,7 +171,7 @@ impl KeyRing {
         if let Err(e) = written {
             // A partial key file would not be noticed until it is needed.
             let _ = std::fs::remove_file(path);
-            return Err(io_error(path, "write")(e));
+            return Err(io_error_mapper(path, "write")(e));
         }
         Ok(KeyRing([key].into()))
     }
@@ -187,7 +187,7 @@ impl KeyRing {
             .read(true)
             .custom_flags(nonblock)
             .open(path)
-            .map_err(io_error(path, "open"))?;
+            .map_err(io_error_mapper(path, "open"))?;
         check_key_file_metadata(&file, path)?;
         let mut text = Zeroizing::new(String::with_capacity(
             limits::MAX_KEY_FILE_BYTES as usize + 1,
@@ -201,12 +201,12 @@ impl KeyRing {
                 size: size as u64,
             }),
             Ok(_) => parse_key_file(&text, path),
-            Err(e) => Err(io_error(path, "read")(e)),
+            Err(e) => Err(io_error_mapper(path, "read")(e)),
         }
     }
 }
 
-fn io_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyError {
+fn io_error_mapper(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyError {
     move |source| KeyError::Io {
         path: path.into(),
         what,
@@ -215,7 +215,7 @@ fn io_error(path: &Path, what: &'static str) -> impl FnOnce(io::Error) -> KeyErr
 }
 
 fn check_key_file_metadata(file: &File, path: &Path) -> Result<(), KeyError> {
-    let metadata = file.metadata().map_err(io_error(path, "examine"))?;
+    let metadata = file.metadata().map_err(io_error_mapper(path, "examine"))?;
     if !metadata.is_file() {
         return Err(KeyError::NotAFile(path.into()));
     }
@@ -378,7 +378,10 @@ mod tests {
         );
         let (_dir, path) = write_key_file(&text);
         let ring = KeyRing::load(&path).expect("loads");
-        assert_eq!(ring.first(), &Key::new([0x0a; 16], [1; 32]));
+        assert_eq!(
+            ring.key_for_new_connections(),
+            &Key::new([0x0a; 16], [1; 32])
+        );
         assert_eq!(
             ring.find(&[0x0b; 16]),
             Some(&Key::new([0x0b; 16], [0xff; 32]))
@@ -388,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn parse_errors_name_line_and_expectation() {
+    fn parse_errors_report_line_and_expected_format() {
         let key = format!("{} {}", "0a".repeat(16), "01".repeat(32));
         assert!(load_and_expect_error("").starts_with("F:1: missing or unsupported version"));
         assert!(

@@ -66,7 +66,7 @@ fn read_until_error<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, W
     loop {
         loop {
             let had_frame = reader.has_frame();
-            match reader.next() {
+            match reader.next_frame() {
                 Ok(Some(f)) => {
                     frames.push((f.header.seq.get(), f.body.to_vec(), f.payload.to_vec()))
                 }
@@ -77,7 +77,7 @@ fn read_until_error<R: Recv>(reader: &mut FrameReader<R>) -> (Vec<OwnedFrame>, W
                 Err(e) => return (frames, e),
             }
         }
-        if let Err(e) = reader.fill() {
+        if let Err(e) = reader.fill_buffer() {
             return (frames, e);
         }
     }
@@ -96,7 +96,7 @@ fn sample_frames() -> Vec<OwnedFrame> {
 }
 
 #[test]
-fn a_frame_has_the_documented_shape() {
+fn encrypted_frame_matches_documented_layout() {
     let (mut sealer, mut opener) = create_sealer_and_opener();
     let mut header = Header::new(9)
         .with_sequence(5, 4)
@@ -127,7 +127,7 @@ fn a_frame_has_the_documented_shape() {
 }
 
 #[test]
-fn insecure_frames_have_the_same_shape_in_the_clear() {
+fn insecure_frame_has_same_layout_in_plaintext() {
     let mut out = Vec::new();
     Sealer::insecure()
         .seal(&mut Header::new(1), b"", b"payload", &mut out)
@@ -151,7 +151,7 @@ fn batch_is_split_into_frames() {
 }
 
 #[test]
-fn sealing_into_capacity_allocates_nothing() {
+fn sealing_into_preallocated_buffer_does_not_allocate() {
     let (mut sealer, _) = create_sealer_and_opener();
     let mut out = Vec::with_capacity(LENGTH_LEN + HEADER_LEN + 4096 + TAG_LEN);
     let at = out.as_ptr();
@@ -232,7 +232,7 @@ fn replayed_reordered_and_missing_frames_are_noticed() {
 }
 
 #[test]
-fn a_stream_that_ends_inside_a_frame_is_truncated() {
+fn stream_ending_inside_frame_reports_truncation() {
     let frame = seal_all(
         &mut create_sealer_and_opener().0,
         &[(1, vec![], vec![0; 8])],
@@ -255,8 +255,8 @@ fn reader_stays_failed_after_a_protocol_error() {
     assert!(
         matches!(read_until_error(&mut reader), (none, WireError::AuthenticationFailed) if none.is_empty())
     );
-    assert!(matches!(reader.next(), Err(WireError::Failed)));
-    assert!(matches!(reader.fill(), Err(WireError::Failed)));
+    assert!(matches!(reader.next_frame(), Err(WireError::Failed)));
+    assert!(matches!(reader.fill_buffer(), Err(WireError::Failed)));
 }
 
 #[test]
@@ -280,7 +280,7 @@ fn hostile_lengths_are_refused_before_anything_is_allocated() {
 }
 
 #[test]
-fn lengths_inside_the_header_must_add_up() {
+fn inconsistent_header_lengths_are_rejected() {
     for (body, payload) in [
         (1, 0),
         (0, 1),
@@ -379,12 +379,12 @@ fn fill_returns_zero_when_the_buffer_is_full() {
     let (mut sealer, opener) = create_sealer_and_opener();
     let many: Vec<OwnedFrame> = (0..9).map(|i| (i, vec![], vec![0; 60_000])).collect();
     let mut reader = FrameReader::new(Chunks::new([seal_all(&mut sealer, &many)]), opener);
-    while reader.fill().expect("reads") > 0 {}
+    while reader.fill_buffer().expect("reads") > 0 {}
     assert_eq!(reader.capacity(), limits::RECEIVE_BUFFER);
     assert_eq!(read_until_error(&mut reader).0, many);
 }
 
-fn any_frames() -> impl Strategy<Value = Vec<OwnedFrame>> {
+fn arbitrary_frames_strategy() -> impl Strategy<Value = Vec<OwnedFrame>> {
     let bytes = |max: usize| {
         prop_oneof![8 => 0..300usize, 1 => 0..=max]
             .prop_map(|n| (0..n).map(|i| i as u8).collect::<Vec<u8>>())
@@ -404,7 +404,7 @@ proptest! {
 
     #[test]
     fn frames_are_independent_of_stream_segmentation(
-        frames in any_frames(),
+        frames in arbitrary_frames_strategy(),
         cuts in proptest::collection::vec(1usize..5000, 1..40),
         insecure in any::<bool>(),
     ) {

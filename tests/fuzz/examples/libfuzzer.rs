@@ -22,14 +22,14 @@ fn select_target() {
     // hook, a panic unwinds to libfuzzer-sys, which aborts there.
     drop(std::panic::take_hook());
     let Ok(name) = env::var("FUZZ_TARGET") else {
-        write_seeds().expect("write the seeds");
+        write_seed_corpus().expect("write the seeds");
         std::process::exit(0);
     };
     let target = fuzz::all_targets().find(|target| target.name == name);
     TARGET.get_or_init(|| target.expect("FUZZ_TARGET names a target"));
 }
 
-fn write_seeds() -> io::Result<()> {
+fn write_seed_corpus() -> io::Result<()> {
     let corpus = PathBuf::from(env::var_os("FUZZ_CORPUS").expect("FUZZ_CORPUS is set"));
     for target in fuzz::all_targets() {
         let dir = corpus.join(target.name);

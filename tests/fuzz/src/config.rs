@@ -43,7 +43,7 @@ run = ["/bin/true"]
 "#;
 
 /// Checks that a rejected file comes with at least one problem, and that its line exists.
-fn check_load_result<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
+fn assert_load_errors_are_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
     let Err(problems) = result else {
         return true;
     };
@@ -58,7 +58,7 @@ fn check_load_result<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
 fn fuzz_cluster_toml(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     scratch.write("cluster.toml", input);
-    check_load_result(config::load_cluster(scratch.path()), input)
+    assert_load_errors_are_valid(config::load_cluster(scratch.path()), input)
 }
 
 fn build_cluster_seeds() -> Vec<Vec<u8>> {
@@ -92,7 +92,7 @@ fn fuzz_module_toml(input: &[u8]) -> bool {
     scratch.write("modules/app/module.toml", records[0]);
     let (_, mut modules) =
         config::load_cluster_and_modules(scratch.path()).expect("cluster.toml is valid");
-    check_load_result(modules.remove(0).1, records[0])
+    assert_load_errors_are_valid(modules.remove(0).1, records[0])
 }
 
 /// Renders every template with the examples of its keys.
@@ -162,7 +162,7 @@ fn build_import_context() -> ImportContext {
 }
 
 /// Checks that `module.toml` is well-formed and that all files stay in the module's directory.
-fn check_generated_module(files: &[RenderedFile]) {
+fn assert_generated_module_is_valid(files: &[RenderedFile]) {
     let text = str::from_utf8(&files[0].bytes).expect("module.toml is UTF-8");
     if let Err(err) = text.parse::<toml::Table>() {
         panic!("the generated module.toml is malformed: {err}\n{text}");
@@ -174,9 +174,9 @@ fn check_generated_module(files: &[RenderedFile]) {
     }
 }
 
-fn check_import_result<E>(result: Result<Import, E>) -> bool {
+fn assert_valid_if_imported<E>(result: Result<Import, E>) -> bool {
     result
-        .inspect(|import| check_generated_module(&import.files))
+        .inspect(|import| assert_generated_module_is_valid(&import.files))
         .is_ok()
 }
 
@@ -189,7 +189,7 @@ fn fuzz_keepalived_import(input: &[u8]) -> bool {
         lines: Vec::new(),
     };
     let instance = records.get(1).map(|name| String::from_utf8_lossy(name));
-    check_import_result(keepalived::import_module(
+    assert_valid_if_imported(keepalived::import_module(
         "keepalived.conf",
         source,
         instance.as_deref(),
@@ -222,7 +222,7 @@ fn fuzz_safekit_import(input: &[u8]) -> bool {
         executable: true,
     };
     let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
-    check_import_result(safekit::import_module(
+    assert_valid_if_imported(safekit::import_module(
         "userconfig.xml",
         &text,
         Some(scripts),
@@ -270,7 +270,7 @@ fn fuzz_unit_import(input: &[u8]) -> bool {
         return false;
     };
     files[0].bytes = proposal.annotate_module_file(&files[0].bytes);
-    check_generated_module(&files);
+    assert_generated_module_is_valid(&files);
     true
 }
 

@@ -7,7 +7,8 @@ use crate::input::{
 };
 use crate::sandbox::Scratch;
 use crate::sockets::{
-    self, TIMEOUT, deadline, encode_tail_replacement, run_with_replaced_tail, send_and_shut_down,
+    self, TIMEOUT, default_deadline, encode_tail_replacement, run_protocol_with_tampered_stream,
+    send_and_shut_down,
 };
 use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::api::{self, console, setup};
@@ -82,8 +83,9 @@ fn fuzz_control_channel(input: &[u8]) -> bool {
     let (local, peer) = sockets::connect_loopback_pair();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            let mut established = wire::connect(&peer, &auth, Channel::Control, &[], deadline())
-                .expect("connect with the right key");
+            let mut established =
+                wire::connect(&peer, &auth, Channel::Control, &[], default_deadline())
+                    .expect("connect with the right key");
             let mut wire = Vec::new();
             PlainFrame::parse_all(input)
                 .for_each(|frame| frame.seal(&mut established.sealer, &mut wire));
@@ -91,10 +93,10 @@ fn fuzz_control_channel(input: &[u8]) -> bool {
         });
         let respond = |_: &[u8]| Ok(Vec::new());
         let (mut secure, _) =
-            SecureConnection::accept(local, &auth, Channel::Control, deadline(), respond)
+            SecureConnection::accept(local, &auth, Channel::Control, default_deadline(), respond)
                 .expect("accept with the right key");
         let mut received = Vec::new();
-        while let Ok(message) = secure.recv(deadline()) {
+        while let Ok(message) = secure.recv(default_deadline()) {
             received.extend(message.bytes);
         }
         let sent: Vec<_> = PlainFrame::parse_all(input)
@@ -114,14 +116,14 @@ fn build_channel_seeds() -> Vec<Vec<u8>> {
 }
 
 fn fuzz_control_messages(input: &[u8]) -> bool {
-    let response = Message::respond(input, |_| Message::Done);
+    let response = Message::respond_to_encoded_request(input, |_| Message::Done);
     Message::decode(&response).expect("every request gets a valid response");
     check_round_trip(input, |bytes| Message::decode(bytes).ok(), Message::encode).is_some()
         | check_msgpack_round_trip::<NodeIdentity>(input).is_some()
 }
 
 fn build_message_seeds() -> Vec<Vec<u8>> {
-    let identity = NodeIdentity::node("demo", NodeId(0), "node1");
+    let identity = NodeIdentity::for_cluster_node("demo", NodeId(0), "node1");
     let messages = [
         json!({"Facts": {
             "version": 1, "program": "0.1.0", "config_digest": "00",
@@ -315,10 +317,22 @@ fn fuzz_invite_exchange(input: &[u8]) -> bool {
     static CODE: LazyLock<Code> = LazyLock::new(|| "1234-5678".parse().expect("a valid code"));
     static VERIFIER: LazyLock<exchange::CodeVerifier> =
         LazyLock::new(|| exchange::CodeVerifier::new(&CODE).expect("register the code"));
-    let Some((hello, is_admitted)) = run_with_replaced_tail(
+    let Some((hello, is_admitted)) = run_protocol_with_tampered_stream(
         input,
-        |stream| exchange::connect_to_host(stream, &CODE, deadline()).map(|(_, hello)| hello),
-        |stream| exchange::accept_guest(stream, &VERIFIER, || true, b"hello", deadline()).is_ok(),
+        |stream| {
+            exchange::authenticate_to_inviting_node(stream, &CODE, default_deadline())
+                .map(|(_, hello)| hello)
+        },
+        |stream| {
+            exchange::authenticate_joining_node(
+                stream,
+                &VERIFIER,
+                || true,
+                b"hello",
+                default_deadline(),
+            )
+            .is_ok()
+        },
     ) else {
         return false;
     };

@@ -52,7 +52,7 @@ fn fuzz_datagrams(input: &[u8]) -> bool {
         assert_eq!(opener.open(0, &mut sealed), Ok((1, record)));
         if let Some(packet) = Packet::decode(record) {
             assert_eq!(packet.encode(), record);
-            let is_fresh = window.accept(packet.epoch, packet.seq);
+            let is_fresh = window.accept_if_not_replayed(packet.epoch, packet.seq);
             assert!(
                 !is_fresh || seen.insert((packet.epoch, packet.seq)),
                 "a replayed packet was accepted"
@@ -84,7 +84,7 @@ fn fuzz_heartbeats(input: &[u8]) -> bool {
     let (mut peer, mut is_accepted) = (new_peer_monitor(1), true);
     for (record, step) in split_records(input).into_iter().zip(1..) {
         let local = peer
-            .next_heartbeat(NodeId(0), 0, 0)
+            .build_next_heartbeat(NodeId(0), 0, 0)
             .expect("network 0 exists");
         assert_eq!(decode(&local.encode()), Some(local));
         match check_round_trip(record, decode, heartbeat::Heartbeat::encode) {
@@ -100,11 +100,11 @@ fn build_heartbeat_seeds() -> Vec<Vec<u8>> {
     let (mut receiver, mut sender) = (new_peer_monitor(1), new_peer_monitor(0));
     vec![join_records((1..5).map(|step| {
         let local = receiver
-            .next_heartbeat(NodeId(0), 0, 0)
+            .build_next_heartbeat(NodeId(0), 0, 0)
             .expect("network 0 exists");
         sender.handle_heartbeat(&local, STEP * step);
         let beat = sender
-            .next_heartbeat(NodeId(1), 0, 0)
+            .build_next_heartbeat(NodeId(1), 0, 0)
             .expect("network 0 exists");
         receiver.handle_heartbeat(&beat, STEP * step);
         beat.encode()
@@ -138,7 +138,7 @@ fn tick_and_collect_heartbeats(member: &mut Membership, now: Duration) -> Vec<Fa
     let mut beats = Vec::new();
     for action in member.tick(now) {
         match action {
-            Action::Load(plan) => member.record_loaded_plan(plan, now),
+            Action::Load(plan) => member.record_loaded_filter_plan(plan, now),
             Action::Send(beat) => beats.push(beat),
         }
     }
@@ -184,7 +184,7 @@ fn build_farm_seeds() -> Vec<Vec<u8>> {
 fn fuzz_neighbour_packets(input: &[u8]) -> bool {
     let mut frame = input.to_vec();
     correct_icmpv6_checksum(&mut frame);
-    let Some(claim) = conflict::parse_claim(&frame) else {
+    let Some(claim) = conflict::parse_address_claim(&frame) else {
         return false;
     };
     assert!(!claim.ip.is_unspecified() && claim.mac.is_unicast());
@@ -193,7 +193,7 @@ fn fuzz_neighbour_packets(input: &[u8]) -> bool {
         None
     );
     for announcement in announce::build_announcement_frames(claim.ip, claim.mac) {
-        assert_eq!(conflict::parse_claim(&announcement), Some(claim));
+        assert_eq!(conflict::parse_address_claim(&announcement), Some(claim));
     }
     true
 }

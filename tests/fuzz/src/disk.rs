@@ -78,8 +78,10 @@ fn fuzz_activity_log(input: &[u8]) -> bool {
         let log = ActivityLog::create(open_dir(scratch.path()), LIMITS).expect("create a log");
         log.clear_all(ObjectId(1 << 20)).expect("clear the log");
         let operation = log.begin_op();
-        operation.mark_extent(ObjectId(16), 0, 1).expect("mark");
-        operation.mark_entries(ObjectId::ROOT).expect("mark");
+        operation
+            .mark_extent_dirty(ObjectId(16), 0, 1)
+            .expect("mark");
+        operation.mark_entries_dirty(ObjectId::ROOT).expect("mark");
         fs::read(scratch.path().join(FILE)).expect("read the log")
     });
     let Some((mode, patches)) = input.split_first() else {
@@ -225,7 +227,7 @@ fn build_object_table_seeds() -> Vec<Vec<u8>> {
 }
 
 /// Appends the checksum line that identities and witness records carry.
-fn with_checksum(input: &[u8]) -> Vec<u8> {
+fn append_checksum_line(input: &[u8]) -> Vec<u8> {
     let line = [input, b"\n"].concat();
     let checksum = json!({"blake3": blake3::hash(&line).to_hex().as_str()});
     [line, format!("{checksum}\n").into_bytes()].concat()
@@ -236,7 +238,7 @@ fn fuzz_identity_file(input: &[u8]) -> bool {
     let root = open_dir(scratch.path());
     scratch.write(".understudy/identity", input);
     let _ = Identity::load(&root);
-    scratch.write(".understudy/identity", with_checksum(input));
+    scratch.write(".understudy/identity", append_checksum_line(input));
     let Ok(Some(identity)) = Identity::load(&root) else {
         return false;
     };
@@ -246,7 +248,7 @@ fn fuzz_identity_file(input: &[u8]) -> bool {
 }
 
 fn build_identity_seeds() -> Vec<Vec<u8>> {
-    let mut identity = Identity::create("data");
+    let mut identity = Identity::for_new_replica_set("data");
     identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);
     file["schema"] = 2.into();
@@ -259,7 +261,7 @@ fn build_identity_seeds() -> Vec<Vec<u8>> {
 fn fuzz_witness_record(input: &[u8]) -> bool {
     let scratch = Scratch::new();
     let _ = WitnessedCluster::load(&scratch.write("record", input));
-    let path = scratch.write("record", with_checksum(input));
+    let path = scratch.write("record", append_checksum_line(input));
     let Ok(record) = WitnessedCluster::load(&path) else {
         return false;
     };
@@ -323,14 +325,14 @@ fn fuzz_state_files(input: &[u8]) -> bool {
     let file = scratch.write("users.toml", input);
     let users = Users::load(scratch.path()).ok();
     let start = StartRecord::read(&file);
-    let addresses = vip::manager::read_address_record(&file);
+    let addresses = vip::manager::read_held_addresses_file(&file);
     if let Some(users) = &users {
         users.store(scratch.path()).expect("store the users");
         assert!(Users::load(scratch.path()).is_ok_and(|again| again == *users));
     }
 
     let (registry, replica) = (Registry::new(scratch.path()), Path::new("/data"));
-    scratch.write(registry.record_path(replica), input);
+    scratch.write(registry.record_file_path(replica), input);
 
     // A conflict copy may be the only copy of its data, so it must be listed in any case.
     scratch.write("kept/1/manifest.json", input);

@@ -82,7 +82,7 @@ impl Target {
         HOOK.call_once(|| {
             let print = std::panic::take_hook();
             std::panic::set_hook(Box::new(move |panic| {
-                if !fsrepl::panics::are_panics_contained() {
+                if !fsrepl::panics::are_thread_panics_nonfatal() {
                     PANICKED.store(true, SeqCst);
                     print(panic);
                 }

@@ -4,7 +4,8 @@ use crate::Target;
 use crate::input::{PlainFrame, check_msgpack_round_trip, fixed_key_ring, from_json, join_records};
 use crate::sandbox::{open_dir, run_in_chroot};
 use crate::sockets::{
-    self, deadline, encode_tail_replacement, run_with_replaced_tail, send_and_shut_down,
+    self, default_deadline, encode_tail_replacement, run_protocol_with_tampered_stream,
+    send_and_shut_down,
 };
 use fsrepl::activity_log::DirtySet;
 use fsrepl::apply::Exclude;
@@ -58,10 +59,10 @@ fn fuzz_handshake(input: &[u8]) -> bool {
         true => Auth::Keys(fixed_key_ring()),
         false => Auth::Insecure,
     };
-    let Some((client, server)) = run_with_replaced_tail(
+    let Some((client, server)) = run_protocol_with_tampered_stream(
         input,
-        |stream| wire::connect(&stream, &auth, Channel::Ordered, HELLO, deadline()),
-        |stream| wire::accept(&stream, &auth, deadline(), |_, _| Ok(HELLO.into())),
+        |stream| wire::connect(&stream, &auth, Channel::Ordered, HELLO, default_deadline()),
+        |stream| wire::accept(&stream, &auth, default_deadline(), |_, _| Ok(HELLO.into())),
     ) else {
         return false;
     };
@@ -115,8 +116,8 @@ fn fuzz_frame_reader(input: &[u8]) -> bool {
     let mut reader = FrameReader::with_buffer(chunks, Opener::insecure(), 256);
     let (mut sealer, mut resealed) = (Sealer::insecure(), Vec::new());
     let mut read_some = || -> Result<(), WireError> {
-        reader.fill()?;
-        while let Some(frame) = reader.next()? {
+        reader.fill_buffer()?;
+        while let Some(frame) = reader.next_frame()? {
             let mut header = *frame.header;
             sealer.seal(&mut header, frame.body, frame.payload, &mut resealed)?;
         }
@@ -193,7 +194,7 @@ fn build_body_seeds() -> Vec<Vec<u8>> {
     let response = |result| encode_body::<op::QueryResponse>(json!([1, result]));
     let mut seeds = vec![
         encode_body::<Hello>(json!({"Ordered": {
-            "session": id, "sender": IdentityFlags::from(Identity::create("data")), "incarnation": id, "floor": 16,
+            "session": id, "sender": IdentityFlags::from(Identity::for_new_replica_set("data")), "incarnation": id, "floor": 16,
             "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
         }})),
         encode_body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
@@ -217,7 +218,7 @@ fn build_body_seeds() -> Vec<Vec<u8>> {
 fn open_loopback_link() -> (Arc<Link>, FrameReader<Receiver>, TcpStream) {
     let (local, peer) = sockets::connect_loopback_pair();
     let (link, receiver) =
-        transport::open(local, Transport::Plain, ReaderThread::Any).expect("open a link");
+        transport::open_link(local, Transport::Plain, ReaderThread::Any).expect("open a link");
     (link, FrameReader::new(receiver, Opener::insecure()), peer)
 }
 
@@ -276,7 +277,7 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
         let before = snapshot();
         let objects = Arc::new(Objects::new(open_dir("/replica")).expect("open the replica"));
         objects
-            .init_unnamed_dir(&meta_dir)
+            .init_unlinked_files_dir(&meta_dir)
             .expect("prepare the replica");
         let session = Session::new(
             objects.clone(),
@@ -311,7 +312,7 @@ fn run_query(objects: &Objects, request: &QueryRequest) {
         QueryRequest::Entries { dir, after } => {
             drop(verify::build_entries_response(objects, *dir, after))
         }
-        QueryRequest::Data(id, from) => drop(verify::build_data_response(objects, *id, *from)),
+        QueryRequest::Data(id, from) => drop(verify::find_next_data_offset(objects, *id, *from)),
         QueryRequest::Marks(_) | QueryRequest::Created | QueryRequest::Preserve(_) => {}
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Returns the time [`TIMEOUT`] from now.
-pub fn deadline() -> Instant {
+pub fn default_deadline() -> Instant {
     Instant::now() + TIMEOUT
 }
 
@@ -38,7 +38,7 @@ pub fn send_and_shut_down(mut stream: &TcpStream, bytes: &[u8]) {
 /// The genuine prefix takes the replacement past key exchanges and proofs that a fuzzer cannot
 /// guess. The first byte of `input` selects the direction, the next two are the length of the
 /// prefix, and the rest is the replacement. Returns `None` if `input` is too short.
-pub fn run_with_replaced_tail<C: Send, S>(
+pub fn run_protocol_with_tampered_stream<C: Send, S>(
     input: &[u8],
     client: impl FnOnce(TcpStream) -> C + Send,
     server: impl FnOnce(TcpStream) -> S,
@@ -64,7 +64,7 @@ pub fn run_with_replaced_tail<C: Send, S>(
     }))
 }
 
-/// Encodes an input for [`run_with_replaced_tail`].
+/// Encodes an input for [`run_protocol_with_tampered_stream`].
 pub fn encode_tail_replacement(direction: u8, prefix: u16, replacement: &[u8]) -> Vec<u8> {
     [&[direction][..], &prefix.to_le_bytes(), replacement].concat()
 }

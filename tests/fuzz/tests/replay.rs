@@ -43,7 +43,7 @@ fn unprivileged_targets_pass_seeds_and_regressions() {
 }
 
 #[test]
-fn root_targets_pass_seeds_and_regressions() {
+fn fuzz_targets_needing_root_pass_seeds_and_regressions() {
     testbed::require_root();
     replay_seeds_and_regressions(fuzz::all_targets().filter(|target| target.needs_root));
 }

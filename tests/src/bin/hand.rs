@@ -5,7 +5,7 @@ use std::process::exit;
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    if !tests::hand::run(&args.iter().map(String::as_str).collect::<Vec<_>>()) {
+    if !tests::hand::run_helper_subcommand(&args.iter().map(String::as_str).collect::<Vec<_>>()) {
         eprintln!("hand: `init NAME`, `till|records ADDRESS DIR...`, `act` or `machine`");
         exit(2);
     }

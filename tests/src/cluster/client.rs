@@ -30,9 +30,11 @@ pub struct AckStats {
     pub by_node: BTreeMap<String, u64>,
     /// The time of each node's latest acknowledgement.
     pub last: BTreeMap<String, Instant>,
-    /// The time of each node's first acknowledgement since the last [`Clients::reset_timing`].
+    /// The time of each node's first acknowledgement since the last
+    /// [`Clients::reset_ack_timing_stats`].
     pub first: BTreeMap<String, Instant>,
-    /// The longest interval between acknowledgements since the last [`Clients::reset_timing`].
+    /// The longest interval between acknowledgements since the last
+    /// [`Clients::reset_ack_timing_stats`].
     pub longest_gap: Duration,
     latest: Option<Instant>,
 }
@@ -60,12 +62,12 @@ impl Clients {
     /// Starts `threads` clients in the network namespace of the host whose init process is
     /// `init_pid`.
     pub fn start(init_pid: i32, address: SocketAddr, threads: usize, seed: u64) -> Clients {
-        Clients::start_numbered(init_pid, address, 0, threads, seed)
+        Clients::start_with_first_thread_number(init_pid, address, 0, threads, seed)
     }
 
     /// Like [`Clients::start`], but numbers the threads from `first_thread`, so that two sets of
     /// clients use separate registers.
-    pub fn start_numbered(
+    pub fn start_with_first_thread_number(
         init_pid: i32,
         address: SocketAddr,
         first_thread: usize,
@@ -82,8 +84,8 @@ impl Clients {
         )
     }
 
-    /// Like [`Clients::start_numbered`], with explicit timing: `timeout` limits each connection
-    /// attempt and response, and `think_time` is the pause between requests.
+    /// Like [`Clients::start_with_first_thread_number`], with explicit timing: `timeout` limits
+    /// each connection attempt and response, and `think_time` is the pause between requests.
     pub fn start_with_timing(
         init_pid: i32,
         address: SocketAddr,
@@ -130,7 +132,7 @@ impl Clients {
     }
 
     /// Restarts the measurement of the longest gap and of each node's first acknowledgement.
-    pub fn reset_timing(&self) {
+    pub fn reset_ack_timing_stats(&self) {
         let mut stats = self.shared.stats.0.lock().expect("lock is not poisoned");
         stats.longest_gap = Duration::ZERO;
         stats.first.clear();
@@ -202,7 +204,7 @@ impl Worker {
         enter_namespace(&self.shared.namespace).expect("enter the clients' network namespace");
         while !self.shared.stop.load(Ordering::SeqCst) {
             let request = self.next_request();
-            while let Err(_err) = self.send_and_record(&request) {
+            while let Err(_err) = self.send_request_and_record_ack(&request) {
                 self.connection = None;
                 if self.shared.stop.load(Ordering::SeqCst) {
                     return;
@@ -252,7 +254,7 @@ impl Worker {
     }
 
     /// Sends the request once and records its acknowledgement.
-    fn send_and_record(&mut self, request: &UpdateRequest) -> io::Result<()> {
+    fn send_request_and_record_ack(&mut self, request: &UpdateRequest) -> io::Result<()> {
         if self.connection.is_none() {
             self.connection = Some(connect(self.shared.address, self.shared.timeout)?);
         }
@@ -315,7 +317,11 @@ fn send_request(
 
 /// Sends one request, without retries, from the host whose init process is `init_pid`. Returns the
 /// name of the node that acknowledged it.
-pub fn send_once(init_pid: i32, address: SocketAddr, request: UpdateRequest) -> io::Result<String> {
+pub fn send_request_once(
+    init_pid: i32,
+    address: SocketAddr,
+    request: UpdateRequest,
+) -> io::Result<String> {
     Namespace::open(&format!("/proc/{init_pid}/ns/net"))?
         .run_in_namespace(|| send_request(&mut connect(address, RESPONSE_TIMEOUT)?, &request))?
 }

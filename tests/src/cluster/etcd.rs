@@ -1,6 +1,6 @@
 //! An etcd cluster whose members run on one host, on different ports.
 
-use crate::engine::{Engine, EngineBuilder, wait_for};
+use crate::engine::{Engine, EngineBuilder, poll_until_some};
 use crate::hosts::Host;
 use serde_json::Value;
 use std::fs;
@@ -62,7 +62,7 @@ impl Etcd {
                 .then_some(())
         };
         assert!(
-            wait_for(ELECTION_TIMEOUT, healthy).is_some(),
+            poll_until_some(ELECTION_TIMEOUT, healthy).is_some(),
             "etcd is not healthy: {}",
             self.try_etcdctl(host, &["endpoint", "health"]).1
         );
@@ -161,7 +161,7 @@ impl Etcd {
             let all: Vec<Value> = serde_json::from_str(&output).ok().filter(|_| succeeded)?;
             all.iter().position(is_leader)
         };
-        wait_for(ELECTION_TIMEOUT, elected)
+        poll_until_some(ELECTION_TIMEOUT, elected)
             .unwrap_or_else(|| panic!("etcd has no leader: {}", status().1))
     }
 

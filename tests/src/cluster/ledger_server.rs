@@ -54,7 +54,7 @@ pub fn read_all_registers(roots: &[PathBuf], threads: usize) -> Vec<(Register, O
 }
 
 /// Serves clients until the process is terminated.
-pub fn serve(roots: &[&str], address: &str) {
+pub fn serve_ledger_clients(roots: &[&str], address: &str) {
     let node = std::env::var("UNDERSTUDY_NODE").unwrap_or_default();
     let server = Arc::new(LedgerServer {
         roots: roots.iter().map(PathBuf::from).collect(),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 impl Site {
     /// Performs the first start of all modules, with `a` as the primary.
-    pub fn first_start_all_modules(&mut self, limit: Duration) {
+    pub fn perform_first_start_of_all_modules(&mut self, limit: Duration) {
         self.nodes.iter_mut().for_each(super::Node::start_daemon);
         for module in (0..self.setup.modules).map(module_name) {
             for index in 0..2 {
@@ -27,7 +27,7 @@ impl Site {
                 &json!({ "module": module, "node": "a", "accept": "first" }),
             );
         }
-        self.wait_all_modules("able to fail over", limit, |module_status| {
+        self.wait_for_all_module_statuses("able to fail over", limit, |module_status| {
             module_status["can_fail_over"]["now"] == true
         });
     }
@@ -43,13 +43,13 @@ impl Site {
 
     fn request_or_panic(&self, index: usize, verb: &str, args: &Value) {
         self.nodes[index]
-            .request(verb, args)
+            .send_daemon_request(verb, args)
             .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.nodes[index].name));
     }
 
     /// Waits until every module has a primary whose status satisfies `predicate`. Returns the
     /// elapsed time.
-    pub fn wait_all_modules(
+    pub fn wait_for_all_module_statuses(
         &self,
         description: &str,
         limit: Duration,
@@ -71,7 +71,7 @@ impl Site {
                 .nodes
                 .iter()
                 .map(|node| {
-                    node.request("status", &json!({}))
+                    node.send_daemon_request("status", &json!({}))
                         .map_or(0, |status| count_matching(&status))
                 })
                 .sum();
@@ -122,8 +122,8 @@ impl Site {
     }
 
     /// Waits until node `index` is the primary of all modules and all of them can fail over.
-    pub fn wait_all_primary_on(&self, index: usize) {
-        self.wait_all_modules("back in sync", REACTION_TIMEOUT * 3, |module_status| {
+    pub fn wait_until_primary_of_all_modules(&self, index: usize) {
+        self.wait_for_all_module_statuses("back in sync", REACTION_TIMEOUT * 3, |module_status| {
             module_status["can_fail_over"]["now"] == true
                 && module_status["node"] == self.nodes[index].name
         });

@@ -3,7 +3,7 @@
 
 use super::control;
 use super::{MODULE, SECOND_DIRECTORY, setup};
-use crate::engine::{DEFAULT_TIMEOUT, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::hosts::{Host, interface_name, send_signal};
 use crate::lab::understudy_binary;
 use rustix::process::Signal;
@@ -64,7 +64,7 @@ impl Node {
     }
 
     /// Writes the node's configuration and creates its replicated directories.
-    pub fn configure(&self, setup: &setup::Setup, paths: &setup::Layout) {
+    pub fn write_config_and_create_dirs(&self, setup: &setup::Setup, paths: &setup::Layout) {
         setup::write_node_config(setup, paths);
         for number in 0..setup.modules {
             for directory in setup::module_directories(setup, &self.backing_dirs(), number) {
@@ -117,26 +117,26 @@ impl Node {
         command.stdout(log).stderr(stderr);
         self.daemon = Some(command.spawn().expect("run nsenter"));
         assert!(
-            wait_for(DEFAULT_TIMEOUT, || (ready() > before).then_some(())).is_some(),
+            poll_until_some(DEFAULT_TIMEOUT, || (ready() > before).then_some(())).is_some(),
             "{}: the daemon did not become ready",
             self.name
         );
     }
 
     /// Sends a request to the daemon with the default timeout.
-    pub fn request(&self, verb: &str, args: &Value) -> Result<Value, String> {
-        self.request_with_timeout(verb, args, REQUEST_TIMEOUT)
+    pub fn send_daemon_request(&self, verb: &str, args: &Value) -> Result<Value, String> {
+        self.send_daemon_request_with_timeout(verb, args, REQUEST_TIMEOUT)
     }
 
     /// Sends a request to the daemon, and fails if there is no response within `timeout`.
-    pub fn request_with_timeout(
+    pub fn send_daemon_request_with_timeout(
         &self,
         verb: &str,
         args: &Value,
         timeout: Duration,
     ) -> Result<Value, String> {
         control::send_control_request(
-            &self.host.external_path(&self.dir_path("run/node")),
+            &self.host.path_from_test_process(&self.dir_path("run/node")),
             "daemon",
             verb,
             args,
@@ -183,7 +183,7 @@ impl Node {
 
     /// Fills the file system of the named node directory completely.
     pub fn fill_file_system(&self, dir: &str) {
-        fill_file_system(&self.host.external_path(&self.dir_path(dir)));
+        fill_file_system(&self.host.path_from_test_process(&self.dir_path(dir)));
     }
 
     /// Runs an `understudy` command on this node and returns its output. Panics if it fails.
@@ -204,7 +204,7 @@ impl Node {
     }
 
     /// Runs `invite` with these arguments and waits until it has printed the invitation.
-    pub fn invite(&self, arguments: &[&str]) -> Invitation {
+    pub fn create_invitation(&self, arguments: &[&str]) -> Invitation {
         let arguments = ["invite", "--json"].iter().chain(arguments);
         let line = self.build_command_line(arguments);
         let mut child = self
@@ -235,7 +235,7 @@ impl Node {
     }
 
     /// Joins the cluster with `invitation`, under this node's name.
-    pub fn join(&self, invitation: &Invitation) -> String {
+    pub fn join_cluster(&self, invitation: &Invitation) -> String {
         self.run_cli(
             invitation
                 .command
@@ -265,7 +265,7 @@ impl Node {
     /// Sends a request about the module to the daemon. Panics if it fails.
     pub fn send_module_request(&self, verb: &str, mut args: Value) -> Value {
         args["module"] = json!(MODULE);
-        self.request(verb, &args)
+        self.send_daemon_request(verb, &args)
             .unwrap_or_else(|err| panic!("{}: {verb}: {err}", self.name))
     }
 
@@ -286,12 +286,12 @@ impl Node {
 
     /// Returns the module's status from the daemon, or null if the daemon does not respond.
     pub fn module_status(&self) -> Value {
-        self.request("status", &json!({ "module": MODULE }))
+        self.send_daemon_request("status", &json!({ "module": MODULE }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
     }
 
     /// Returns the module's state on this node.
-    pub fn state(&self) -> String {
+    pub fn module_state(&self) -> String {
         self.module_status()["state"]
             .as_str()
             .unwrap_or_default()
@@ -335,7 +335,7 @@ impl Node {
     pub fn wait_lease_holder(&self, holder: &str, timeout: Duration) {
         let view = || {
             control::send_control_request(
-                &self.host.external_path(&self.dir_path("run")),
+                &self.host.path_from_test_process(&self.dir_path("run")),
                 MODULE,
                 "watch",
                 &json!({}),
@@ -348,7 +348,7 @@ impl Node {
                 .then_some(())
         };
         assert!(
-            wait_for(timeout, recorded).is_some(),
+            poll_until_some(timeout, recorded).is_some(),
             "{}: the lease holder is not `{holder}`: {:?}",
             self.name,
             view()
@@ -417,7 +417,7 @@ impl Node {
     fn wait_for_daemon_exit(&mut self) {
         let mut child = self.daemon.take().expect("the daemon was started");
         assert!(
-            wait_for(DEFAULT_TIMEOUT, || child
+            poll_until_some(DEFAULT_TIMEOUT, || child
                 .try_wait()
                 .expect("wait for a child"))
             .is_some(),
@@ -463,7 +463,7 @@ impl Node {
             .map(backing)
             .map(|backing| {
                 if self.has_small_disk {
-                    self.host.external_path(&backing)
+                    self.host.path_from_test_process(&backing)
                 } else {
                     backing
                 }
@@ -473,14 +473,14 @@ impl Node {
 
     /// Returns the first replicated directory as the host's processes see it, through any mount.
     pub fn mounted_dir(&self) -> PathBuf {
-        self.host.external_path(&self.data[0])
+        self.host.path_from_test_process(&self.data[0])
     }
 
     /// Returns all replicated directories as the host's processes see them.
     pub fn mounted_dirs(&self) -> Vec<PathBuf> {
         self.data
             .iter()
-            .map(|dir| self.host.external_path(dir))
+            .map(|dir| self.host.path_from_test_process(dir))
             .collect()
     }
 

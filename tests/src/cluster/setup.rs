@@ -140,7 +140,7 @@ pub struct Layout<'a> {
 /// Writes the configuration of a node.
 pub fn write_node_config(setup: &Setup, layout: &Layout) {
     for number in 0..setup.modules {
-        write_module(setup, layout, number);
+        write_module_config(setup, layout, number);
     }
     fs::write(
         layout.config.join("cluster.toml"),
@@ -149,7 +149,7 @@ pub fn write_node_config(setup: &Setup, layout: &Layout) {
     .expect("write cluster.toml");
 }
 
-fn write_module(setup: &Setup, layout: &Layout, number: usize) {
+fn write_module_config(setup: &Setup, layout: &Layout, number: usize) {
     let module = layout.config.join("modules").join(module_name(number));
     fs::create_dir_all(&module).expect("create the module's directory");
     fs::write(

@@ -10,7 +10,7 @@ use super::ledger_server::read_all_registers;
 use super::node::Node;
 use super::setup::{ETCD_MEMBERS, Layout, Setup, render_witness_quorum_toml};
 use super::{MODULE, PORT, SECOND_DIRECTORY, VipMonitor};
-use crate::engine::{Engine, EngineBuilder, wait_for};
+use crate::engine::{Engine, EngineBuilder, poll_until_some};
 use crate::hosts::{Host, allocate_network_number, interface_name};
 use crate::lab::Lab;
 use crate::ledger::{OpHistory, check_final_state};
@@ -78,31 +78,36 @@ const NAMES: [&str; 2] = ["a", "b"];
 impl Site {
     /// Creates the hosts, networks and configuration. The witness is started if there is one; the
     /// daemons are not.
-    pub fn prepare(lab: &Arc<Lab>, setup: Setup) -> Site {
+    pub fn create_without_starting(lab: &Arc<Lab>, setup: Setup) -> Site {
         let data = ["data", SECOND_DIRECTORY, "third"][..setup.directories]
             .iter()
             .map(|name| lab.dir.join(name))
             .collect();
-        let site = Site::build(lab, setup, data, Box::new(|_| ()));
+        let site = Site::create_hosts_and_networks(lab, setup, data, Box::new(|_| ()));
         site.nodes.iter().for_each(|node| site.configure_node(node));
         site
     }
 
-    /// Like [`Site::prepare`], but without a module, which is then created with
-    /// [`Site::create_from_template`]. The last path components of the directories in `data` must
-    /// differ.
-    pub fn for_template(
+    /// Like [`Site::create_without_starting`], but without a module, which is then created with
+    /// [`Site::create_module_from_template`]. The last path components of the directories in `data`
+    /// must differ.
+    pub fn create_without_module(
         lab: &Arc<Lab>,
         setup: Setup,
         data: Vec<PathBuf>,
         on_boot: BootHook,
     ) -> Site {
-        let mut site = Site::build(lab, setup, data, on_boot);
+        let mut site = Site::create_hosts_and_networks(lab, setup, data, on_boot);
         (site.from_template, site.timeout) = (true, APPLICATION_TIMEOUT);
         site
     }
 
-    fn build(lab: &Arc<Lab>, setup: Setup, data: Vec<PathBuf>, on_boot: BootHook) -> Site {
+    fn create_hosts_and_networks(
+        lab: &Arc<Lab>,
+        setup: Setup,
+        data: Vec<PathBuf>,
+        on_boot: BootHook,
+    ) -> Site {
         let hub = lab.start_host("hub");
         let hosts = NAMES.map(|name| lab.start_host(name));
         let networks: Vec<Network> = (0..setup.networks)
@@ -154,7 +159,7 @@ impl Site {
     /// Starts a cluster in the common initial state: both daemons are running, and the module is in
     /// sync with `a` as the primary.
     pub fn start_in_sync(lab: &Arc<Lab>, setup: Setup) -> Site {
-        let mut site = Site::prepare(lab, setup);
+        let mut site = Site::create_without_starting(lab, setup);
         site.perform_first_start();
         site
     }
@@ -165,7 +170,7 @@ impl Site {
         self.nodes[0].send_local_module_request("start");
         self.nodes[1].send_local_module_request("start");
         self.nodes[0].send_module_request("promote", json!({ "node": "a", "accept": "first" }));
-        self.wait_roles(0);
+        self.wait_in_sync_with_primary(0);
     }
 
     fn configure_node(&self, node: &Node) {
@@ -174,7 +179,7 @@ impl Site {
             .iter()
             .map(|network| [network.host_address(1), network.host_address(2)])
             .collect();
-        node.configure(
+        node.write_config_and_create_dirs(
             &self.setup,
             &Layout {
                 config: &node.host.dir.join("config"),
@@ -190,13 +195,13 @@ impl Site {
 
     /// Creates the module from a template with the steps of the README's quick start: `init`,
     /// `invite`, `join`, `module create`, `config push`, `promote`.
-    pub fn create_from_template(&mut self, template: &str, settings: &[String]) {
-        self.create_from_template_with_edits(template, settings, &[]);
+    pub fn create_module_from_template(&mut self, template: &str, settings: &[String]) {
+        self.create_module_from_edited_template(template, settings, &[]);
     }
 
-    /// Like [`Site::create_from_template`], but applies `edits`, pairs of old and new text, to the
-    /// generated `module.toml` before it is pushed.
-    pub fn create_from_template_with_edits(
+    /// Like [`Site::create_module_from_template`], but applies `edits`, pairs of old and new text,
+    /// to the generated `module.toml` before it is pushed.
+    pub fn create_module_from_edited_template(
         &mut self,
         template: &str,
         settings: &[String],
@@ -224,8 +229,8 @@ impl Site {
             )
             .expect("write a file");
         }
-        let invitation = first.invite(&[]);
-        second.join(&invitation);
+        let invitation = first.create_invitation(&[]);
+        second.join_cluster(&invitation);
         invitation.wait_for_exit();
         self.nodes.iter_mut().for_each(Node::start_daemon);
         let mut arguments: Vec<String> = ["module", "create", MODULE, "--from", template]
@@ -244,7 +249,7 @@ impl Site {
         self.nodes[0].run_cli(["config", "push"]);
         self.nodes[0].run_cli(["config", "check"]);
         self.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
-        self.wait_roles(0);
+        self.wait_in_sync_with_primary(0);
     }
 
     /// Returns the virtual address that clients use.
@@ -282,7 +287,7 @@ impl Site {
         let listen = format!("{}:7409", self.networks[0].host_address(9));
         let keys_dir = self.hub.dir.join("keys");
         // Unlike the other commands, `witness` takes no directory as its first argument.
-        let start = EngineBuilder::without_dir(&self.hub, "witness")
+        let start = EngineBuilder::for_subcommand_without_dir(&self.hub, "witness")
             .args(["--listen", &listen, "--keys"])
             .args([&keys_dir]);
         let witness = start.spawn();
@@ -299,7 +304,7 @@ impl Site {
     }
 
     /// Waits until node `primary` is the in-sync primary and the other node is the secondary.
-    pub fn wait_roles(&self, primary: usize) {
+    pub fn wait_in_sync_with_primary(&self, primary: usize) {
         self.nodes[primary].wait_phase("Prim", self.timeout);
         self.nodes[1 - primary].wait_phase("Second", self.timeout);
         // Also wait until the primary has seen the secondary's state, so that a handover is
@@ -313,7 +318,7 @@ impl Site {
     pub fn wait_for_primary(&self) -> usize {
         let find_primary =
             || (0..2).find(|&node_index| self.nodes[node_index].module_status()["phase"] == "Prim");
-        wait_for(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
+        poll_until_some(REACTION_TIMEOUT, find_primary).unwrap_or_else(|| {
             panic!(
                 "no node became an in-sync primary: {:#}, {:#}",
                 self.nodes[0].module_status(),
@@ -387,7 +392,7 @@ impl Site {
 
     /// Returns true if the node reaches its peer over every network.
     pub fn are_all_networks_up(&self, node_index: usize) -> bool {
-        let Ok(status) = self.nodes[node_index].request("status", &json!({})) else {
+        let Ok(status) = self.nodes[node_index].send_daemon_request("status", &json!({})) else {
             return false;
         };
         let peer = &status["nodes"][1 - node_index]["networks"];
@@ -448,7 +453,7 @@ impl Site {
     }
 
     /// Copies the peer's `cluster.toml` to a node.
-    pub fn copy_configuration(&self, node_index: usize) {
+    pub fn copy_cluster_config_from_peer(&self, node_index: usize) {
         let file = |node_index: usize| self.nodes[node_index].host.dir.join("config/cluster.toml");
         fs::copy(file(1 - node_index), file(node_index)).expect("copy the configuration");
     }
@@ -472,7 +477,7 @@ impl Site {
     /// Runs the final checks of a scenario that ends with `primary` serving: at most one node had
     /// the address at a time (if monitored), no acknowledged operation is missing, and both trees
     /// are equal.
-    pub fn finish_and_check(
+    pub fn stop_and_assert_no_data_loss(
         self,
         primary: usize,
         clients: Clients,
@@ -480,16 +485,16 @@ impl Site {
     ) {
         let history = clients.stop();
         if let Some(vip_monitor) = vip_monitor {
-            vip_monitor.stop().assert_no_overlap();
+            vip_monitor.stop().assert_vip_never_on_both_hosts();
         }
         self.assert_acked_writes_present(primary, &history);
-        self.stop_and_check_trees(&history);
+        self.stop_and_assert_trees_complete(&history);
     }
 
     /// Stops the module on both nodes, and asserts that both trees are equal and contain every
     /// acknowledged operation.
-    pub fn stop_and_check_trees(self, history: &OpHistory) {
-        self.stop_everywhere();
+    pub fn stop_and_assert_trees_complete(self, history: &OpHistory) {
+        self.stop_module_on_both_nodes();
         self.assert_trees_equal();
         check_final_state(
             history,
@@ -499,7 +504,7 @@ impl Site {
     }
 
     /// Stops the module on both nodes.
-    pub fn stop_everywhere(&self) {
+    pub fn stop_module_on_both_nodes(&self) {
         self.nodes[0].send_module_request("stop", json!({}));
         self.nodes
             .iter()

@@ -89,7 +89,7 @@ impl VipMonitor {
     }
 
     /// Returns true if both hosts have had the address at the same time.
-    pub fn has_overlap(&self) -> bool {
+    pub fn has_seen_vip_on_both_hosts(&self) -> bool {
         !self
             .shared
             .observations
@@ -125,7 +125,7 @@ impl Drop for VipMonitor {
 
 impl VipObservations {
     /// Asserts that the address was never on both hosts at the same time.
-    pub fn assert_no_overlap(&self) {
+    pub fn assert_vip_never_on_both_hosts(&self) {
         assert!(
             self.overlaps.is_empty(),
             "the virtual address was on both hosts {} times in {} samples, first at {:?}",

@@ -94,7 +94,7 @@ impl Exposure {
     }
 
     /// Returns true if an unflushed record may have been in a lost page cache and nowhere else.
-    fn may_have_destroyed(&self, mode: AckMode, ack: &Ack) -> bool {
+    fn may_have_lost_record(&self, mode: AckMode, ack: &Ack) -> bool {
         let loss = match mode {
             AckMode::Disk => None,
             AckMode::Memory | AckMode::Fsync => self.unprotected_cache_loss,
@@ -149,8 +149,11 @@ pub fn check_durability(
         let mut later = acks
             .iter()
             .filter(|other| other.instance == ack.instance && other.sent > ack.received);
-        let is_flushed = ack.record.flush || later.clone().any(|other| flush_covers(other, ack));
-        if !is_flushed && exposure.may_have_destroyed(mode, ack) {
+        let is_flushed = ack.record.flush
+            || later
+                .clone()
+                .any(|other| later_flush_includes_earlier(other, ack));
+        if !is_flushed && exposure.may_have_lost_record(mode, ack) {
             None
         } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
             Some(Violation::Lost(*ack))
@@ -174,7 +177,7 @@ pub fn check_durability(
 }
 
 /// Returns true if flushing `later` also flushed `earlier`, because both are in the same file.
-fn flush_covers(later: &Ack, earlier: &Ack) -> bool {
+fn later_flush_includes_earlier(later: &Ack, earlier: &Ack) -> bool {
     let file = |record: &Record| (record.round, record.directory, record.storage);
     later.record.flush
         && later.record.storage != Storage::File

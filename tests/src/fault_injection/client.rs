@@ -105,7 +105,12 @@ impl Client {
     }
 
     /// Creates the files of `round` and removes the rounds before `keep_from`.
-    pub fn prepare_round(&self, server: SocketAddr, round: u64, keep_from: u64) -> io::Result<()> {
+    pub fn prepare_round_files(
+        &self,
+        server: SocketAddr,
+        round: u64,
+        keep_from: u64,
+    ) -> io::Result<()> {
         let request = Request::Prepare { round, keep_from };
         self.shared
             .send_request(&self.connect(server)?, request)

@@ -10,7 +10,7 @@ use super::record::Contents;
 use super::rig::{Rig, poll_slowly};
 use super::schedule::{Event, Step, Transition, generate_round};
 use crate::cluster::{MODULE, PORT};
-use crate::engine::wait_for;
+use crate::engine::poll_until_some;
 use crate::lab::Lab;
 use crate::tree::{Ignore, list_tree_differences};
 use std::collections::BTreeMap;
@@ -122,7 +122,7 @@ pub fn run_fault_rounds(lab: &Arc<Lab>, options: Options) {
     while driver.statistics.total_faults() < options.faults {
         let round = driver.round;
         let violations =
-            driver.run_round(&generate_round(options.seed, round, options.directories));
+            driver.run_fault_round(&generate_round(options.seed, round, options.directories));
         if !violations.is_empty() {
             driver.log(format_args!("failed after {}", driver.statistics));
             let reported = violations.iter().take(MAX_REPORTED_VIOLATIONS);
@@ -168,7 +168,7 @@ impl Driver {
             rig,
             settled: Vec::new(),
         };
-        if let Err(reason) = driver.commit_and_prepare_round(None, driver.round) {
+        if let Err(reason) = driver.flush_round_and_prepare_next(None, driver.round) {
             panic!("the first start failed: {reason}");
         }
         driver
@@ -176,7 +176,7 @@ impl Driver {
 
     /// Performs `steps` under load, waits for recovery and returns the violations. After
     /// [`Violation::NotRecovered`], no further round can be run.
-    pub fn run_round(&mut self, steps: &[Step]) -> Vec<Violation> {
+    pub fn run_fault_round(&mut self, steps: &[Step]) -> Vec<Violation> {
         let primary = self.rig.site.nodes[self.rig.primary].name;
         self.log(format_args!("Primary is {primary}; schedule: {steps:?}"));
         let servers = [0, 1].map(|node| self.rig.site.application_address_on(node));
@@ -195,9 +195,9 @@ impl Driver {
         let recovered = self.wait_for_recovery();
         self.client.stop_writers();
         let result = recovered
-            .and_then(|()| self.commit_and_prepare_round(Some(self.round), self.round + 1));
+            .and_then(|()| self.flush_round_and_prepare_next(Some(self.round), self.round + 1));
         let violations = match result {
-            Ok(()) => self.check_round(&exposure),
+            Ok(()) => self.find_round_violations(&exposure),
             Err(reason) => vec![Violation::NotRecovered(reason)],
         };
         self.statistics.rounds += 1;
@@ -212,7 +212,7 @@ impl Driver {
             match step {
                 Step::Inject(fault) => {
                     if self.inject_fault(fault, &mut exposure) {
-                        let overlaps = active.iter().any(|other| other.is_lasting());
+                        let overlaps = active.iter().any(|other| other.lasts_until_healed());
                         self.statistics.overlapping += u64::from(overlaps);
                         active.push(fault);
                     }
@@ -234,7 +234,7 @@ impl Driver {
                     self.await_acks(self.rig.node_with_role(role), self.client.now(), 1, timeout);
                 }
                 Step::Await(Event::Transition(transition), timeout) => {
-                    wait_for(timeout, || {
+                    poll_until_some(timeout, || {
                         std::thread::sleep(Duration::from_millis(10));
                         (self.rig.query_status().current_transition() == Some(transition))
                             .then_some(())
@@ -272,36 +272,44 @@ impl Driver {
     fn await_acks(&self, node: usize, since: Duration, count: usize, timeout: Duration) {
         let name = self.rig.site.nodes[node].name.chars().next();
         let name = name.expect("a node has a name");
-        wait_for(timeout, || {
+        poll_until_some(timeout, || {
             (self.client.count_acks(name, since) >= count).then_some(())
         });
     }
 
     /// Returns the primary if the pair is in sync. Otherwise assists as an operator would.
-    fn try_recover(&mut self) -> Option<usize> {
+    fn find_in_sync_primary_or_assist_recovery(&mut self) -> Option<usize> {
         let status = self.rig.query_status();
         let primary = status.synchronised_primary();
         let primary = primary.filter(|_| !self.rig.has_failed_disks());
         if primary.is_none() {
-            self.rig.assist_recovery(&status);
+            self.rig.perform_operator_recovery_steps(&status);
         }
         primary
     }
 
     fn wait_for_recovery(&mut self) -> Result<(), String> {
-        poll_slowly(self.options.recovery_timeout, || self.try_recover())
-            .map(drop)
-            .ok_or_else(|| self.describe_failed_recovery("the pair is not in sync"))
+        poll_slowly(self.options.recovery_timeout, || {
+            self.find_in_sync_primary_or_assist_recovery()
+        })
+        .map(drop)
+        .ok_or_else(|| self.describe_failed_recovery("the pair is not in sync"))
     }
 
     /// Commits a last record of the `finished` round through the virtual address, prepares round
     /// `next`, and flushes both nodes. A node may still be reacting to the last fault, so the
     /// whole sequence is repeated until it succeeds.
-    fn commit_and_prepare_round(&mut self, finished: Option<u64>, next: u64) -> Result<(), String> {
+    fn flush_round_and_prepare_next(
+        &mut self,
+        finished: Option<u64>,
+        next: u64,
+    ) -> Result<(), String> {
         let service = SocketAddr::from((self.rig.site.virtual_address(), PORT));
         let timeout = self.options.recovery_timeout;
         let mut attempt = || {
-            let primary = self.try_recover().ok_or("the pair is not in sync")?;
+            let primary = self
+                .find_in_sync_primary_or_assist_recovery()
+                .ok_or("the pair is not in sync")?;
             // Counted failures would delay the application's restarts in later rounds.
             self.rig.run_operator_command(primary, &["reset", MODULE]);
             finished
@@ -310,7 +318,7 @@ impl Driver {
                 })
                 .and_then(|()| {
                     let keep_from = next.saturating_sub(RETAINED_ROUNDS);
-                    self.client.prepare_round(service, next, keep_from)
+                    self.client.prepare_round_files(service, next, keep_from)
                 })
                 .map_err(|err| format!("the service fails at the virtual address: {err}"))?;
             if !self.rig.flush_both_nodes(primary) {
@@ -330,7 +338,7 @@ impl Driver {
         format!("{reason}: {status}; a: {a}; b: {b}")
     }
 
-    fn check_round(&mut self, exposure: &Exposure) -> Vec<Violation> {
+    fn find_round_violations(&mut self, exposure: &Exposure) -> Vec<Violation> {
         let mode = self.options.promised_ack;
         let acks = self.client.take_acks();
         let copies = [0, 1]

@@ -136,7 +136,7 @@ impl Fault {
 
     /// Returns true if the fault lasts until it is healed. The product itself replaces a killed
     /// engine or application.
-    pub fn is_lasting(self) -> bool {
+    pub fn lasts_until_healed(self) -> bool {
         !matches!(self, Fault::Kill(Process::Engine(_) | Process::Application))
     }
 

@@ -4,7 +4,7 @@
 //! disk belongs to the test process: its image is a memfd, and the kernel detaches the loop device
 //! when the process exits, however that happens.
 
-use crate::engine::wait_for;
+use crate::engine::poll_until_some;
 use crate::hosts::Host;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, major, memfd_create, minor};
 use std::fs::{self, File};
@@ -53,7 +53,7 @@ impl LoopDisk {
         &self.mount_point
     }
 
-    /// Mounts the file system, which replays its journal, and undoes [`LoopDisk::fill`].
+    /// Mounts the file system, which replays its journal, and undoes [`LoopDisk::fill_free_space`].
     pub fn mount(&self, host: &Host) {
         // Wait until the previous mount is fully released. Otherwise the kernel would reuse its
         // superblock and page cache.
@@ -63,7 +63,7 @@ impl LoopDisk {
             self.device.display()
         );
         host.run([Path::new("mount"), &self.device, &self.mount_point]);
-        self.remove_filler(host);
+        self.remove_filler_file(host);
     }
 
     /// Detaches every mount of the file system, including bind mounts.
@@ -104,12 +104,12 @@ impl LoopDisk {
     pub fn wait_until_unused(&self, timeout: Duration) -> bool {
         let mut exclusive = File::options();
         exclusive.read(true).custom_flags(libc::O_EXCL);
-        wait_for(timeout, || exclusive.open(&self.device).ok()).is_some()
+        poll_until_some(timeout, || exclusive.open(&self.device).ok()).is_some()
     }
 
     /// Shuts the file system down without flushing the journal. All further I/O fails with EIO,
     /// and unflushed changes are lost.
-    pub fn shut_down(&self, host: &Host) {
+    pub fn force_fs_shutdown(&self, host: &Host) {
         run_command(
             Command::new("xfs_io")
                 .args(["-x", "-r", "-c", "shutdown", "/proc/self/fd/0"])
@@ -127,10 +127,11 @@ impl LoopDisk {
     }
 
     /// Allocates all free blocks.
-    pub fn fill(&self, host: &Host) {
+    pub fn fill_free_space(&self, host: &Host) {
         drop(self.open_root(host));
         // Creating the file fails only if the disk is full already.
-        let Ok(filler) = File::create(host.external_path(&self.mount_point).join(FILLER)) else {
+        let Ok(filler) = File::create(host.path_from_test_process(&self.mount_point).join(FILLER))
+        else {
             return;
         };
         let (mut offset, mut length) = (0, 16 << 20);
@@ -142,9 +143,10 @@ impl LoopDisk {
         }
     }
 
-    /// Undoes [`LoopDisk::fill`]. On a failed file system, the next mount does so instead.
-    pub fn remove_filler(&self, host: &Host) {
-        let _ = fs::remove_file(host.external_path(&self.mount_point).join(FILLER));
+    /// Undoes [`LoopDisk::fill_free_space`]. On a failed file system, the next mount does so
+    /// instead.
+    pub fn remove_filler_file(&self, host: &Host) {
+        let _ = fs::remove_file(host.path_from_test_process(&self.mount_point).join(FILLER));
     }
 
     fn device_number(&self) -> u64 {
@@ -154,7 +156,8 @@ impl LoopDisk {
     /// Opens the root directory and verifies that it is on this loop device. A fault that reached
     /// the directory under the mount point would hit the machine's own file system.
     fn open_root(&self, host: &Host) -> File {
-        let root = File::open(host.external_path(&self.mount_point)).expect("open the mount point");
+        let root = File::open(host.path_from_test_process(&self.mount_point))
+            .expect("open the mount point");
         assert_eq!(
             root.metadata().expect("stat the mount point").dev(),
             self.device_number(),

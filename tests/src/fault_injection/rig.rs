@@ -10,7 +10,7 @@ use super::loop_disk::LoopDisk;
 use super::record::list_entries_with_prefix;
 use super::schedule::Transition;
 use crate::cluster::{MODULE, Setup, Site};
-use crate::engine::wait_for;
+use crate::engine::poll_until_some;
 use crate::hosts::{Host, send_signal};
 use crate::lab::Lab;
 use rustix::process::Signal;
@@ -120,7 +120,7 @@ impl Rig {
             resync_max_rate: Some("512KiB/s"),
             ..Setup::default()
         };
-        let site = Site::prepare(lab, setup);
+        let site = Site::create_without_starting(lab, setup);
         let machines = site.nodes.each_ref().map(|node| {
             let create = |name: &str, size| LoopDisk::create(node.host.dir.join(name), size);
             Machine {
@@ -172,7 +172,11 @@ impl Rig {
                 return Value::Null;
             }
             self.site.nodes[node]
-                .request_with_timeout("status", &json!({ "module": MODULE }), STATUS_TIMEOUT)
+                .send_daemon_request_with_timeout(
+                    "status",
+                    &json!({ "module": MODULE }),
+                    STATUS_TIMEOUT,
+                )
                 .map_or(Value::Null, |mut status| status["modules"][0].take())
         }))
     }
@@ -191,7 +195,7 @@ impl Rig {
         let host = &self.site.nodes[node].host;
         let disks = self.machines[node].data_disks.iter();
         disks
-            .map(|disk| host.external_path(&disk.mount_point().join("data")))
+            .map(|disk| host.path_from_test_process(&disk.mount_point().join("data")))
             .collect()
     }
 
@@ -322,10 +326,10 @@ impl Rig {
             let (machine, host) = (&self.machines[node], &self.site.nodes[node].host);
             for (index, disk) in machine.data_disks.iter().enumerate() {
                 if !machine.failed_disks.contains(&index) {
-                    disk.shut_down(host);
+                    disk.force_fs_shutdown(host);
                 }
             }
-            machine.state_disk.shut_down(host);
+            machine.state_disk.force_fs_shutdown(host);
             self.power_off(node);
         }
     }
@@ -387,7 +391,7 @@ impl Rig {
         let node = &self.site.nodes[node];
         disk.mount(&node.host);
         let source = disk.mount_point().join("data");
-        if fs::create_dir(node.host.external_path(&source)).is_ok() {
+        if fs::create_dir(node.host.path_from_test_process(&source)).is_ok() {
             node.host.run([Path::new("sync"), Path::new("-f"), &source]);
         }
         let target = &node.data[directory];
@@ -405,20 +409,20 @@ impl Rig {
 
     pub fn fill_disk(&self, disk: DataDisk) -> Option<()> {
         let (node, device) = self.find_working_disk(disk)?;
-        device.fill(&self.site.nodes[node].host);
+        device.fill_free_space(&self.site.nodes[node].host);
         Some(())
     }
 
     pub fn free_disk_space(&self, disk: DataDisk) {
         if let Some((node, device)) = self.find_working_disk(disk) {
-            device.remove_filler(&self.site.nodes[node].host);
+            device.remove_filler_file(&self.site.nodes[node].host);
         }
     }
 
     pub fn shut_down_disk(&mut self, disk: DataDisk) -> Option<()> {
         let (node, device) = self.find_working_disk(disk)?;
         let host = &self.site.nodes[node].host;
-        with_engines_paused(host, || device.shut_down(host));
+        with_engines_paused(host, || device.force_fs_shutdown(host));
         self.machines[node].failed_disks.push(disk.directory);
         Some(())
     }
@@ -441,7 +445,8 @@ impl Rig {
     }
 
     /// Stops the module, remounts the node's failed disks and starts the module again. If another
-    /// fault prevents the stop, the disks remain failed until [`Rig::assist_recovery`] retries.
+    /// fault prevents the stop, the disks remain failed until
+    /// [`Rig::perform_operator_recovery_steps`] retries.
     pub fn remount_failed_disks(&mut self, node: usize, scope: StopScope) {
         if self.machines[node].failed_disks.is_empty() || !self.is_daemon_responsive(node) {
             return;
@@ -522,7 +527,7 @@ impl Rig {
 
     /// Does what the manual asks of an operator when a disk has failed or the module has stopped
     /// after repeated failures. None of these commands accepts a loss of data.
-    pub fn assist_recovery(&mut self, status: &Status) {
+    pub fn perform_operator_recovery_steps(&mut self, status: &Status) {
         for node in 0..2 {
             let module = &status.0[node];
             let name = self.site.nodes[node].name;
@@ -585,7 +590,7 @@ fn with_engines_paused(host: &Host, fail_disk: impl FnOnce()) {
     engines
         .iter()
         .for_each(|&pid| send_signal(pid, Signal::STOP));
-    wait_for(STATUS_TIMEOUT, || {
+    poll_until_some(STATUS_TIMEOUT, || {
         engines.iter().all(|&pid| is_stopped(pid)).then_some(())
     });
     fail_disk();
@@ -594,12 +599,12 @@ fn with_engines_paused(host: &Host, fail_disk: impl FnOnce()) {
         .for_each(|&pid| send_signal(pid, Signal::CONT));
 }
 
-/// Like [`wait_for`], but at a rate that suits conditions which are expensive to evaluate.
+/// Like [`poll_until_some`], but at a rate that suits conditions which are expensive to evaluate.
 pub(super) fn poll_slowly<T>(
     timeout: Duration,
     mut condition: impl FnMut() -> Option<T>,
 ) -> Option<T> {
-    wait_for(timeout, || {
+    poll_until_some(timeout, || {
         condition().or_else(|| {
             std::thread::sleep(Duration::from_millis(100));
             None

@@ -46,19 +46,19 @@ pub fn generate_round(seed: u64, number: u64, directories: usize) -> Vec<Step> {
         steps: Vec::new(),
         active: Vec::new(),
     };
-    generator.add_opening_steps();
-    generator.inject_random_fault();
+    generator.maybe_add_transition_steps();
+    generator.add_random_fault_step();
     for _ in 0..generator.rng.random_below(4) + 1 {
         generator.add_random_delay();
         if generator.rng.one_in(3) {
-            generator.heal_random_fault();
+            generator.add_random_heal_step();
             generator.add_random_delay();
         }
-        generator.inject_random_fault();
+        generator.add_random_fault_step();
     }
     generator.add_random_delay();
     while !generator.active.is_empty() {
-        generator.heal_random_fault();
+        generator.add_random_heal_step();
         if !generator.active.is_empty() && generator.rng.one_in(2) {
             generator.add_random_delay();
         }
@@ -75,7 +75,7 @@ struct Generator {
 
 impl Generator {
     /// Starts a transition in half of the rounds, so that the next fault falls into it.
-    fn add_opening_steps(&mut self) {
+    fn maybe_add_transition_steps(&mut self) {
         use Role::{Primary, Secondary};
         let transition = match self.rng.random_below(6) {
             0 => {
@@ -89,7 +89,7 @@ impl Generator {
                     Fault::Kill(Process::Engine(Primary)),
                     Fault::Partition(Partition::Isolate(Primary)),
                 ]);
-                self.inject_fault(fault);
+                self.add_fault_step(fault);
                 Transition::Takeover
             }
             2 => {
@@ -99,10 +99,10 @@ impl Generator {
                     Fault::Reboot(Secondary),
                     Fault::Partition(Partition::Replication),
                 ]);
-                self.inject_fault(fault);
+                self.add_fault_step(fault);
                 // Long enough for the survivor to continue alone and to collect changes.
                 self.steps.push(Step::Delay(Duration::from_millis(2500)));
-                self.heal_random_fault();
+                self.add_random_heal_step();
                 Transition::Resync
             }
             3 => {
@@ -115,10 +115,10 @@ impl Generator {
                     Fault::DiskShutdown(disk, scope),
                     Fault::DiskReadOnly(disk, scope),
                 ]);
-                self.inject_fault(fault);
+                self.add_fault_step(fault);
                 self.add_random_delay();
                 if self.rng.one_in(2) {
-                    self.heal_random_fault();
+                    self.add_random_heal_step();
                 }
                 return;
             }
@@ -144,12 +144,12 @@ impl Generator {
         self.steps.push(Step::Delay(Duration::from_millis(millis)));
     }
 
-    fn inject_fault(&mut self, fault: Fault) {
+    fn add_fault_step(&mut self, fault: Fault) {
         self.steps.push(Step::Inject(fault));
         self.active.push(fault);
     }
 
-    fn inject_random_fault(&mut self) {
+    fn add_random_fault_step(&mut self) {
         // The loop terminates because there are more kinds of partition than a round has faults.
         loop {
             let fault = self.pick_fault();
@@ -158,12 +158,12 @@ impl Generator {
                 .iter()
                 .any(|&active| fault_precludes(active, fault))
             {
-                return self.inject_fault(fault);
+                return self.add_fault_step(fault);
             }
         }
     }
 
-    fn heal_random_fault(&mut self) {
+    fn add_random_heal_step(&mut self) {
         let index = self.rng.random_below(self.active.len() as u64) as usize;
         self.steps.push(Step::Heal(self.active.remove(index)));
     }

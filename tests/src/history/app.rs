@@ -6,7 +6,7 @@
 //! - `storm`: several threads make concurrent random changes.
 
 use crate::rng::Rng;
-use crate::storm::{Actor, Shape, generate_tree, is_mount_error};
+use crate::storm::{Actor, Shape, generate_tree, is_broken_mount_error};
 use crate::tree::{Ignore, list_tree_differences};
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -76,7 +76,7 @@ impl Workload {
 
     /// Starts a new `calm` tree, because the expected content of the previous one is no longer
     /// known.
-    fn start_new_tree(&mut self) -> io::Result<()> {
+    fn start_new_reference_checked_tree(&mut self) -> io::Result<()> {
         self.actors = None;
         crate::lab::remove_tree(&self.reference.join(format!("calm{}", self.tree_number)));
         self.tree_number += 1;
@@ -93,25 +93,25 @@ impl Workload {
     }
 
     /// Returns true if the reference directory is known to hold the expected content of `calm`.
-    pub fn has_valid_reference(&self) -> bool {
+    pub fn is_reference_tree_valid(&self) -> bool {
         self.actors.is_some()
     }
 
     /// Makes `count` changes. Fails if the mount has disappeared.
-    pub fn make_changes(&mut self, count: u64) -> io::Result<()> {
+    pub fn make_random_changes(&mut self, count: u64) -> io::Result<()> {
         for _ in 0..count {
             if self.actors.is_none() {
-                self.start_new_tree()?;
+                self.start_new_reference_checked_tree()?;
             }
             if self.rng.one_in(8) {
-                self.write_register()?;
+                self.write_next_register_version()?;
             }
             let Some([actor, reference]) = &mut self.actors else {
                 continue;
             };
             let (kind, on_mount) = actor.try_random_change();
             if let Err(err) = on_mount.as_ref()
-                && is_mount_error(err)
+                && is_broken_mount_error(err)
             {
                 self.actors = None;
                 return on_mount;
@@ -133,7 +133,7 @@ impl Workload {
     }
 
     /// Writes the next version of a register, in place or by rename, and usually flushes it.
-    fn write_register(&mut self) -> io::Result<()> {
+    fn write_next_register_version(&mut self) -> io::Result<()> {
         let n = self.rng.random_below(REGISTERS as u64) as usize;
         let path = self.root.join(format!("durable/{n}"));
         let version = self.registers[n].last + 1;
@@ -189,7 +189,7 @@ impl Workload {
                 std::thread::spawn(move || {
                     while !stop.load(Relaxed) {
                         if let (_, Err(err)) = actor.try_random_change()
-                            && is_mount_error(&err)
+                            && is_broken_mount_error(&err)
                         {
                             // The mount has disappeared, so this thread has nothing more to do.
                             return;
@@ -264,7 +264,7 @@ impl Workload {
     /// Describes the acknowledged changes that are missing from the tree at `root`.
     pub fn find_missing_acknowledged_changes(&self, root: &Path) -> Vec<String> {
         let mut missing = Workload::find_missing_register_versions(&self.registers, root);
-        if self.has_valid_reference() {
+        if self.is_reference_tree_valid() {
             let name = format!("calm{}", self.tree_number);
             let ignore = Ignore {
                 mtime: true,

@@ -27,7 +27,7 @@ pub struct Faults {
 }
 
 /// Returns the number of histories that a test runs. `UNDERSTUDY_SOAK=N` multiplies `base` by N.
-pub fn history_count(base: u64) -> u64 {
+pub fn random_run_count(base: u64) -> u64 {
     base * std::env::var("UNDERSTUDY_SOAK")
         .ok()
         .and_then(|n| n.parse().ok())
@@ -35,7 +35,7 @@ pub fn history_count(base: u64) -> u64 {
 }
 
 /// Returns the time limit for `count` histories.
-pub fn time_limit_for_histories(count: u64) -> Duration {
+pub fn time_limit_for_runs(count: u64) -> Duration {
     Duration::from_secs(60 + 60 * count)
 }
 

@@ -2,7 +2,7 @@
 
 use crate::disk::{Disk, Image};
 use crate::engine::{
-    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, poll_until_some, understudy_command,
 };
 use crate::hosts::Host;
 use std::net::SocketAddr;
@@ -56,7 +56,7 @@ impl Node {
 
     /// Returns the path through which the test process reaches the replicated directory.
     pub fn replica_path(&self) -> PathBuf {
-        self.host.external_path(&self.dir)
+        self.host.path_from_test_process(&self.dir)
     }
 
     fn engine_command(&self, verb: &str) -> EngineBuilder {
@@ -77,13 +77,13 @@ impl Node {
     }
 
     /// Returns the command that runs this node as the primary, replicating to `peer`.
-    pub fn mount_command(&self, peer: SocketAddr) -> EngineBuilder {
+    pub fn primary_engine_command(&self, peer: SocketAddr) -> EngineBuilder {
         self.engine_command("mount")
             .args(["--to", &peer.to_string()])
     }
 
     /// Returns the command that runs this node as the secondary.
-    pub fn receive_command(&self) -> EngineBuilder {
+    pub fn secondary_engine_command(&self) -> EngineBuilder {
         self.engine_command("receive")
             .args(["--listen", &self.address.to_string()])
     }
@@ -109,7 +109,7 @@ impl Node {
         if let Some(engine) = &self.engine {
             engine.freeze();
         }
-        self.disk.snapshot(&self.host)
+        self.disk.take_power_cut_image(&self.host)
     }
 
     /// Performs the second half of a power cut. Kills the engine and reboots from `image` with a
@@ -127,7 +127,7 @@ impl Node {
     /// Waits until the engine is ready, has refused to start (exit code 3) or has crashed.
     pub fn wait_started(&mut self) -> StartOutcome {
         let engine = self.engine.as_mut().expect("the engine was started");
-        let started = wait_for(DEFAULT_TIMEOUT, || {
+        let started = poll_until_some(DEFAULT_TIMEOUT, || {
             if engine.events_since(0).contains(&OutputEvent::Ready) {
                 return Some(StartOutcome::Ready);
             }

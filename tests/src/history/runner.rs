@@ -6,7 +6,7 @@ use super::Faults;
 use super::app::Workload;
 use super::node::{Guarantee, Node, StartOutcome};
 use crate::disk::Disk;
-use crate::engine::{DEFAULT_TIMEOUT, EngineBuilder, OutputEvent, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, EngineBuilder, OutputEvent, poll_until_some};
 use crate::hosts::Link;
 use crate::lab::Lab;
 use crate::pair::{PORT, create_key};
@@ -49,7 +49,7 @@ pub struct History {
 
 impl History {
     /// Creates two machines and brings them in sync.
-    pub fn begin(lab: &Arc<Lab>, seed: u64, kind: &str, faults: Faults) -> History {
+    pub fn start_in_sync_pair(lab: &Arc<Lab>, seed: u64, kind: &str, faults: Faults) -> History {
         eprintln!("history: seed {seed} on {kind}, {faults:?}");
         let mut rng = Rng::new(seed);
         let hosts = ["a", "b"].map(|name| lab.start_host(name));
@@ -70,7 +70,7 @@ impl History {
         // Use the same file system type for the reference directory, so that it returns the same
         // errors as the mount.
         let host = &nodes[0].host;
-        let plain = host.external_path(&host.create_small_disk("plain", kind, DISK_MIB));
+        let plain = host.path_from_test_process(&host.create_small_disk("plain", kind, DISK_MIB));
         let workload = Workload::new(plain, Rng::new(rng.next_u64()));
         // Ignore holes. A resync compares bytes, so it keeps written zeros where the source has a
         // hole. `resync_holes` covers that case.
@@ -126,13 +126,13 @@ impl History {
 
     /// Runs one round: some changes, some faults, and then recovery to an in-sync pair with equal
     /// trees.
-    pub fn run_round(&mut self) {
+    pub fn run_fault_and_recovery_round(&mut self) {
         if self.rng.one_in(3) {
             let _ = self.workload.start_concurrent_writers(2);
         }
         self.run_workload();
         for _ in 0..1 + self.rng.random_below(5) {
-            self.run_random_event();
+            self.run_random_fault_or_workload();
         }
         self.recover_until_in_sync();
         self.assert_replicas_match();
@@ -145,12 +145,12 @@ impl History {
         }
         let count = 3 + self.rng.random_below(40);
         self.log(&format!("{count} changes"));
-        let result = self.workload.make_changes(count);
+        let result = self.workload.make_random_changes(count);
         self.nodes.iter_mut().for_each(|node| node.flushed = false);
         if let Err(err) = result {
             self.log(&format!("the mount is gone: {err}"));
             let primary = self.primary;
-            let exited = wait_for(DEFAULT_TIMEOUT, || {
+            let exited = poll_until_some(DEFAULT_TIMEOUT, || {
                 (!self.nodes[primary].is_up()).then_some(())
             });
             assert!(
@@ -204,7 +204,7 @@ impl History {
         if self.mounted {
             self.nodes[secondary].guarantee = Guarantee::Unknown;
             if self.synced {
-                let alone = wait_for(DEFAULT_TIMEOUT, || {
+                let alone = poll_until_some(DEFAULT_TIMEOUT, || {
                     (last_reported_state(&self.nodes[primary])
                         .is_none_or(|(state, _)| state != "PRIM")
                         || !self.nodes[primary].is_up())
@@ -220,17 +220,17 @@ impl History {
         self.synced = false;
     }
 
-    fn run_random_event(&mut self) {
+    fn run_random_fault_or_workload(&mut self) {
         self.detect_crashes();
         // Retry, because not every event is possible in every state.
         for _ in 0..6 {
-            if self.try_random_event() {
+            if self.try_random_fault_or_workload() {
                 return;
             }
         }
     }
 
-    fn try_random_event(&mut self) -> bool {
+    fn try_random_fault_or_workload(&mut self) -> bool {
         let (primary, secondary) = (self.primary, self.secondary());
         let secondary_running = self.nodes[secondary].engine.is_some();
         match self.rng.random_below(16) {
@@ -256,10 +256,10 @@ impl History {
             }
             7 if self.linked => {
                 self.log("cut the link");
-                self.set_link(false);
+                self.set_link_up(false);
                 self.on_secondary_lost();
             }
-            8 if !self.linked => self.set_link(true),
+            8 if !self.linked => self.set_link_up(true),
             9 | 10 if self.faults.power_cuts => self.cut_power(),
             11 if self.mounted && !self.crash_armed[primary] => {
                 let both = self.nodes[primary].run_sync_command() == 2 && self.synced;
@@ -283,7 +283,7 @@ impl History {
         true
     }
 
-    fn set_link(&mut self, up: bool) {
+    fn set_link_up(&mut self, up: bool) {
         self.linked = up;
         self.nodes[0].host.set_link_up(self.link.first.0, up);
     }
@@ -355,7 +355,7 @@ impl History {
 
     fn start_secondary(&mut self, points: Option<&[(&str, u64)]>) {
         let secondary = self.secondary();
-        let start = self.nodes[secondary].receive_command();
+        let start = self.nodes[secondary].secondary_engine_command();
         let start = self.configure_engine_faults(secondary, start, points);
         self.nodes[secondary].engine = Some(start.spawn());
         // A resync may start immediately.
@@ -385,7 +385,7 @@ impl History {
         }
         self.log("start the primary alone");
         let start = self.nodes[primary]
-            .mount_command(self.nodes[secondary].address)
+            .primary_engine_command(self.nodes[secondary].address)
             .args(["--alone"]);
         let start = self.configure_engine_faults(primary, start, None);
         self.nodes[primary].engine = Some(start.spawn());
@@ -447,8 +447,8 @@ impl History {
     fn cause_and_resolve_split_brain(&mut self) {
         self.log("split");
         let registers = self.workload.snapshot_registers();
-        let has_reference = self.workload.has_valid_reference();
-        self.set_link(false);
+        let has_reference = self.workload.is_reference_tree_valid();
+        self.set_link_up(false);
         self.on_secondary_lost();
         self.run_workload();
         self.detect_crashes();
@@ -460,7 +460,7 @@ impl History {
         self.crash_armed = [false; 2];
         self.primary = winner;
         let start = self.nodes[winner]
-            .mount_command(self.nodes[loser].address)
+            .primary_engine_command(self.nodes[loser].address)
             .args(["--alone"]);
         self.nodes[winner].engine = Some(start.spawn());
         let started = self.nodes[winner].wait_started();
@@ -486,9 +486,9 @@ impl History {
 
         // The session is refused without `--discard-local`. With it, the loser's changes are
         // discarded.
-        self.nodes[loser].engine = Some(self.nodes[loser].receive_command().spawn());
+        self.nodes[loser].engine = Some(self.nodes[loser].secondary_engine_command().spawn());
         assert_eq!(self.nodes[loser].wait_started(), StartOutcome::Ready);
-        self.set_link(true);
+        self.set_link_up(true);
         self.nodes[winner].engine().wait_for_event_since(
             0,
             "a refusal",
@@ -498,7 +498,7 @@ impl History {
         self.nodes[loser].kill();
         self.nodes[loser].engine = Some(
             self.nodes[loser]
-                .receive_command()
+                .secondary_engine_command()
                 .args(["--discard-local"])
                 .spawn(),
         );
@@ -509,7 +509,7 @@ impl History {
     /// Checks that both nodes of the in-sync pair have all acknowledged data.
     fn assert_replicas_match(&mut self) {
         self.workload.close_all_files();
-        if !self.workload.has_valid_reference() {
+        if !self.workload.is_reference_tree_valid() {
             self.detect_crashes();
         }
         let (primary, secondary) = (self.primary, self.secondary());

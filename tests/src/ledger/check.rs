@@ -57,7 +57,7 @@ pub fn check_final_state(history: &OpHistory, seen: &[(Register, Observed)]) -> 
 ///
 /// The tree must show one point in the history, including everything up to the last flush. A flush
 /// covers the operations of all threads that were acknowledged before it was issued.
-pub fn check_state_after_early_acks(
+pub fn check_state_allowing_write_behind_loss(
     history: &OpHistory,
     seen: &[(Register, Observed)],
 ) -> CheckResult {
@@ -124,7 +124,10 @@ pub fn check_flushed_operations_present(
 
 /// Checks a tree that was read one register at a time while it was changing. An operation that was
 /// observed must not depend on one that is missing in a later read.
-pub fn check_changing_tree(history: &OpHistory, seen: &[(Register, Observed)]) -> CheckResult {
+pub fn check_tree_read_during_writes(
+    history: &OpHistory,
+    seen: &[(Register, Observed)],
+) -> CheckResult {
     check_prefix_consistency(history, seen, ReadMode::Live)
 }
 

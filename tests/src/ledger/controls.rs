@@ -50,7 +50,7 @@ fn unreplicated_directory_passes_check_while_changing() {
     for n in 1..50 {
         run.wait_acknowledged(n * 50, LIMIT);
         let seen = read_all_registers(&lab.dir, THREADS);
-        check_changing_tree(&run.history(), &seen).assert_no_problems();
+        check_tree_read_during_writes(&run.history(), &seen).assert_no_problems();
     }
     run.stop();
 }
@@ -144,15 +144,28 @@ fn prefix_consistency_violation_is_detected() {
     let gap = [(a, Observed::Version(1)), (b, Observed::Version(1))];
     let prefix = [(a, Observed::Version(1)), (b, Observed::Version(0))];
     // A was read first, so it may have been updated by the time B was read.
-    assert!(check_changing_tree(&history, &gap).violations.is_empty());
-    assert!(check_changing_tree(&history, &prefix).violations.is_empty());
+    assert!(
+        check_tree_read_during_writes(&history, &gap)
+            .violations
+            .is_empty()
+    );
+    assert!(
+        check_tree_read_during_writes(&history, &prefix)
+            .violations
+            .is_empty()
+    );
     let gap = [(b, Observed::Version(1)), (a, Observed::Version(1))];
-    assert_eq!(check_changing_tree(&history, &gap).violations.len(), 1);
+    assert_eq!(
+        check_tree_read_during_writes(&history, &gap)
+            .violations
+            .len(),
+        1
+    );
     assert_eq!(check_final_state(&history, &gap).violations.len(), 1);
 }
 
 #[test]
-fn only_unflushed_suffix_may_be_missing() {
+fn check_permits_losing_only_latest_unflushed_writes() {
     let (a, b) = (Register::Slot(0, 0), Register::Slot(1, 0));
     let acked_op = |issued, flushed| Op {
         issued,
@@ -165,7 +178,7 @@ fn only_unflushed_suffix_may_be_missing() {
         (b, vec![acked_op(3, true), acked_op(5, false)]),
     ]);
     let check_versions = |first, second| {
-        check_state_after_early_acks(
+        check_state_allowing_write_behind_loss(
             &history,
             &[
                 (a, Observed::Version(first)),

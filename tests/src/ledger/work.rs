@@ -50,7 +50,7 @@ impl Workload {
     }
 
     /// Like [`Workload::start`], but reports to `observer` and flushes one operation in four.
-    pub fn start_observed(
+    pub fn start_with_observer(
         root: &Path,
         threads: usize,
         seed: u64,
@@ -109,7 +109,7 @@ impl Workload {
     }
 
     /// Returns the number of operations acknowledged so far.
-    pub fn acknowledged(&self) -> u64 {
+    pub fn acknowledged_count(&self) -> u64 {
         *self
             .shared
             .acknowledged
@@ -164,13 +164,13 @@ struct Worker {
 impl Worker {
     /// Runs until the workload is stopped (`Interrupted`) or an operation fails.
     fn run(&mut self) -> io::Error {
-        match self.try_run() {
+        match self.run_until_error() {
             Ok(never) => match never {},
             Err(err) => err,
         }
     }
 
-    fn try_run(&mut self) -> io::Result<std::convert::Infallible> {
+    fn run_until_error(&mut self) -> io::Result<std::convert::Infallible> {
         let open = |register| {
             OpenOptions::new()
                 .create(true)
@@ -193,7 +193,7 @@ impl Worker {
             match self.rng.random_below(8) {
                 0..=3 => self.write_slot(&slots)?,
                 4 | 5 => self.append_to_log(&log)?,
-                _ => self.publish_or_remove_file()?,
+                _ => self.replace_or_remove_file_atomically()?,
             }
         }
     }
@@ -230,7 +230,7 @@ impl Worker {
         })
     }
 
-    fn publish_or_remove_file(&mut self) -> io::Result<()> {
+    fn replace_or_remove_file_atomically(&mut self) -> io::Result<()> {
         let register = Register::Name(
             self.thread_number,
             self.rng.random_below(NAMES as u64) as usize,

@@ -13,7 +13,7 @@
 use super::record::format_register_key;
 use crate::ledger::{OpObserver, Register, Workload};
 use crate::rng::Rng;
-use crate::storm::{Actor, Shape, is_mount_error};
+use crate::storm::{Actor, Shape, is_broken_mount_error};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -50,12 +50,12 @@ const PAUSE: Duration = Duration::from_millis(2);
 const PORT_PREFIX: &str = "vport";
 
 /// Returns the path of a cold file in the replicated directory.
-pub fn cold_file_path(root: &Path, file: u64) -> PathBuf {
+pub fn preexisting_file_path(root: &Path, file: u64) -> PathBuf {
     root.join(format!("cold/{file}"))
 }
 
 /// Returns the content of block `n` of a cold file at `version`.
-pub fn build_cold_block(file: u64, n: u64, version: u64) -> Vec<u8> {
+pub fn build_preexisting_file_block(file: u64, n: u64, version: u64) -> Vec<u8> {
     let unit = format!("{file}/{n} version {version:020} ");
     unit.bytes().cycle().take(BLOCK_SIZE).collect()
 }
@@ -272,7 +272,7 @@ struct Application {
 impl Application {
     fn start(root: &Path, serial: &SerialWriter, stamp: u64, seed: u64) -> Application {
         let stop = Arc::new(AtomicBool::new(false));
-        let ledger = Workload::start_observed(root, THREADS, seed, Box::new(serial.clone()));
+        let ledger = Workload::start_with_observer(root, THREADS, seed, Box::new(serial.clone()));
         let mut cold = ColdWriter {
             rng: Rng::new(seed ^ 1),
             stamp,
@@ -301,7 +301,7 @@ impl Application {
                 Box::new(move || {
                     if let (operation, Err(err)) = actor.try_random_change() {
                         assert!(
-                            !is_mount_error(&err),
+                            !is_broken_mount_error(&err),
                             "storm operation {operation} failed: {err}"
                         );
                     }
@@ -341,9 +341,9 @@ impl ColdWriter {
         self.serial.send_line(&format!("i {key} writes"));
         let handle = OpenOptions::new()
             .write(true)
-            .open(cold_file_path(Path::new(DATA_DIR), file))?;
+            .open(preexisting_file_path(Path::new(DATA_DIR), file))?;
         handle.write_all_at(
-            &build_cold_block(file, n, self.stamp),
+            &build_preexisting_file_block(file, n, self.stamp),
             n * BLOCK_SIZE as u64,
         )?;
         if flush {

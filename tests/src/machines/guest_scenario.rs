@@ -7,7 +7,7 @@
 //! processor shared by all simulated hosts.
 
 use super::initrd::{self, Content};
-use crate::engine::{DEFAULT_TIMEOUT, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::lab::{Lab, helper_binary, run_scenario, understudy_binary};
 use std::fs;
 use std::sync::Arc;
@@ -96,7 +96,7 @@ pub fn run_scenario_in_guest(
             "source=/,cache=always,sandbox=chroot,log_level=err",
         ]);
         let mut virtiofsd = virtiofsd.spawn().expect("run nsenter");
-        wait_for(DEFAULT_TIMEOUT, || fs::metadata(&socket).ok()).expect("virtiofsd listens");
+        poll_until_some(DEFAULT_TIMEOUT, || fs::metadata(&socket).ok()).expect("virtiofsd listens");
         let mut qemu = host.command("qemu-system-x86_64");
         qemu.args(QEMU_ARGS.split_whitespace())
             .arg("-kernel")

@@ -63,7 +63,7 @@ fn locate_guest_file(name: &str) -> PathBuf {
 
 /// Builds the initramfs for a machine of a pair in `dir`. It contains the binaries under test and
 /// `key`.
-pub fn build_for_pair(dir: &Path, key: &Path) -> PathBuf {
+pub fn build_initramfs_for_pair(dir: &Path, key: &Path) -> PathBuf {
     let programs = [
         ("understudy", understudy_binary().to_owned()),
         ("hand", helper_binary()),

@@ -2,7 +2,7 @@
 
 use super::disk::{CacheLoss, Disk};
 use super::{initrd, nbd};
-use crate::engine::{DEFAULT_TIMEOUT as HOST_TIMEOUT, OutputEvent, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT as HOST_TIMEOUT, OutputEvent, poll_until_some};
 use crate::hosts::{Host, find_only_child_pid, send_signal};
 use crate::rng::Rng;
 use rustix::process::Signal;
@@ -125,7 +125,7 @@ impl Machine {
                 .and_then(|(stream, _)| nbd::serve_nbd(stream, &served_disk));
         });
         serial.set_nonblocking(true).expect("set a socket's mode");
-        let connected = wait_for(HOST_TIMEOUT, || {
+        let connected = poll_until_some(HOST_TIMEOUT, || {
             serial
                 .accept()
                 .ok()
@@ -136,8 +136,8 @@ impl Machine {
             panic!("{}: QEMU failed to start; see its log", self.name)
         };
         stream.set_nonblocking(false).expect("set a socket's mode");
-        let pid =
-            wait_for(HOST_TIMEOUT, || find_only_child_pid(nsenter.id())).expect("nsenter forks");
+        let pid = poll_until_some(HOST_TIMEOUT, || find_only_child_pid(nsenter.id()))
+            .expect("nsenter forks");
         let output = Arc::new((Mutex::new(SerialOutput::default()), Condvar::new()));
         let log = self
             .host
@@ -225,7 +225,7 @@ impl Machine {
         args
     }
 
-    fn expect_running(&self) -> &Running {
+    fn expect_running_vm(&self) -> &Running {
         self.running
             .as_ref()
             .unwrap_or_else(|| panic!("{} is off", self.name))
@@ -233,7 +233,7 @@ impl Machine {
 
     /// Cuts the power. Nothing is acknowledged after this call.
     pub fn cut_power(&self) {
-        send_signal(self.expect_running().pid, Signal::KILL);
+        send_signal(self.expect_running_vm().pid, Signal::KILL);
     }
 
     /// Completes a power cut after [`Machine::cut_power`]: receives all remaining output and
@@ -261,7 +261,7 @@ impl Machine {
 
     /// Sends a command line to the guest agent.
     pub fn send_command(&self, line: &str) {
-        let result = (&self.expect_running().serial).write_all(format!("{line}\n").as_bytes());
+        let result = (&self.expect_running_vm().serial).write_all(format!("{line}\n").as_bytes());
         result.unwrap_or_else(|err| {
             panic!(
                 "{}: failed to send `{line}`: {err}; {}",
@@ -290,7 +290,7 @@ impl Machine {
 
     /// Returns the number of lines received so far, for use as the start of a later wait.
     pub fn line_count(&self) -> usize {
-        self.expect_running()
+        self.expect_running_vm()
             .output
             .0
             .lock()
@@ -331,7 +331,7 @@ impl Machine {
         description: &str,
         matcher: impl Fn(&SerialOutput) -> Option<T>,
     ) -> T {
-        let (lock, changed) = &*self.expect_running().output;
+        let (lock, changed) = &*self.expect_running_vm().output;
         let deadline = Instant::now() + GUEST_TIMEOUT;
         let mut output = lock.lock().expect("lock is not poisoned");
         loop {
@@ -373,7 +373,7 @@ impl Machine {
 
     /// Returns the lines received since the engine was last started: its events and its log.
     pub fn engine_output(&self) -> Vec<String> {
-        let running = self.expect_running();
+        let running = self.expect_running_vm();
         running.output.0.lock().expect("lock is not poisoned").lines[running.engine_start..]
             .to_vec()
     }
@@ -385,12 +385,12 @@ impl Machine {
         description: &str,
         matcher: impl Fn(&[String]) -> Option<T>,
     ) -> T {
-        self.wait_for_lines(description, self.expect_running().engine_start, matcher)
+        self.wait_for_lines(description, self.expect_running_vm().engine_start, matcher)
     }
 
     fn format_recent_output(&self) -> String {
         let output = self
-            .expect_running()
+            .expect_running_vm()
             .output
             .0
             .lock()

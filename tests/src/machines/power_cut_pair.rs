@@ -4,9 +4,9 @@ use super::disk::{CacheLoss, Disk};
 use super::guest_agent::{DATA_DIR, SHAPE};
 use super::initrd::{self, KEY_PATH};
 use super::machine::{Machine, MachineParts, find_exit_code, find_last_state, is_ready};
-use super::record::{Durability, WriteRecord, create_cold_files};
+use super::record::{Durability, WriteRecord, create_preexisting_files};
 use super::resync_scope::{FullCompareReason, ResyncState};
-use crate::engine::wait_for;
+use crate::engine::poll_until_some;
 use crate::lab::Lab;
 use crate::pair::{PORT, create_key};
 use crate::rng::Rng;
@@ -95,7 +95,7 @@ impl PowerCutPair {
     /// Starts two machines with some existing data and waits until they are in sync.
     pub fn start(lab: &Arc<Lab>, seed: u64) -> PowerCutPair {
         let key = create_key(&lab.dir.join("pair.key"), 1);
-        let initrd = initrd::build_for_pair(&lab.dir, &key);
+        let initrd = initrd::build_initramfs_for_pair(&lab.dir, &key);
         let record: Arc<Mutex<WriteRecord>> = Arc::default();
         let machines = [("a", 1), ("b", 2)].map(|(name, number)| {
             let shared_record = record.clone();
@@ -108,7 +108,7 @@ impl PowerCutPair {
                     shared_record
                         .lock()
                         .expect("lock is not poisoned")
-                        .record_line(line)
+                        .parse_and_record_guest_line(line)
                         .is_some()
                 }),
             };
@@ -155,13 +155,13 @@ impl PowerCutPair {
         );
     }
 
-    fn lock_record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
+    fn lock_write_record(&self) -> std::sync::MutexGuard<'_, WriteRecord> {
         self.record.lock().expect("lock is not poisoned")
     }
 
     /// Runs the workload, cuts the power, recovers, and checks that the pair is in sync and has all
     /// required writes.
-    pub fn run_cycle(&mut self, kind: PowerCutKind) {
+    pub fn run_power_cut_cycle(&mut self, kind: PowerCutKind) {
         self.log(&format!("{kind:?}"));
         (self.cut_during_resync, self.expects_full_compare) = (false, false);
         self.start_workload();
@@ -218,7 +218,7 @@ impl PowerCutPair {
             }
             _ => Durability::Flushed,
         };
-        let missing = self.quiesce_and_find_missing(required);
+        let missing = self.quiesce_and_find_missing_writes(required);
         assert!(
             missing.is_empty(),
             "after {kind:?}, {required:?} writes are missing:\n{}",
@@ -240,11 +240,14 @@ impl PowerCutPair {
             machine.finish_power_cut(CacheLoss::KeepNone, &mut self.rng);
             machine.disk.set_ignores_flushes(false);
         }
-        let flushed = self.lock_record().flushed_count();
+        let flushed = self.lock_write_record().flushed_count();
         self.boot(&[0, 1]);
         self.recover_pair(self.primary);
         self.wait_in_sync();
-        (flushed, self.quiesce_and_find_missing(Durability::Flushed))
+        (
+            flushed,
+            self.quiesce_and_find_missing_writes(Durability::Flushed),
+        )
     }
 
     /// Stops both engines in random order and compares the disks a final time.
@@ -256,7 +259,7 @@ impl PowerCutPair {
             let code = self.machines[n].wait_for_engine_output("the engine's exit", find_exit_code);
             assert_eq!(code, 0, "{} did not stop cleanly", self.machines[n].name);
         }
-        let missing = self.compare_disks(Durability::Acknowledged);
+        let missing = self.compare_disks_and_find_missing_writes(Durability::Acknowledged);
         assert!(
             missing.is_empty(),
             "after a clean stop:\n{}",
@@ -334,7 +337,7 @@ impl PowerCutPair {
             self.rng.random_below(MAX_WRITES_BEFORE_CUT),
         );
         self.machines[first].disk.stall_after(count);
-        let stopped = wait_for(IDLE_TIMEOUT, || {
+        let stopped = poll_until_some(IDLE_TIMEOUT, || {
             self.machines[first].disk.has_stalled().then_some(())
         });
         if stopped.is_none() {
@@ -483,9 +486,9 @@ impl PowerCutPair {
     fn start_workload(&mut self) {
         self.ledger += 1;
         let stamp = {
-            let mut record = self.lock_record();
-            record.begin_ledger(self.ledger);
-            record.highest_cold_version()
+            let mut record = self.lock_write_record();
+            record.begin_recording_workload_run(self.ledger);
+            record.highest_preexisting_block_version()
         };
         let line = format!("work {} {stamp} {}", self.ledger, self.rng.next_u64());
         self.machines[self.primary].send_command(&line);
@@ -498,8 +501,8 @@ impl PowerCutPair {
 
     /// Waits for `more` further acknowledgements.
     fn wait_for_acks(&self, more: u64) {
-        let expected = self.lock_record().acknowledged_count() + more;
-        let done = || self.lock_record().acknowledged_count() >= expected;
+        let expected = self.lock_write_record().acknowledged_count() + more;
+        let done = || self.lock_write_record().acknowledged_count() >= expected;
         self.machines[self.primary].wait_until(&format!("{more} acknowledgements"), done);
     }
 
@@ -517,14 +520,14 @@ impl PowerCutPair {
 
     /// Stops the workload, flushes everything and inspects the disks. Returns the required writes
     /// that are missing.
-    fn quiesce_and_find_missing(&mut self, required: Durability) -> Vec<String> {
+    fn quiesce_and_find_missing_writes(&mut self, required: Durability) -> Vec<String> {
         let primary = &self.machines[self.primary];
         let mark = primary.line_count();
         primary.send_command("rest");
         primary.wait_for_line(mark, "rested");
         self.flush_both_disks();
-        let missing = self.compare_disks(required);
-        let acknowledged = self.lock_record().acknowledged_count();
+        let missing = self.compare_disks_and_find_missing_writes(required);
+        let acknowledged = self.lock_write_record().acknowledged_count();
         self.log(&format!(
             "disks are equal; {acknowledged} writes acknowledged so far"
         ));
@@ -533,7 +536,7 @@ impl PowerCutPair {
 
     /// Asserts that the durable content of both disks is equal, and returns the required writes
     /// that are missing.
-    fn compare_disks(&mut self, required: Durability) -> Vec<String> {
+    fn compare_disks_and_find_missing_writes(&mut self, required: Durability) -> Vec<String> {
         let [a, b] = [0, 1].map(|n| self.mount_disk_image(n));
         let ignore = Ignore {
             mtime: false,
@@ -542,8 +545,10 @@ impl PowerCutPair {
         let found = list_tree_differences(&self.data_dir(0, &a), &self.data_dir(1, &b), &ignore);
         assert!(found.is_empty(), "the disks differ:\n{}", found.join("\n"));
         let root = self.data_dir(0, &a);
-        let missing = self.lock_record().find_missing_writes(&root, required);
-        self.lock_record().set_baseline(&root);
+        let missing = self
+            .lock_write_record()
+            .find_missing_writes(&root, required);
+        self.lock_write_record().set_baseline(&root);
         [(0, a), (1, b)]
             .into_iter()
             .for_each(|(n, mount_point)| self.unmount(n, &mount_point));
@@ -552,7 +557,7 @@ impl PowerCutPair {
 
     fn with_mounted_disk<T>(&self, n: usize, inspect: impl FnOnce(&WriteRecord, &Path) -> T) -> T {
         let mount_point = self.mount_disk_image(n);
-        let result = inspect(&self.lock_record(), &self.data_dir(n, &mount_point));
+        let result = inspect(&self.lock_write_record(), &self.data_dir(n, &mount_point));
         self.unmount(n, &mount_point);
         result
     }
@@ -577,11 +582,14 @@ impl PowerCutPair {
     }
 
     fn data_dir(&self, n: usize, mount_point: &Path) -> PathBuf {
-        self.machines[n].host.external_path(mount_point).join(
-            Path::new(DATA_DIR)
-                .file_name()
-                .expect("the path has a file name"),
-        )
+        self.machines[n]
+            .host
+            .path_from_test_process(mount_point)
+            .join(
+                Path::new(DATA_DIR)
+                    .file_name()
+                    .expect("the path has a file name"),
+            )
     }
 
     fn unmount(&self, n: usize, mount_point: &Path) {
@@ -610,7 +618,7 @@ fn new_disk(dir: &Path, with_data: bool, seed: u64) -> Disk {
     );
     fs::create_dir_all(&data).expect("create a directory");
     if with_data {
-        create_cold_files(&data).expect("create the cold files");
+        create_preexisting_files(&data).expect("create the cold files");
         fs::create_dir(data.join("storm")).expect("create a directory");
         generate_tree(&data.join("storm"), SHAPE, seed);
     }

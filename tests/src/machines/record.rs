@@ -8,7 +8,8 @@
 //! first start and are occasionally modified in place.
 
 use super::guest_agent::{
-    BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, build_cold_block, cold_file_path,
+    BLOCK_SIZE, BLOCKS_PER_FILE, COLD_FILES, THREADS, build_preexisting_file_block,
+    preexisting_file_path,
 };
 use crate::ledger::{
     Flushed, Observed, Op, OpHistory, Register, SLOTS, check_final_state,
@@ -65,7 +66,7 @@ pub struct WriteRecord {
 
 impl WriteRecord {
     /// Starts recording ledger `number`.
-    pub fn begin_ledger(&mut self, number: u32) {
+    pub fn begin_recording_workload_run(&mut self, number: u32) {
         self.current = number;
         self.ledgers.insert(number, LedgerRecord::default());
     }
@@ -76,7 +77,7 @@ impl WriteRecord {
     }
 
     /// Returns the highest version issued for any cold block.
-    pub fn highest_cold_version(&self) -> u64 {
+    pub fn highest_preexisting_block_version(&self) -> u64 {
         self.cold
             .values()
             .map(|block| block.issued)
@@ -85,7 +86,7 @@ impl WriteRecord {
     }
 
     /// Records one line. Returns `None` if the line is not part of this protocol.
-    pub fn record_line(&mut self, line: &str) -> Option<()> {
+    pub fn parse_and_record_guest_line(&mut self, line: &str) -> Option<()> {
         let fields: Vec<&str> = line.split(' ').collect();
         let &[kind, key, first, second, version, flag] = fields.as_slice() else {
             return None;
@@ -98,7 +99,7 @@ impl WriteRecord {
         self.logical_clock += 1;
         self.acknowledged += u64::from(kind == "a");
         if key == "c" {
-            self.record_cold_write(kind, (first, second), version, flag);
+            self.record_preexisting_file_write(kind, (first, second), version, flag);
             return Some(());
         }
         let (thread, n) = (first as usize, second as usize);
@@ -130,7 +131,13 @@ impl WriteRecord {
         Some(())
     }
 
-    fn record_cold_write(&mut self, kind: &str, position: (u64, u64), version: u64, flag: &str) {
+    fn record_preexisting_file_write(
+        &mut self,
+        kind: &str,
+        position: (u64, u64),
+        version: u64,
+        flag: &str,
+    ) {
         let block = self.cold.entry(position).or_default();
         if kind == "i" {
             block.issued = version;
@@ -147,7 +154,7 @@ impl WriteRecord {
 
     /// Returns one line for each required write that is missing from the tree at `root`.
     pub fn find_missing_writes(&self, root: &Path, required: Durability) -> Vec<String> {
-        let mut missing = self.find_missing_cold_writes(root, required);
+        let mut missing = self.find_missing_preexisting_file_writes(root, required);
         for (number, ledger) in &self.ledgers {
             let observed = read_all_registers(&root.join(format!("ledger{number}")), THREADS);
             if let Some(final_state) = &ledger.final_state {
@@ -177,7 +184,11 @@ impl WriteRecord {
         missing
     }
 
-    fn find_missing_cold_writes(&self, root: &Path, required: Durability) -> Vec<String> {
+    fn find_missing_preexisting_file_writes(
+        &self,
+        root: &Path,
+        required: Durability,
+    ) -> Vec<String> {
         let mut missing = Vec::new();
         for (&(file, n), block) in &self.cold {
             let min_version = if required == Durability::Acknowledged {
@@ -185,7 +196,7 @@ impl WriteRecord {
             } else {
                 block.flushed
             };
-            let observed = read_cold_block_version(root, file, n);
+            let observed = read_preexisting_block_version(root, file, n);
             if !observed.is_some_and(|version| (min_version..=block.issued).contains(&version)) {
                 missing.push(format!(
                     "block {n} of cold file {file} is at {observed:?}, {required:?} \
@@ -217,7 +228,7 @@ impl WriteRecord {
             });
         }
         for (&(file, n), block) in &mut self.cold {
-            let version = read_cold_block_version(root, file, n).unwrap_or(0);
+            let version = read_preexisting_block_version(root, file, n).unwrap_or(0);
             (block.acknowledged, block.flushed) = (version, version);
         }
     }
@@ -241,9 +252,9 @@ impl LedgerRecord {
 }
 
 /// Reads the version of a cold block. Returns `None` if the block is torn or unreadable.
-fn read_cold_block_version(root: &Path, file: u64, n: u64) -> Option<u64> {
+fn read_preexisting_block_version(root: &Path, file: u64, n: u64) -> Option<u64> {
     let mut bytes = vec![0; BLOCK_SIZE];
-    std::fs::File::open(cold_file_path(root, file))
+    std::fs::File::open(preexisting_file_path(root, file))
         .ok()?
         .read_exact_at(&mut bytes, n * BLOCK_SIZE as u64)
         .ok()?;
@@ -253,16 +264,16 @@ fn read_cold_block_version(root: &Path, file: u64, n: u64) -> Option<u64> {
         .nth(2)?
         .parse()
         .ok()?;
-    (build_cold_block(file, n, version) == bytes).then_some(version)
+    (build_preexisting_file_block(file, n, version) == bytes).then_some(version)
 }
 
 /// Creates the cold files in `root`, at version 0.
-pub fn create_cold_files(root: &Path) -> std::io::Result<()> {
+pub fn create_preexisting_files(root: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(root.join("cold"))?;
     (0..COLD_FILES).try_for_each(|file| {
         let content: Vec<u8> = (0..BLOCKS_PER_FILE)
-            .flat_map(|n| build_cold_block(file, n, 0))
+            .flat_map(|n| build_preexisting_file_block(file, n, 0))
             .collect();
-        std::fs::write(cold_file_path(root, file), content)
+        std::fs::write(preexisting_file_path(root, file), content)
     })
 }

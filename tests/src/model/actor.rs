@@ -66,11 +66,11 @@ impl Actor {
                     fs::linkat(fd, "", CWD, to, AtFlags::EMPTY_PATH)
                 })
             }
-            _ if op.path().is_some() => modify_path(op),
+            _ if op.path().is_some() => execute_path_modification(op),
             Op::ReadLink { .. } | Op::GetXattr { .. } | Op::ListXattr { .. } | Op::Stat { .. } => {
-                inspect_path(op)
+                execute_path_query(op)
             }
-            Op::List { .. } | Op::Access { .. } => inspect_path(op),
+            Op::List { .. } | Op::Access { .. } => execute_path_query(op),
             _ => self.execute_on_descriptor(op),
         }
     }
@@ -290,7 +290,7 @@ fn describe_stat(stat: &Stat) -> String {
     )
 }
 
-fn modify_path(op: &Op) -> OpResult {
+fn execute_path_modification(op: &Op) -> OpResult {
     let nofollow = AtFlags::SYMLINK_NOFOLLOW;
     to_op_result(match op {
         Op::Truncate { path, size } => return truncate(path, *size),
@@ -417,7 +417,7 @@ fn write_through_mapping(path: &str, offset: u64, length: u64, byte: u8) -> OpRe
     ))
 }
 
-fn inspect_path(op: &Op) -> OpResult {
+fn execute_path_query(op: &Op) -> OpResult {
     match op {
         Op::ReadLink { path } => {
             fs::readlinkat(CWD, path.as_str(), Vec::new()).map(|t| format!("{t:?}"))

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-fn start_fresh_sides(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
+fn start_actors_in_fresh_dirs(roots: [&Path; 2], hand: &Path, n: &mut u32) -> [Side; 2] {
     *n += 1;
     let launch: Launch<'_> = &|program: &Path| Command::new(program);
     roots.map(|root| {
@@ -38,7 +38,7 @@ fn two_ordinary_directories_behave_identically() {
     let ops = generate_ops(&mut Rng::new(choose_and_print_seed("model")), 3000);
     let mut n = 0;
     assert_equivalent(&ops, || {
-        start_fresh_sides([&roots[0], &roots[1]], &hand, &mut n)
+        start_actors_in_fresh_dirs([&roots[0], &roots[1]], &hand, &mut n)
     });
     let ignore = Ignore {
         mtime: true,
@@ -53,7 +53,7 @@ fn two_ordinary_directories_behave_identically() {
 }
 
 #[test]
-fn different_file_system_is_detected() {
+fn model_comparison_detects_different_file_system() {
     testbed::require_root();
     let lab = Lab::new("model-control");
     let hand = copy_helper_for_all_users(&lab);
@@ -64,7 +64,9 @@ fn different_file_system_is_detected() {
     fs::create_dir_all(&memory).unwrap();
     let ops = generate_ops(&mut Rng::new(1), 3000);
     let mut n = 0;
-    let found = describe_divergence(&ops, || start_fresh_sides([&plain, &memory], &hand, &mut n));
+    let found = describe_divergence(&ops, || {
+        start_actors_in_fresh_dirs([&plain, &memory], &hand, &mut n)
+    });
     fs::remove_dir_all(&memory).unwrap();
     eprintln!(
         "expected disagreement found: {}",

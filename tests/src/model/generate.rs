@@ -91,7 +91,7 @@ fn random_op(rng: &mut Rng) -> Op {
         19..=49 => random_descriptor_op(rng),
         50..=74 => random_namespace_op(rng),
         75..=89 => random_attribute_op(rng),
-        _ => random_query(rng),
+        _ => random_read_only_op(rng),
     }
 }
 
@@ -185,7 +185,7 @@ fn random_descriptor_op(rng: &mut Rng) -> Op {
             slot,
             size: rng.random_below(TYPICAL_MAX_SIZE),
         },
-        12 => random_allocate(rng, slot, offset, length as u64),
+        12 => random_fallocate_op(rng, slot, offset, length as u64),
         13 => Op::Sync {
             slot,
             data_only: rng.one_in(2),
@@ -215,7 +215,7 @@ fn random_descriptor_op(rng: &mut Rng) -> Op {
     }
 }
 
-fn random_allocate(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
+fn random_fallocate_op(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op {
     let keep = FallocateFlags::KEEP_SIZE;
     let mode = rng.pick(&[
         FallocateFlags::empty(),
@@ -387,7 +387,7 @@ fn random_acl(rng: &mut Rng) -> Vec<u8> {
     bytes
 }
 
-fn random_query(rng: &mut Rng) -> Op {
+fn random_read_only_op(rng: &mut Rng) -> Op {
     let path = random_path(rng);
     match rng.random_below(8) {
         0 | 1 => Op::Stat { path },

@@ -18,7 +18,7 @@ use cluster::quorum::{
 use cluster::replica::Identity;
 use cluster::replica::{
     Candidate, DataState as State, Generation, LeaseHolder, Relation, Replica, Role,
-    compare_histories,
+    compare_generation_histories,
 };
 use cluster::{Moment, NodeId};
 use std::collections::VecDeque;
@@ -55,7 +55,7 @@ impl Daemon {
     /// Returns true if the peer is reachable and its advertised state is from its current epoch,
     /// not from before a restart.
     fn has_current_peer_state(&self) -> bool {
-        self.peer.presence() == Presence::Reachable && self.peer_version.0 == self.peer_epoch
+        self.peer.reachability() == Presence::Reachable && self.peer_version.0 == self.peer_epoch
     }
 }
 
@@ -85,7 +85,7 @@ impl World {
             boot,
             now,
         );
-        let machine = Machine::with_rows(
+        let machine = Machine::with_transition_table(
             self.rows.clone(),
             Self::node_id(node),
             node_name(1 - node),
@@ -121,11 +121,12 @@ impl World {
             .push(self.now + 1, SimEvent::DaemonTick { node, run });
         self.log
             .info(self.now, node_name(node), || "the daemon starts".into());
-        self.sync_disk_state(node);
+        self.notify_controller_of_disk_state(node);
         self.adopt_engine(node);
         let daemon = self.hosts[node].daemon.as_ref();
-        let stopped =
-            daemon.is_some_and(|daemon| daemon.controller.machine().phase() == Phase::Stopped);
+        let stopped = daemon.is_some_and(|daemon| {
+            daemon.controller.failover_state_machine().phase() == Phase::Stopped
+        });
         if stopped && self.hosts[node].disk.started {
             self.run_controller(node, Input::Event(Event::Command(Command::Start)));
         }
@@ -149,7 +150,7 @@ impl World {
         self.run_controller(node, Input::FoundRunning(report, application));
     }
 
-    pub(super) fn daemon_tick(&mut self, node: usize, run: u32) {
+    pub(super) fn handle_daemon_tick(&mut self, node: usize, run: u32) {
         let profile = self.config.policy.profile;
         let host = &mut self.hosts[node];
         let Some(daemon) = host.daemon.as_mut().filter(|daemon| daemon.run == run) else {
@@ -158,7 +159,7 @@ impl World {
         let now = host.clock.local_time(self.now);
         let next = host.clock.to_sim_time(profile.heartbeat_interval);
         let (changes, _) = daemon.peer.tick(now);
-        let steady = daemon.peer.is_stable(now);
+        let steady = daemon.peer.is_peer_stably_reachable(now);
         let changed = std::mem::replace(&mut daemon.steady, steady) != steady;
         let (needs_advertising, version, epoch, facts) = (
             daemon.acked_version < daemon.version,
@@ -170,7 +171,7 @@ impl World {
             let heartbeat = self.hosts[node].daemon.as_mut().and_then(|daemon| {
                 daemon
                     .peer
-                    .next_heartbeat(Self::node_id(node), network as u8, version)
+                    .build_next_heartbeat(Self::node_id(node), network as u8, version)
             });
             if let Some(heartbeat) = heartbeat {
                 self.send_packet(node, 1 - node, network, Body::Heartbeat(heartbeat));
@@ -194,7 +195,13 @@ impl World {
         if changed {
             self.run_controller(node, Input::Event(Event::Steady(steady)));
         }
-        let armed = |daemon: &Daemon| daemon.controller.lease().is_armed() == Some(true);
+        let armed = |daemon: &Daemon| {
+            daemon
+                .controller
+                .failover_lease_state()
+                .can_survive_either_node_failure()
+                == Some(true)
+        };
         let due = |daemon: &&Daemon| {
             armed(daemon)
                 && now.saturating_sub(daemon.quorum_queried_at) >= profile.witness_poll_interval
@@ -205,7 +212,7 @@ impl World {
         let is_peer_alive = self.hosts[node]
             .daemon
             .as_ref()
-            .is_some_and(|daemon| daemon.peer.presence() == Presence::Reachable);
+            .is_some_and(|daemon| daemon.peer.reachability() == Presence::Reachable);
         self.step_arbitration(
             node,
             if is_peer_alive {
@@ -233,12 +240,16 @@ impl World {
         }
     }
 
-    fn update_presence(&mut self, node: usize) {
+    fn notify_controller_if_peer_reachable(&mut self, node: usize) {
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
         if daemon.has_current_peer_state()
-            && daemon.controller.machine().presence() != Presence::Reachable
+            && daemon
+                .controller
+                .failover_state_machine()
+                .peer_reachability()
+                != Presence::Reachable
         {
             self.run_controller(node, Input::Event(Event::Presence(Presence::Reachable)));
         }
@@ -259,7 +270,7 @@ impl World {
                     (daemon.peer_epoch, daemon.acked_version) = (heartbeat.epoch, 0);
                 }
                 self.apply_peer_changes(node, changes);
-                self.update_presence(node);
+                self.notify_controller_if_peer_reachable(node);
             }
             Body::Advertisement {
                 epoch,
@@ -274,7 +285,7 @@ impl World {
                     return;
                 };
                 let by = daemon.epoch;
-                self.update_presence(node);
+                self.notify_controller_if_peer_reachable(node);
                 self.send_packet(
                     node,
                     1 - node,
@@ -339,7 +350,7 @@ impl World {
         let (mut identity, current) = (host.disk.identity.clone(), host.disk.replica.current);
         let boot = host.boot_id();
         if let Some(loaded) = &mut identity {
-            loaded.state = loaded.state_in_boot(&boot);
+            loaded.state = loaded.state_given_boot_id(&boot);
         }
         change(&mut identity);
         let die = host.crash_point.take();
@@ -390,11 +401,11 @@ impl World {
                 daemon.arbitration = None;
                 self.run_controller(node, Input::Event(Event::Refused(reason.into())));
             }
-            None => self.send_arbitration(node, Proc::Daemon, run, send),
+            None => self.send_arbitration_messages(node, Proc::Daemon, run, send),
         }
     }
 
-    pub(super) fn send_arbitration(
+    pub(super) fn send_arbitration_messages(
         &mut self,
         node: usize,
         requester: Proc,
@@ -450,7 +461,7 @@ impl World {
                 break;
             };
             let is_tick = matches!(input, Input::Tick);
-            let effects = daemon.controller.handle(now, input);
+            let effects = daemon.controller.apply_input(now, input);
             changed |= !is_tick || !effects.is_empty();
             effects
                 .into_iter()
@@ -479,7 +490,7 @@ impl World {
     }
 
     /// Passes the disk state to the controller if it has changed.
-    pub(super) fn sync_disk_state(&mut self, node: usize) {
+    pub(super) fn notify_controller_of_disk_state(&mut self, node: usize) {
         let stored = self.read_stored_state(node);
         let Some(daemon) = self.hosts[node]
             .daemon
@@ -512,7 +523,10 @@ impl World {
         let Some(daemon) = &mut self.hosts[node].daemon else {
             return;
         };
-        let facts = daemon.controller.machine().advertised_state();
+        let facts = daemon
+            .controller
+            .failover_state_machine()
+            .advertised_state();
         if facts == *daemon.advertised {
             return;
         }
@@ -534,7 +548,7 @@ impl World {
             Effect::PublishTransition(step, _) => self.log_step(node, &step),
             Effect::StartSecondary(keeping) => self.start_secondary(node, keeping),
             Effect::Promote(promotion) => self.promote(node, promotion),
-            Effect::RequestEngineExit => self.send_leaving(node),
+            Effect::RequestEngineExit => self.send_shutdown_notice(node),
             Effect::StopEngine => self.remove_engine(node),
             Effect::Quiesce => self.quiesce_engine(node),
             Effect::KillEngine => self.kill_engine(node),
@@ -550,8 +564,8 @@ impl World {
                 self.with_daemon(node, |daemon| daemon.arbitration = None)
             }
             Effect::RecordConsent(next, response) => {
-                if self.record_consent(node, next) {
-                    self.sync_disk_state(node);
+                if self.record_consent_to_peer_generation(node, next) {
+                    self.notify_controller_of_disk_state(node);
                     self.run_controller(node, Input::ConsentRecorded(response));
                 }
             }
@@ -566,7 +580,7 @@ impl World {
                 }
                 if forgets || self.update_identity(node, |identity| identity.lease_holder = holder)
                 {
-                    self.sync_disk_state(node);
+                    self.notify_controller_of_disk_state(node);
                     then.into_iter()
                         .for_each(|effect| self.perform_effect(node, effect));
                 }
@@ -585,7 +599,7 @@ impl World {
                 self.stop_app(node, true)
             }
         }
-        self.sync_disk_state(node);
+        self.notify_controller_of_disk_state(node);
     }
 
     fn query_witness(&mut self, node: usize, request: WitnessRequest) {
@@ -653,7 +667,9 @@ impl World {
     fn begin_arbitration(&mut self, node: usize, mut from: Candidate, late: bool) {
         let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.update_identity(node, |identity| next = identity.record_intent(fresh)) {
+        if !self.update_identity(node, |identity| {
+            next = identity.record_generation_intent(fresh)
+        }) {
             return;
         }
         let host = &mut self.hosts[node];
@@ -669,15 +685,15 @@ impl World {
         let since_contact = host.daemon.as_ref().map_or(Duration::ZERO, |daemon| {
             daemon.controller.time_since_peer_contact(now)
         });
-        let request = self.with_fencing(node, request, since_contact);
+        let request = self.add_fencing_to_request(node, request, since_contact);
         self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
-        self.sync_disk_state(node);
+        self.notify_controller_of_disk_state(node);
         self.step_arbitration(node, ArbitrationEvent::Tick);
     }
 
     /// Records this node's consent to the peer's new generation. The engine must close its session
     /// first, so a paused engine prevents the consent.
-    fn record_consent(&mut self, node: usize, next: Generation) -> bool {
+    fn record_consent_to_peer_generation(&mut self, node: usize, next: Generation) -> bool {
         let host = &self.hosts[node];
         let follows = host.engine.as_ref().is_some_and(Engine::is_secondary);
         // Do not consent while this node's engine is serving, because it would have to be fenced
@@ -698,7 +714,7 @@ impl World {
             return false;
         }
         if !self.defects.consent_unrecorded
-            && !self.update_identity(node, |identity| identity.yield_to(next))
+            && !self.update_identity(node, |identity| identity.yield_to_peer_generation(next))
         {
             return false;
         }
@@ -748,11 +764,11 @@ impl World {
         let recorded = self.update_or_create_identity(node, |identity| {
             let identity = identity.get_or_insert_with(|| Identity {
                 current: next,
-                ..Identity::create("simulated")
+                ..Identity::for_new_replica_set("simulated")
             });
             identity.begin_generation(next, &promotion.superseded, boot);
             if promotion.accepted {
-                identity.mark_forced();
+                identity.mark_force_promoted();
             }
         });
         if recorded {
@@ -764,7 +780,7 @@ impl World {
     /// updated if it is reachable.
     fn apply_accept_override(&mut self, node: usize, next: Generation) {
         self.ledger
-            .accept_loss(node, self.hosts[node].disk.data.applied);
+            .record_accepted_data_loss(node, self.hosts[node].disk.data.applied);
         self.accepted = true;
         let reached = self.quorum_host.up
             && self.now >= self.quorum_host.paused_until
@@ -796,12 +812,12 @@ impl World {
         [self.hosts[0].disk.data, self.hosts[1].disk.data]
     }
 
-    pub(super) fn relation_and_state(&self, node: usize) -> (Relation, State) {
+    pub(super) fn history_relation_and_data_state(&self, node: usize) -> (Relation, State) {
         let (mine, theirs) = (
             &self.hosts[node].disk.replica,
             &self.hosts[1 - node].disk.replica,
         );
-        (compare_histories(mine, theirs), mine.data)
+        (compare_generation_histories(mine, theirs), mine.data)
     }
 }
 

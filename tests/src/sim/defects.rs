@@ -33,7 +33,7 @@ pub struct Defects {
 
 impl Defects {
     pub(super) fn build_failover_table(&self) -> Arc<[Row]> {
-        let rows = table::collect_all_rows();
+        let rows = table::build_transition_table();
         match self.table {
             Some(change) => change(rows).into(),
             None => rows.into(),
@@ -42,7 +42,7 @@ impl Defects {
 }
 
 /// A node requests promotion whenever its peer is lost, regardless of its data.
-pub fn promotes_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_promotion_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
     let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
     for row in rows.iter_mut().filter(|row| {
         row.code == "asking" && row.when.description == "peer lost, this node may be promoted"
@@ -66,7 +66,7 @@ pub fn promotes_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A node that may have been fenced starts without its peer.
-pub fn starts_after_being_fenced(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_start_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
     for row in rows.iter_mut().filter(|row| row.code == "consent_needed") {
         row.to = Some(Phase::Promoting);
         row.actions = &[Action::CreateSet, Action::PromoteEngine];
@@ -75,7 +75,7 @@ pub fn starts_after_being_fenced(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A node promotes itself without requesting a grant.
-pub fn promotes_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_promotion_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
     let granted: Vec<Row> = rows
         .iter()
         .filter(|row| row.on == Trigger::Granted)
@@ -91,13 +91,13 @@ pub fn promotes_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
 }
 
 /// A waiting node never requests promotion.
-pub fn never_requests_promotion(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
     rows.retain(|row| row.to != Some(Phase::Asking));
     rows
 }
 
 /// A node keeps serving after it was refused.
-pub fn ignores_refusals(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_serving_after_refusal(mut rows: Vec<Row>) -> Vec<Row> {
     rows.retain(|row| row.code != "fenced" && row.code != "superseded" && row.code != "split_lost");
     rows
 }

@@ -294,7 +294,7 @@ impl World {
         );
     }
 
-    pub(super) fn engine_tick(&mut self, node: usize, run: u32) {
+    pub(super) fn handle_engine_tick(&mut self, node: usize, run: u32) {
         let profile = self.config.policy.profile;
         let host = &mut self.hosts[node];
         let now = host.clock.local_time(self.now);
@@ -315,12 +315,12 @@ impl World {
             self.hosts[node].disk.data.flush();
         }
         match (primary_role, silent) {
-            (true, true) => self.lose_secondary(node, "silent"),
+            (true, true) => self.handle_secondary_loss(node, "silent"),
             (false, true) => self.end_session(node),
             _ => self.send_frame(node, Frame::Keepalive),
         }
         if primary_role {
-            self.primary_tick(node, now);
+            self.handle_primary_tick(node, now);
         }
     }
 
@@ -335,9 +335,9 @@ impl World {
         let run = engine.run;
         match packet.body {
             Body::Connect { session } => self.on_connect(node, session),
-            Body::Accept { session } => self.on_accept(node, session),
+            Body::Accept { session } => self.handle_secondary_accepted_session(node, session),
             Body::Closed { session } if session == engine.session => match engine.is_primary() {
-                true => self.lose_secondary(node, "connection closed"),
+                true => self.handle_secondary_loss(node, "connection closed"),
                 false => self.end_session(node),
             },
             Body::Stream {
@@ -416,7 +416,7 @@ impl World {
     /// Acknowledges an operation to the application.
     pub(super) fn acknowledge_to_app(&mut self, node: usize, op: u32, fsync: bool) {
         if fsync {
-            self.guarantee_early_acks(node, op);
+            self.mark_early_acks_as_guaranteed(node, op);
         }
         let may_diverge = self.may_split_brain();
         let data = self.data_of_both_nodes();
@@ -429,7 +429,7 @@ impl World {
         self.report_violation(node, broken);
     }
 
-    pub(super) fn engine_requester(&self, node: usize) -> (Proc, u32) {
+    pub(super) fn engine_process_and_run_id(&self, node: usize) -> (Proc, u32) {
         (Proc::Engine, self.hosts[node].engine_run)
     }
 }

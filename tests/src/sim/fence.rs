@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
     /// Enables fencing for a request of `node` if the cluster uses it.
-    pub(super) fn with_fencing(
+    pub(super) fn add_fencing_to_request(
         &self,
         node: usize,
         request: LeadRequest,

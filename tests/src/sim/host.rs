@@ -32,17 +32,17 @@ impl Clock {
         }
     }
 
-    fn micros(&self, now: Ms) -> u64 {
+    fn local_time_micros(&self, now: Ms) -> u64 {
         self.base + (now - self.since) * self.rate
     }
 
     pub fn local_time(&self, now: Ms) -> Moment {
-        Duration::from_micros(self.micros(now))
+        Duration::from_micros(self.local_time_micros(now))
     }
 
     /// Changes the rate and jumps forward by `jump` milliseconds.
     pub fn set_rate(&mut self, now: Ms, rate: u64, jump: Ms) {
-        self.base = self.micros(now) + jump * 1000;
+        self.base = self.local_time_micros(now) + jump * 1000;
         self.since = now;
         self.rate = rate;
     }

@@ -99,7 +99,7 @@ impl Ledger {
 
     /// Records that `node` starts a degraded generation, so that only its copies are valid. Returns
     /// any violation.
-    pub fn begin_generation(
+    pub fn record_degraded_generation(
         &mut self,
         node: usize,
         has: Ops,
@@ -124,7 +124,7 @@ impl Ledger {
 
     /// Records that the operator has promoted this node with `--accept`, so that acknowledged
     /// operations that are not in `has` may be missing.
-    pub fn accept_loss(&mut self, node: usize, has: Ops) {
+    pub fn record_accepted_data_loss(&mut self, node: usize, has: Ops) {
         self.excused |= self.acknowledged & !has;
         self.abandoned = [false; 2];
         self.abandoned[1 - node] = true;
@@ -132,13 +132,13 @@ impl Ledger {
     }
 
     /// Records that the node's disk was rolled back and that nothing could detect it.
-    pub fn excuse_undetected_rollback(&mut self, node: usize, has: Ops) {
-        self.accept_loss(node, has);
+    pub fn allow_loss_from_undetected_rollback(&mut self, node: usize, has: Ops) {
+        self.record_accepted_data_loss(node, has);
     }
 
     /// Records that the node's copy is being overwritten with the peer's, and returns any
     /// violation. `saves_conflict_copy` is true if the changes that only this node has are saved.
-    pub fn begin_overwrite(
+    pub fn record_replica_overwrite(
         &mut self,
         node: usize,
         old: Ops,
@@ -173,16 +173,16 @@ impl Ledger {
     pub fn record_power_cut(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= self.fsynced & surviving;
         self.applied_since_boot[node] = 0;
-        self.excuse_destroyed_operations();
+        self.allow_loss_of_destroyed_operations();
     }
 
     /// Records a rollback of the node's disk.
     pub fn record_disk_rollback(&mut self, node: usize, surviving: Ops) {
         self.valid_copies[node] &= surviving;
-        self.excuse_destroyed_operations();
+        self.allow_loss_of_destroyed_operations();
     }
 
-    fn excuse_destroyed_operations(&mut self) {
+    fn allow_loss_of_destroyed_operations(&mut self) {
         self.excused |= self.acknowledged & !(self.valid_copies[0] | self.valid_copies[1]);
     }
 }
@@ -208,7 +208,7 @@ mod negative_controls {
     /// Returns a ledger in which node 0 is primary, node 1 is in sync, and both have operation 0.
     fn in_sync_ledger() -> Ledger {
         let mut ledger = Ledger::default();
-        assert_eq!(ledger.begin_generation(0, 0, false), None);
+        assert_eq!(ledger.record_degraded_generation(0, 0, false), None);
         assert_eq!(
             ledger.record_in_sync(1, flushed_data_of_both_nodes(0, 0)),
             None
@@ -226,18 +226,21 @@ mod negative_controls {
     #[test]
     fn stale_start_is_detected() {
         assert_eq!(
-            in_sync_ledger().begin_generation(1, 0, false),
+            in_sync_ledger().record_degraded_generation(1, 0, false),
             Some((Rule::Stale, 1))
         );
-        assert_eq!(in_sync_ledger().begin_generation(1, 1, false), None);
+        assert_eq!(
+            in_sync_ledger().record_degraded_generation(1, 1, false),
+            None
+        );
     }
 
     #[test]
     fn serving_inconsistent_copy_is_detected() {
         let mut ledger = in_sync_ledger();
-        assert_eq!(ledger.begin_overwrite(1, 1, 1, false), None);
+        assert_eq!(ledger.record_replica_overwrite(1, 1, 1, false), None);
         assert_eq!(
-            ledger.begin_generation(1, 1, false),
+            ledger.record_degraded_generation(1, 1, false),
             Some((Rule::Inconsistent, 0))
         );
     }
@@ -245,7 +248,7 @@ mod negative_controls {
     #[test]
     fn split_brain_is_detected() {
         let mut ledger = in_sync_ledger();
-        assert_eq!(ledger.begin_generation(1, 1, false), None);
+        assert_eq!(ledger.record_degraded_generation(1, 1, false), None);
         assert_eq!(
             ledger.record_acknowledgement(1, 1, false, flushed_data_of_both_nodes(1, 3), false),
             None
@@ -259,11 +262,11 @@ mod negative_controls {
     #[test]
     fn overwrite_without_conflict_copy_is_detected() {
         assert_eq!(
-            in_sync_ledger().begin_overwrite(1, 1, 0, false),
+            in_sync_ledger().record_replica_overwrite(1, 1, 0, false),
             Some((Rule::NoConflictCopy, 1))
         );
         let mut ledger = in_sync_ledger();
-        assert_eq!(ledger.begin_overwrite(1, 1, 0, true), None);
+        assert_eq!(ledger.record_replica_overwrite(1, 1, 0, true), None);
         assert_eq!(
             (ledger.in_conflict_copy, ledger.required_operations()),
             (1, 0)
@@ -279,7 +282,7 @@ mod negative_controls {
     }
 
     #[test]
-    fn only_double_power_cut_excuses_unflushed_writes() {
+    fn only_double_power_cut_may_lose_unflushed_writes() {
         let mut ledger = in_sync_ledger();
         assert_eq!(
             ledger.record_acknowledgement(0, 1, true, flushed_data_of_both_nodes(3, 3), false),
@@ -304,13 +307,13 @@ mod negative_controls {
     }
 
     #[test]
-    fn accept_override_excuses_peer_only_writes() {
+    fn forced_promotion_may_lose_peer_only_writes() {
         let mut ledger = in_sync_ledger();
-        ledger.accept_loss(1, 0);
+        ledger.record_accepted_data_loss(1, 0);
         assert_eq!(
             (
                 ledger.required_operations(),
-                ledger.begin_generation(1, 0, false)
+                ledger.record_degraded_generation(1, 0, false)
             ),
             (0, None)
         );

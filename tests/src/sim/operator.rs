@@ -52,7 +52,7 @@ impl World {
     }
 
     /// Runs until all pauses have ended.
-    pub(super) fn wait_for_pauses(&mut self) {
+    pub(super) fn run_until_pauses_end(&mut self) {
         let paused = self
             .hosts
             .iter()
@@ -64,11 +64,11 @@ impl World {
         self.last_fault_at = self.now;
     }
 
-    fn phase(&self, node: usize) -> Option<Phase> {
+    fn controller_phase(&self, node: usize) -> Option<Phase> {
         self.hosts[node]
             .daemon
             .as_ref()
-            .map(|daemon| daemon.controller.machine().phase())
+            .map(|daemon| daemon.controller.failover_state_machine().phase())
     }
 
     /// Issues the routine operator commands, none of which accepts a data loss.
@@ -81,14 +81,17 @@ impl World {
             if !self.hosts[node].disk.failover {
                 self.issue_command(node, Command::Failover(true));
             }
-            let exhausted = self.hosts[node]
-                .daemon
-                .as_ref()
-                .is_some_and(|daemon| daemon.controller.machine().view().has_exhausted_restarts());
+            let exhausted = self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
+                daemon
+                    .controller
+                    .failover_state_machine()
+                    .decision_inputs()
+                    .has_exhausted_restarts()
+            });
             if exhausted {
                 self.issue_command(node, Command::Reset);
             }
-            if self.phase(node) == Some(Phase::Stopped) {
+            if self.controller_phase(node) == Some(Phase::Stopped) {
                 self.issue_command(node, Command::Start);
             }
         }
@@ -96,11 +99,11 @@ impl World {
 
     /// Returns true if one node is serving, the other is in sync, and the pair can tolerate the
     /// failure of either.
-    pub(super) fn is_ready(&mut self) -> bool {
+    pub(super) fn is_serving_and_in_sync(&mut self) -> bool {
         (0..2).any(|node| {
-            let is_primary = self.phase(node) == Some(Phase::Prim)
+            let is_primary = self.controller_phase(node) == Some(Phase::Prim)
                 && self.hosts[node].app.state == AppState::Running;
-            let is_secondary = self.phase(1 - node) == Some(Phase::Second);
+            let is_secondary = self.controller_phase(1 - node) == Some(Phase::Second);
             let synced = self.hosts[1 - node]
                 .engine
                 .as_ref()
@@ -109,10 +112,13 @@ impl World {
                 .engine
                 .as_ref()
                 .is_some_and(|engine| engine.accepts && !engine.fails_requests);
-            let armed = self.hosts[node]
-                .daemon
-                .as_ref()
-                .is_some_and(|daemon| daemon.controller.lease().is_armed() == Some(true));
+            let armed = self.hosts[node].daemon.as_ref().is_some_and(|daemon| {
+                daemon
+                    .controller
+                    .failover_lease_state()
+                    .can_survive_either_node_failure()
+                    == Some(true)
+            });
             is_primary
                 && is_secondary
                 && synced
@@ -135,7 +141,7 @@ impl World {
                 self.issue_routine_commands();
             }
             self.run_until(self.now + POLL_INTERVAL);
-            if self.is_ready() {
+            if self.is_serving_and_in_sync() {
                 self.check_final_state();
                 return Some(self.now - started);
             }
@@ -150,7 +156,7 @@ impl World {
                         );
                         return None;
                     }
-                    self.promote_with_accept(node);
+                    self.force_promote_best_node(node);
                     stuck_polls = 0;
                 }
             } else {
@@ -172,21 +178,24 @@ impl World {
             let machine = self.hosts[node]
                 .daemon
                 .as_ref()
-                .map(|daemon| daemon.controller.machine());
+                .map(|daemon| daemon.controller.failover_state_machine());
             machine.is_some_and(|machine| {
                 matches!(machine.phase(), Phase::Waiting | Phase::Alone)
-                    && OPERATOR_REASONS.contains(&machine.reason().1)
+                    && OPERATOR_REASONS.contains(&machine.reason_and_code().1)
             })
         };
         (0..2).find(|&node| stuck(node))
     }
 
     /// Promotes the node with the best data, with the `--accept` override that it requires.
-    fn promote_with_accept(&mut self, stuck: usize) {
+    fn force_promote_best_node(&mut self, stuck: usize) {
         let data_score = |node: usize| {
             (self.hosts[node].disk.data.applied & self.ledger.required_operations()).count_ones()
         };
-        let serving = (0..2).find(|&node| self.phase(node).is_some_and(|phase| phase.is_primary()));
+        let serving = (0..2).find(|&node| {
+            self.controller_phase(node)
+                .is_some_and(|phase| phase.is_primary())
+        });
         let torn = |node: usize| self.ledger.torn[node];
         let node = match serving {
             Some(node) => node,
@@ -205,9 +214,9 @@ impl World {
         };
         let accept = daemon
             .controller
-            .machine()
-            .view()
-            .required_accept_override();
+            .failover_state_machine()
+            .decision_inputs()
+            .required_accept_flag();
         self.issue_command(node, Command::Promote(accept));
     }
 
@@ -229,12 +238,12 @@ impl World {
         let describe_node = |node: usize| match &self.hosts[node].daemon {
             None => format!("{}: no daemon", node_name(node)),
             Some(daemon) => {
-                let (reason, code) = daemon.controller.machine().reason();
-                let (relation, data) = self.relation_and_state(node);
+                let (reason, code) = daemon.controller.failover_state_machine().reason_and_code();
+                let (relation, data) = self.history_relation_and_data_state(node);
                 format!(
                     "{}: {:?}, {reason} ({code}), {relation:?}, {data:?}",
                     node_name(node),
-                    daemon.controller.machine().phase()
+                    daemon.controller.failover_state_machine().phase()
                 )
             }
         };

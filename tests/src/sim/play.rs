@@ -35,7 +35,7 @@ impl Simulator {
         Simulator {
             initial_worlds: build_cluster_configs()
                 .into_iter()
-                .map(|config| start_pair(config, bad, Verbosity::Off))
+                .map(|config| start_in_sync_pair(config, bad, Verbosity::Off))
                 .collect(),
         }
     }
@@ -53,7 +53,7 @@ impl Simulator {
             + world.rng.random_below(FAULT_WINDOW / 4);
         world.run_until(end);
         world.repair_all_faults();
-        world.wait_for_pauses();
+        world.run_until_pauses_end();
         let recovery = world.run_until_recovered(may_need_operator(&plan.faults) || world.accepted);
         let acknowledged = world.ledger.acknowledged.count_ones();
         Outcome {
@@ -127,7 +127,7 @@ fn may_need_operator(faults: &[(Ms, Fault)]) -> bool {
 }
 
 /// Boots two hosts, promotes the first, and runs until the pair is in sync.
-pub(super) fn start_pair(config: Config, bad: Defects, verbosity: Verbosity) -> World {
+pub(super) fn start_in_sync_pair(config: Config, bad: Defects, verbosity: Verbosity) -> World {
     let mut world = World::new(config, bad, 1);
     world.set_verbosity(verbosity);
     for node in 0..2 {
@@ -144,7 +144,7 @@ pub(super) fn start_pair(config: Config, bad: Defects, verbosity: Verbosity) -> 
     );
     for _ in 0..200 {
         world.run_until(world.now + 50);
-        if world.is_ready() {
+        if world.is_serving_and_in_sync() {
             return world;
         }
     }

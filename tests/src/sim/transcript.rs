@@ -4,7 +4,7 @@
 use super::defects::Defects;
 use super::log::Verbosity;
 use super::plan::{Config, Fault};
-use super::play::start_pair;
+use super::play::start_in_sync_pair;
 use super::queue::Ms;
 use super::world::World;
 use cluster::NodeId;
@@ -42,7 +42,7 @@ impl Transcript {
     /// chooses the initial copy.
     pub fn from_first_start(kind: QuorumKind) -> Transcript {
         Transcript {
-            world: start_pair(
+            world: start_in_sync_pair(
                 Config::with_lan_timings(kind),
                 Defects::default(),
                 Verbosity::Summary,
@@ -51,7 +51,7 @@ impl Transcript {
     }
 
     fn with_config(config: Config) -> Transcript {
-        let mut world = start_pair(config, Defects::default(), Verbosity::Off);
+        let mut world = start_in_sync_pair(config, Defects::default(), Verbosity::Off);
         world.run_until(world.now + 500);
         world.set_verbosity(Verbosity::Summary);
         world.log.epoch = world.now;
@@ -101,7 +101,7 @@ impl Transcript {
     }
 
     /// Returns true if no guarantee was violated.
-    pub fn is_valid(&self) -> bool {
+    pub fn has_no_violations(&self) -> bool {
         self.world.failure.is_none()
     }
 }

@@ -113,14 +113,14 @@ impl World {
         }
         match event {
             SimEvent::Packet(packet) => self.deliver_packet(packet),
-            SimEvent::DaemonTick { node, run } => self.daemon_tick(node, run),
+            SimEvent::DaemonTick { node, run } => self.handle_daemon_tick(node, run),
             SimEvent::Report {
                 node,
                 from,
                 run,
                 input,
-            } => self.deliver_report(node, from, run, *input),
-            SimEvent::EngineTick { node, run } => self.engine_tick(node, run),
+            } => self.deliver_process_report(node, from, run, *input),
+            SimEvent::EngineTick { node, run } => self.handle_engine_tick(node, run),
             SimEvent::EngineUp { node, run } => self.handle_engine_started(node, run),
             SimEvent::Write { node, run } => self.issue_app_write(node, run),
             SimEvent::AppStarted { node, run } => self.handle_app_started(node, run),
@@ -162,7 +162,7 @@ impl World {
         }
     }
 
-    fn deliver_report(&mut self, node: usize, from: Proc, run: u32, input: Input) {
+    fn deliver_process_report(&mut self, node: usize, from: Proc, run: u32, input: Input) {
         let host = &self.hosts[node];
         let current = match from {
             Proc::App => host.app.run,
@@ -170,7 +170,7 @@ impl World {
         };
         // Ignore reports from a previous run of the process.
         if current == run {
-            self.sync_disk_state(node);
+            self.notify_controller_of_disk_state(node);
             self.run_controller(node, input);
         }
     }
@@ -275,9 +275,12 @@ impl World {
             && !peer.disk.replica.rebooted;
         let alone = peer.daemon.is_none() || !newer || !self.net.is_connected();
         if std::mem::take(&mut self.hosts[node].rolled_back) && alone {
-            self.ledger.excuse_undetected_rollback(node, applied_ops);
+            self.ledger
+                .allow_loss_from_undetected_rollback(node, applied_ops);
         }
-        let violation = self.ledger.begin_generation(node, applied_ops, may_diverge);
+        let violation = self
+            .ledger
+            .record_degraded_generation(node, applied_ops, may_diverge);
         self.report_violation(node, violation);
     }
 
@@ -297,7 +300,7 @@ impl World {
             && self.net.loss == 0
             && self.net.max_delay == 0
             && self.hosts.iter().all(alive);
-        !self.config.policy.kind.keeps_records()
+        !self.config.policy.kind.persists_grants()
             && (!is_healthy || self.now.saturating_sub(self.last_fault_at) < grace)
     }
 

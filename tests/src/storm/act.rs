@@ -26,7 +26,7 @@ const MOUNT_ERRORS: &[Errno] = &[
 
 /// Returns true for an error that an ordinary, unreplicated directory never returns, which means
 /// that the mount is gone or broken.
-pub fn is_mount_error(err: &io::Error) -> bool {
+pub fn is_broken_mount_error(err: &io::Error) -> bool {
     err.raw_os_error()
         .is_some_and(|errno| MOUNT_ERRORS.contains(&Errno::from_raw_os_error(errno)))
 }
@@ -121,7 +121,7 @@ impl Actor {
     pub(super) fn make_random_change(&mut self) {
         let (kind, result) = self.try_random_change();
         if let Err(err) = result {
-            assert!(!is_mount_error(&err), "change {kind}: {err}");
+            assert!(!is_broken_mount_error(&err), "change {kind}: {err}");
         }
     }
 
@@ -182,7 +182,7 @@ impl Actor {
             20 => self.change_inode_flags(),
             21 => self.create_special_file(),
             22 => self.replace_file_by_rename(),
-            _ => self.write_held_file(),
+            _ => self.write_to_long_open_file(),
         }
     }
 
@@ -383,7 +383,7 @@ impl Actor {
     }
 
     /// Writes through a long-lived descriptor, and sometimes opens another file instead.
-    fn write_held_file(&mut self) -> io::Result<()> {
+    fn write_to_long_open_file(&mut self) -> io::Result<()> {
         if let Some(file) = &self.held {
             file.write_all_at(&self.data[..5000], self.rng.random_below(50_000))?;
         }

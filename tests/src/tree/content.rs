@@ -18,8 +18,8 @@ pub fn compare_file_content(
     let files = [open_file(left, name)?, open_file(right, name)?];
     let size = fstat(&files[0])?.st_size as u64;
     let data = [
-        map_data_blocks(&files[0], size)?,
-        map_data_blocks(&files[1], size)?,
+        find_blocks_with_data(&files[0], size)?,
+        find_blocks_with_data(&files[1], size)?,
     ];
     let mut lines = Vec::new();
     for block in 0..size.div_ceil(HOLE_GRANULARITY) {
@@ -43,7 +43,7 @@ pub fn compare_file_content(
 }
 
 /// Returns whether each block of `HOLE_GRANULARITY` bytes contains data.
-fn map_data_blocks(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
+fn find_blocks_with_data(file: &OwnedFd, size: u64) -> Result<Vec<bool>, Errno> {
     let mut blocks = vec![false; size.div_ceil(HOLE_GRANULARITY) as usize];
     let mut offset = 0;
     while offset < size {

@@ -134,7 +134,7 @@ impl Host {
     }
 
     /// Lets the host outlive this value. Its init process must have been started with `stay`.
-    pub fn detach(&mut self) {
+    pub fn keep_running_after_drop(&mut self) {
         self.detached = true;
     }
 }

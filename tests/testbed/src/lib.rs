@@ -10,7 +10,9 @@ pub mod net;
 mod prerequisite;
 pub mod sql;
 
-pub use prerequisite::{SlowSuite, cases_for_tier, require_root, serialize_tests, skip};
+pub use prerequisite::{
+    SlowSuite, acquire_serial_test_lock, require_root, scale_case_count_to_tier, skip,
+};
 
 use std::io::{self, Read, Write};
 use std::process::{Child, Command, Output, Stdio};

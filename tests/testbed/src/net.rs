@@ -137,7 +137,7 @@ impl Lan {
     }
 
     /// Disconnects or reconnects host `n`.
-    pub fn set_plugged(&self, n: usize, plugged: bool) -> io::Result<()> {
+    pub fn set_cable_connected(&self, n: usize, plugged: bool) -> io::Result<()> {
         self.switch
             .run_ip_commands(&format!(
                 "link set p{n} {}",

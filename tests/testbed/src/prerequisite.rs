@@ -101,7 +101,7 @@ impl SlowSuite {
 
 /// Returns how many of a randomised test's `full` cases the current tier runs: a tenth in the
 /// quick tier and a third in the default tier, rounded up.
-pub fn cases_for_tier(full: u64) -> u64 {
+pub fn scale_case_count_to_tier(full: u64) -> u64 {
     match selected_test_tier() {
         Tier::Quick => full.div_ceil(10),
         Tier::Default => full.div_ceil(3),
@@ -115,7 +115,7 @@ pub fn cases_for_tier(full: u64) -> u64 {
 /// # Panics
 /// If the test program's executable cannot be opened or locked.
 #[must_use]
-pub fn serialize_tests() -> File {
+pub fn acquire_serial_test_lock() -> File {
     std::env::current_exe()
         .and_then(File::open)
         .and_then(|executable| executable.lock().map(|()| executable))

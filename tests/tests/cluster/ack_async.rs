@@ -12,7 +12,7 @@ use tests::lab::{Lab, run_scenario};
 /// Returns a cluster whose primary `a` was powered off after flushing the file `late`, which `b`
 /// lacks.
 fn setup_cluster_with_lost_primary(lab: &Arc<Lab>) -> Site {
-    let mut site = Site::prepare(
+    let mut site = Site::create_without_starting(
         lab,
         Setup {
             ack: "async",
@@ -35,7 +35,7 @@ fn setup_cluster_with_lost_primary(lab: &Arc<Lab>) -> Site {
     let clients = site.start_clients("ack-async");
     clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
     site.set_inbound_blocked(1, 0, true);
-    flush_late_file_on_primary(&site);
+    flush_unreplicated_file_on_primary(&site);
     site.power_off(0);
     site.set_inbound_blocked(1, 0, false);
     clients.stop();
@@ -59,20 +59,22 @@ fn wait_in_sync(site: &Site, primary: usize) {
     );
 }
 
-fn flush_late_file_on_primary(site: &Site) {
+fn flush_unreplicated_file_on_primary(site: &Site) {
     let mut file = File::create(site.nodes[0].mounted_dir().join("late")).expect("create");
     file.write_all(b"flushed").expect("write");
     file.sync_all()
         .expect("an async flush does not wait for the secondary");
 }
 
-fn assert_late_file_is_in_conflict_copy(site: &Site) {
+fn assert_unreplicated_file_in_conflict_copy(site: &Site) {
     let kept = site.nodes[0].run_cli(["kept", MODULE, "--json"]);
     let kept: Value = serde_json::from_str(&kept).expect("JSON");
     let tree = kept["kept"][0]["path"]
         .as_str()
         .unwrap_or_else(|| panic!("there is no conflict copy: {kept}"));
-    let tree = site.nodes[0].host.external_path(std::path::Path::new(tree));
+    let tree = site.nodes[0]
+        .host
+        .path_from_test_process(std::path::Path::new(tree));
     assert_eq!(
         fs::read_to_string(tree.join("late")).expect("the file is in the conflict copy"),
         "flushed"
@@ -87,7 +89,7 @@ fn assert_late_file_is_in_conflict_copy(site: &Site) {
         crate::console::call_api_as_admin(site, 0, &format!("modules/{MODULE}/lag"), &[])["lag"]["bytes"]
             .as_u64()
     };
-    tests::engine::wait_for(REACTION_TIMEOUT, lag)
+    tests::engine::poll_until_some(REACTION_TIMEOUT, lag)
         .expect("the secondary's console reports the replication lag");
 }
 
@@ -121,7 +123,7 @@ fn operator_promotes_lagging_secondary() {
 
         site.power_on(0);
         wait_in_sync(&site, 1);
-        assert_late_file_is_in_conflict_copy(&site);
+        assert_unreplicated_file_in_conflict_copy(&site);
 
         // A clean switchover loses nothing and needs no confirmation.
         fs::write(site.nodes[1].mounted_dir().join("last"), "moves along").expect("write");
@@ -148,7 +150,7 @@ fn operator_promotes_lagging_secondary() {
         );
         site.power_on(0);
         site.nodes[1].wait_phase("Prim", REACTION_TIMEOUT);
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }
@@ -166,7 +168,7 @@ fn returning_primary_resumes_before_operator_decides() {
                 .expect("the flushed file exists"),
             "flushed"
         );
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }
@@ -174,7 +176,7 @@ fn returning_primary_resumes_before_operator_decides() {
 #[test]
 fn slow_link_is_reported_as_congestion() {
     run_scenario("c-async-slow", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 ack: "async",
@@ -210,7 +212,7 @@ fn slow_link_is_reported_as_congestion() {
 #[test]
 fn isolated_primarys_flushed_writes_are_preserved() {
     run_scenario("c-async-cut", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 ack: "async",
@@ -222,13 +224,13 @@ fn isolated_primarys_flushed_writes_are_preserved() {
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
         wait_in_sync(&site, 0);
         site.nodes[0].run_cli(["failover", "on", MODULE]);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].run_cli(["sync", MODULE]);
         site.set_links_up(0, false);
-        flush_late_file_on_primary(&site);
+        flush_unreplicated_file_on_primary(&site);
         site.nodes[1].wait_phase("Alone", WORK_TIMEOUT);
         site.set_links_up(0, true);
-        site.wait_roles(1);
-        assert_late_file_is_in_conflict_copy(&site);
+        site.wait_in_sync_with_primary(1);
+        assert_unreplicated_file_in_conflict_copy(&site);
     });
 }

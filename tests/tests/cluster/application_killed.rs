@@ -57,6 +57,6 @@ fn application_restarts_locally_then_fails_over() {
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
         site.nodes[0].wait_phase("Second", WORK_TIMEOUT);
-        site.finish_and_check(1, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }

@@ -18,9 +18,9 @@ fn assert_recovery_after_power_cycling_both(name: &'static str, boot_order: [usi
         boot_order
             .iter()
             .for_each(|&node_index| site.power_on(node_index));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.finish_and_check(0, clients, None);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 

@@ -20,7 +20,7 @@ const PRIMARY_DISK: DataDisk = DataDisk {
 /// Returns a pair with node 0 as the primary, and `FILES` files that neither node has flushed.
 fn setup_pair_with_unflushed_files(lab: &Arc<Lab>) -> Rig {
     let rig = Rig::start(lab, AckMode::Memory, 1, true);
-    rig.site.wait_roles(0);
+    rig.site.wait_in_sync_with_primary(0);
     for n in 0..FILES {
         let path = rig.site.nodes[0].mounted_dir().join(format!("file{n}"));
         fs::write(path, n.to_string()).expect("write a file");
@@ -29,7 +29,7 @@ fn setup_pair_with_unflushed_files(lab: &Arc<Lab>) -> Rig {
 }
 
 fn assert_second_node_serves_all_files(rig: &Rig) {
-    rig.site.wait_roles(1);
+    rig.site.wait_in_sync_with_primary(1);
     for root in [
         rig.site.nodes[1].mounted_dir(),
         rig.replica_paths(0).remove(0),
@@ -107,7 +107,7 @@ fn forced_promotion_of_damaged_copy_saves_lost_files_as_conflict_copy() {
         primary.run_cli(["promote", MODULE, "--accept", "outdated"]);
         rig.boot(1);
         rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
-        rig.site.wait_roles(0);
+        rig.site.wait_in_sync_with_primary(0);
         let copy = rig.list_conflict_copies(1).pop().expect("a conflict copy");
         for n in 0..FILES {
             let content = fs::read_to_string(copy.join(format!("tree/file{n}"))).ok();

@@ -5,7 +5,7 @@ use std::fs;
 use tests::cluster::Setup;
 
 #[test]
-fn failed_check_triggers_failover() {
+fn failed_health_check_triggers_failover() {
     assert_fails_over(
         "c-check",
         Setup {

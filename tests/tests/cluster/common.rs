@@ -17,8 +17,8 @@ pub fn assert_fails_over(
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         inject_fault(lab, &site);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
-        site.wait_roles(1);
-        site.finish_and_check(1, clients, Some(vip_monitor));
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
     });
 }
 
@@ -31,7 +31,7 @@ pub fn fail_over_and_rejoin<T>(
     while_degraded: impl FnOnce(&Site) -> T,
 ) -> T {
     let result = fail_over_and_reboot(site, clients, vip_monitor, while_degraded);
-    site.wait_roles(1);
+    site.wait_in_sync_with_primary(1);
     result
 }
 

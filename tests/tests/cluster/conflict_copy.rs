@@ -17,7 +17,7 @@ const DATA_SIZE: usize = 20 << 20;
 const BALLAST_SIZE: usize = 70 << 20;
 
 /// A file outside the replicated directory that occupies node 0's disk.
-fn ballast_path(rig: &Rig) -> PathBuf {
+fn disk_filler_path(rig: &Rig) -> PathBuf {
     rig.replica_paths(0)[0].with_file_name("ballast")
 }
 
@@ -37,7 +37,7 @@ fn wait_until_resync_blocked(rig: &Rig) {
 /// Returns a pair in which node 1 was promoted without the file `unique` of node 0.
 fn setup_pair_with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     let mut rig = Rig::start(lab, AckMode::Memory, 1, true);
-    rig.site.wait_roles(0);
+    rig.site.wait_in_sync_with_primary(0);
     let [first, second] = &rig.site.nodes;
     let (code, output) = first.try_run_cli(["kept", MODULE, "waive"]);
     assert_eq!(code, Some(3), "nothing to waive: {output}");
@@ -47,7 +47,7 @@ fn setup_pair_with_blocked_resync(lab: &Arc<Lab>) -> Rig {
     });
     let stopped = status["since"].as_str().expect("a time").to_owned();
     first.wait_state("ALONE", REACTION_TIMEOUT);
-    fs::write(ballast_path(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
+    fs::write(disk_filler_path(&rig), vec![1; BALLAST_SIZE]).expect("write the ballast");
     fs::write(
         first.mounted_dir().join("unique"),
         patterned_bytes(DATA_SIZE),
@@ -92,8 +92,8 @@ fn resync_stays_blocked_across_power_cut_until_conflict_copy_fits() {
             assert!(output.contains("kept ledger waive"), "{output}");
             eprintln!("{output}");
         }
-        fs::remove_file(ballast_path(&rig)).expect("remove the ballast");
-        rig.site.wait_roles(1);
+        fs::remove_file(disk_filler_path(&rig)).expect("remove the ballast");
+        rig.site.wait_in_sync_with_primary(1);
         let copies = rig.list_conflict_copies(0);
         assert_eq!(copies.len(), 1);
         assert!(has_expected_content(copies[0].join("tree/unique")));
@@ -111,7 +111,7 @@ fn operator_can_waive_conflict_copy() {
         // copy.
         primary.run_cli(["kept", MODULE, "waive", "--dry-run"]);
         primary.run_cli(["kept", MODULE, "waive"]);
-        rig.site.wait_roles(1);
+        rig.site.wait_in_sync_with_primary(1);
         assert!(rig.list_conflict_copies(0).is_empty());
         assert!(!rig.replica_paths(0)[0].join("unique").exists());
     });
@@ -136,7 +136,7 @@ fn commands_report_a_blocked_resync_and_the_affected_data() {
         assert!(output.contains("not enough free space"), "{output}");
 
         // Earlier resync failures must not fail the command once there is enough free space.
-        fs::remove_file(ballast_path(&rig)).expect("remove the ballast");
+        fs::remove_file(disk_filler_path(&rig)).expect("remove the ballast");
         primary.run_cli(["resync", MODULE]);
         let output = primary.run_cli(["kept", MODULE]);
         assert!(!output.contains("not made yet"), "{output}");

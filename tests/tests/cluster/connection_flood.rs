@@ -58,6 +58,6 @@ fn connection_flood_does_not_delay_failover() {
         stop.store(true, Relaxed);
         flood.join().expect("flood thread did not panic");
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
-        site.finish_and_check(1, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
     });
 }

@@ -7,7 +7,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 use std::time::Instant;
 use tests::cluster::{MODULE, Node, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::{run_scenario, understudy_binary};
 
@@ -80,7 +80,7 @@ pub fn create_user(site: &Site, node_index: usize) {
 
 /// Waits until the user created by [`create_user`] exists on a node.
 pub fn wait_for_user(site: &Site, node_index: usize) {
-    wait_for(WORK_TIMEOUT, || {
+    poll_until_some(WORK_TIMEOUT, || {
         (call_api_as_admin(site, node_index, "users", &[])["users"][0]["name"] == "vera")
             .then_some(())
     })
@@ -258,7 +258,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
             400
         );
         assert_eq!(run_curl(host, &["-H", &otto, "-d", "{}", &swap]).0, 200);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         let (_, response) = run_curl(host, &["-H", &otto, &url_for("/events?count=300")]);
         let is_swap_request = |event: &Value| {
             event["reason_code"] == "ordered"
@@ -280,7 +280,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
 #[test]
 fn dry_run_lists_steps_on_both_nodes() {
     run_scenario("c-console-chain", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 failback: true,
@@ -294,7 +294,7 @@ fn dry_run_lists_steps_on_both_nodes() {
         let expect_preview = |text: &str, steps: &[&str]| {
             let mut response = String::new();
             // Retry, because the nodes learn each other's state with a short delay.
-            let found = wait_for(WORK_TIMEOUT, || {
+            let found = poll_until_some(WORK_TIMEOUT, || {
                 response = a
                     .try_run_cli(text.split(' ').chain([MODULE, "--dry-run"]))
                     .1;
@@ -310,7 +310,7 @@ fn dry_run_lists_steps_on_both_nodes() {
             &["1. a acquires", "2. b receives the data of a"],
         );
         run_command("promote --accept first");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         expect_preview(
             "swap",
             &[
@@ -322,7 +322,7 @@ fn dry_run_lists_steps_on_both_nodes() {
             ],
         );
         run_command("swap");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         expect_preview(
             "stop --node b",
             &[
@@ -367,7 +367,7 @@ fn dry_run_lists_steps_on_both_nodes() {
             &["1. a acquires", "2. a serves without a second copy until b"],
         );
         run_command("start");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         run_command("failover off");
         site.set_links_up(1, false);
         expect_preview(
@@ -400,7 +400,7 @@ impl Browser<'_> {
             "-c",
             "echo 1 > /proc/sys/net/ipv6/conf/all/disable_ipv6",
         ]);
-        wait_for(WORK_TIMEOUT, || {
+        poll_until_some(WORK_TIMEOUT, || {
             (!host
                 .run(["ip", "link", "show", "up"])
                 .contains("NO-CARRIER"))
@@ -420,7 +420,7 @@ impl Browser<'_> {
             session: String::new(),
         };
         let up = || (run_curl(host, &["http://127.0.0.1:9515/status"]).0 == 200).then_some(());
-        wait_for(WORK_TIMEOUT, up).expect("chromedriver responds");
+        poll_until_some(WORK_TIMEOUT, up).expect("chromedriver responds");
         // Tests run as root, where Chromium starts only with `--no-sandbox`.
         let args = [
             "--headless=new",
@@ -469,7 +469,7 @@ impl Browser<'_> {
     }
 
     fn tab_to_and_press_enter(&self, text: &str, then: &str) {
-        let found = wait_for(WORK_TIMEOUT, || {
+        let found = poll_until_some(WORK_TIMEOUT, || {
             self.send_keys(&TAB.to_string());
             (self.focused_element_label() == text).then_some(())
         });
@@ -481,7 +481,7 @@ impl Browser<'_> {
         self.send_keys(&format!("{then}{ENTER}"));
     }
 
-    fn change_user(&self, name: &str) {
+    fn log_in_as_other_user(&self, name: &str) {
         self.tab_to_and_press_enter("Log out", "");
         self.tab_to_and_press_enter("name", &format!("{name}{TAB}long enough"));
         self.expect_text(&format!("{name} @"));
@@ -595,7 +595,7 @@ impl Browser<'_> {
                     child["parentId"] == node["nodeId"] && subtree_contains(nodes, child, expected)
                 })
         }
-        let announced = wait_for(WORK_TIMEOUT, || {
+        let announced = poll_until_some(WORK_TIMEOUT, || {
             let nodes = self.read_accessibility_tree();
             nodes
                 .iter()
@@ -620,7 +620,7 @@ impl Browser<'_> {
 
     /// Asserts that every interactive element has an accessible name and that the page fits a
     /// phone's width. With `UNDERSTUDY_PICTURES=DIR`, also saves screenshots at three widths.
-    pub fn check_layout(&self, name: &str) {
+    pub fn assert_accessible_and_fits_phone(&self, name: &str) {
         for node in self.read_accessibility_tree() {
             let is_interactive = [
                 "button", "link", "textbox", "combobox", "checkbox", "dialog", "heading",
@@ -693,7 +693,7 @@ impl Browser<'_> {
                 .then_some(())
         };
         assert!(
-            wait_for(WORK_TIMEOUT, pressed).is_some(),
+            poll_until_some(WORK_TIMEOUT, pressed).is_some(),
             "cannot interact with {xpath}: {}",
             self.page_text()
         );
@@ -708,7 +708,7 @@ impl Browser<'_> {
 
     pub fn expect_text(&self, text: &str) {
         assert!(
-            wait_for(WORK_TIMEOUT, || self
+            poll_until_some(WORK_TIMEOUT, || self
                 .page_text()
                 .contains(text)
                 .then_some(()))
@@ -755,18 +755,18 @@ fn switchover_works_in_a_browser() {
         browser.click("//button[text()='Switch over']");
         browser.expect_text("Preview");
         assert!(
-            site.nodes[0].state() == "PRIM",
+            site.nodes[0].module_state() == "PRIM",
             "the preview must not change anything"
         );
         browser.click("//dialog//button[text()='Switch over']");
         browser.expect_text("Command accepted.");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         browser.expect_announcement("is running on b");
         browser.click("//button[text()='Close']");
         browser.expect_text("is running on b");
         // A status update arrives between the press and the release of a click.
         browser.click("//a[.='Overview']");
-        wait_for(WORK_TIMEOUT, || {
+        poll_until_some(WORK_TIMEOUT, || {
             (!browser.page_text().contains("Restart")).then_some(())
         })
         .expect("the overview is shown");
@@ -782,10 +782,10 @@ fn switchover_works_in_a_browser() {
         browser.send_mouse_actions(&json!([{ "type": "pointerUp", "button": 0 }]));
         browser.expect_text("Restart");
         browser.expect_text("Enable automatic failover");
-        browser.check_layout("module");
+        browser.assert_accessible_and_fits_phone("module");
         let (before, pulled) = (browser.page_text(), Instant::now());
         site.set_network_cut(0, true);
-        wait_for(WORK_TIMEOUT, || {
+        poll_until_some(WORK_TIMEOUT, || {
             (browser.page_text() != before).then_some(())
         })
         .expect("the page text changes");
@@ -807,7 +807,7 @@ fn switchover_works_in_a_browser() {
 #[test]
 fn viewer_reads_and_operator_switches_over_by_keyboard() {
     run_scenario("c-console-people", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 check: Some("failover"),
@@ -817,11 +817,11 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         std::fs::write(site.nodes[1].backing_dir().join("<b>`old\n"), "replaced").expect("written");
         site.nodes.iter_mut().for_each(Node::start_daemon);
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         let browser = Browser::open_as_root(&site, 1);
         browser.click(&format!("//main//a[.='{MODULE}']"));
         browser.expect_text("<b>`old?\n9 B");
-        browser.check_layout("kept");
+        browser.assert_accessible_and_fits_phone("kept");
         assert!(site.nodes[0].run_cli(["kept"]).contains("9 B  <b>`old?\n"));
         browser.click("//a[.='Settings']");
         let daemon: Value =
@@ -835,10 +835,10 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         }
         browser.click("//option[.='de']");
         browser.expect_text("Entfernen: vera");
-        browser.check_layout("settings");
+        browser.assert_accessible_and_fits_phone("settings");
         browser.click("//option[.='en']");
 
-        browser.change_user("vera");
+        browser.log_in_as_other_user("vera");
         browser.tab_to_and_press_enter("Overview", "");
         browser.tab_to_and_press_enter(MODULE, "");
         browser.expect_text("well on a: passing");
@@ -847,7 +847,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
             browser.execute_script("return document.querySelectorAll('main button').length"),
             0
         );
-        browser.check_layout("viewer");
+        browser.assert_accessible_and_fits_phone("viewer");
         std::fs::write(site.nodes[0].mounted_dir().join("`older"), "").expect("written");
         for path in [
             "status".to_owned(),
@@ -861,7 +861,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
             );
         }
 
-        browser.change_user("otto");
+        browser.log_in_as_other_user("otto");
         browser.tab_to_and_press_enter("Switch over to b", "");
         browser.expect_text("a becomes the secondary of b");
         browser.tab_to_and_press_enter("Cancel", "");
@@ -877,11 +877,11 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         browser.tab_to_and_press_enter("Switch over", "");
         browser.expect_text("well on b: passing");
         browser.tab_to_and_press_enter("Close", "");
-        wait_for(WORK_TIMEOUT, || {
+        poll_until_some(WORK_TIMEOUT, || {
             (browser.focused_element_label() == "Switch over").then_some(())
         })
         .expect("the focus returns to the button");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
 
         let dark = json!({ "features": [{ "name": "prefers-color-scheme", "value": "dark" }] });
         browser.call_webdriver(
@@ -893,7 +893,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         browser.call_webdriver("/back", &json!({}));
         browser.click("//button[.='Umschalten']");
         browser.expect_text("the service was unavailable for");
-        browser.check_layout("chain");
+        browser.assert_accessible_and_fits_phone("chain");
         browser.click("//button[.='Abbrechen']");
         // Real congestion needs a slow link and load, so inject it into the daemon's responses
         // instead.
@@ -904,7 +904,7 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         // The daemon sends a status to the page only when it changes, so cause a change.
         site.nodes[1].send_module_request("failover", json!({ "on": false }));
         browser.expect_text("Die Replikation staut sich: 3.0 MiB");
-        browser.check_layout("dark");
+        browser.assert_accessible_and_fits_phone("dark");
     });
 }
 
@@ -942,7 +942,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         let fresh_run = |host: &Host| {
             drop(host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]))
         };
-        let site = Site::for_template(
+        let site = Site::create_without_module(
             lab,
             Setup {
                 witness: false,
@@ -997,7 +997,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
 
         browser.act_on_element("//*[@id='first-name']", "clear", &json!({}));
         browser.act_on_element("//*[@id='first-name']", "value", &json!({ "text": "a" }));
-        browser.check_layout("server");
+        browser.assert_accessible_and_fits_phone("server");
         browser.click("//button[.='Create cluster']");
         browser.expect_text("causes a split brain");
         for (button, host, address, end) in [
@@ -1006,7 +1006,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         ] {
             browser.click(&format!("//button[.='Invite {button}']"));
             browser.expect_text("The code is valid");
-            browser.check_layout("invitation");
+            browser.assert_accessible_and_fits_phone("invitation");
             let code = browser.execute_script("return document.getElementById('code').innerText");
             browser.run_in_new_tab(&start_setup_console(host, &address), || {
                 browser.fill_field("Address of the first", &first);
@@ -1031,7 +1031,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         browser.expect_text("will warn once more");
         let daemon: Value = serde_json::from_str(&a.run_cli(["--json", "console"])).expect("JSON");
         browser.expect_text(daemon["fingerprint"].as_str().expect("a fingerprint"));
-        browser.check_layout("cluster");
+        browser.assert_accessible_and_fits_phone("cluster");
         browser.click("//button[.='Continue']");
         browser.accept_certificate();
 
@@ -1041,13 +1041,13 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         browser.fill_field("clients", &format!("{}/24", site.host_address(0)));
         browser.fill_field("address", &format!("192.0.2.1/24{ENTER}"));
         browser.click("//*[@id='found-address']/p[contains(., 'b: no interface')]");
-        browser.check_layout("findings");
+        browser.assert_accessible_and_fits_phone("findings");
         browser.fill_field("address", &format!("{}/24{ENTER}", site.virtual_address()));
         browser.click("//button[.='Create module']");
         browser.click("//button[.='Choose the initial data']");
         browser.expect_text("b has no files, but a does");
         browser.expect_text("Most recently modified:\n\npg_hba.conf");
-        browser.check_layout("sides");
+        browser.assert_accessible_and_fits_phone("sides");
         browser.click("//button[.='Use the data on a']");
         let confirm = || {
             browser.expect_text("Preview");
@@ -1073,7 +1073,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         browser.click("//button[.='Switch over']");
         confirm();
         browser.expect_text("has moved from a to b");
-        browser.check_layout("proof");
+        browser.assert_accessible_and_fits_phone("proof");
         // One node's certificate authority also validates the other node: by its address, by an
         // address added after its start, and by its name.
         let authority = hub.dir.join("authority.pem").display().to_string();
@@ -1096,7 +1096,7 @@ fn postgresql_cluster_is_set_up_entirely_in_a_browser() {
         }
         assert_eq!(sql("TABLE proof"), "42\n");
         assert_eq!(
-            b.request("status", &json!({}))
+            b.send_daemon_request("status", &json!({}))
                 .expect("the daemon responds")["quorum"]["kind"],
             "witness"
         );

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tests::cluster::{PORT, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::{helper_binary, run_scenario, tool_path};
 
@@ -91,7 +91,7 @@ fn podman_container_fails_over_with_its_volume() {
     run_scenario("c-podman", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let on_boot = move |host: &Host| set_up_podman_host(host, &archive);
-        let mut site = Site::for_template(
+        let mut site = Site::create_without_module(
             lab,
             Setup {
                 witness: true,
@@ -101,7 +101,7 @@ fn podman_container_fails_over_with_its_volume() {
             Box::new(on_boot),
         );
         fs::write(site.nodes[0].mounted_dir().join("open"), "").expect("write into the directory");
-        site.create_from_template(
+        site.create_module_from_template(
             "podman",
             &[
                 format!("directory={}", data.display()),
@@ -128,9 +128,9 @@ fn fail_over_and_switch_back(mut site: Site, name: &str) {
     fail_over_and_rejoin(&mut site, &clients, &watch, |_| ());
     clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
     site.nodes[1].send_local_module_request("swap");
-    site.wait_roles(0);
+    site.wait_in_sync_with_primary(0);
     clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-    site.finish_and_check(0, clients, Some(watch));
+    site.stop_and_assert_no_data_loss(0, clients, Some(watch));
 }
 
 /// A script that mounts Debian's Docker (`$1`) over any other installation. It uses crun, because
@@ -165,7 +165,7 @@ fn wait_for_docker(host: &Host) {
             .success()
             .then_some(())
     };
-    wait_for(WORK_TIMEOUT, responds).expect("Docker responds");
+    poll_until_some(WORK_TIMEOUT, responds).expect("Docker responds");
 }
 
 fn set_up_docker_host(host: &Host, archive: &Path) {
@@ -188,7 +188,7 @@ fn run_docker_scenario(name: &'static str, settings: fn(&str, &Path) -> Vec<Stri
     run_scenario(name, LIMIT, move |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
         let on_boot = move |host: &Host| set_up_docker_host(host, &archive);
-        let mut site = Site::for_template(
+        let mut site = Site::create_without_module(
             lab,
             Setup {
                 witness: true,
@@ -203,7 +203,7 @@ fn run_docker_scenario(name: &'static str, settings: fn(&str, &Path) -> Vec<Stri
             format!("address={}/24", site.virtual_address()),
         ]);
         settings.extend(["container=till", "stop_seconds=1", "strict=yes"].map(str::to_owned));
-        site.create_from_template("docker", &settings);
+        site.create_module_from_template("docker", &settings);
         fail_over_and_switch_back(site, name);
     });
 }
@@ -241,13 +241,13 @@ fn compose_project_fails_over_with_its_volume() {
 fn container_engine_storage_is_replicated() {
     run_scenario("c-storage", LIMIT, |lab| {
         let (data, archive) = (lab.dir.join("data"), build_image(&lab.dir));
-        let mut site = Site::for_template(
+        let mut site = Site::create_without_module(
             lab,
             Setup::default(),
             vec![data.clone()],
             Box::new(install_docker),
         );
-        site.create_from_template(
+        site.create_module_from_template(
             "mirror",
             &[
                 format!("directory={}", data.display()),
@@ -278,7 +278,7 @@ fn container_engine_storage_is_replicated() {
             );
         }
         site.nodes[0].send_local_module_request("swap");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         // Only overlayfs creates whiteouts, so this proves that neither container engine has fallen
         // back to copying image layers.
         assert_eq!(
@@ -295,7 +295,7 @@ fn container_engine_storage_is_replicated() {
                 "{engine}"
             );
         }
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }

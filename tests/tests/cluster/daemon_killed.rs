@@ -19,7 +19,7 @@ fn engine_and_application_survive_daemon_restarts() {
         site.nodes[0].kill_daemon();
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         // Stop both daemons cleanly, as an upgrade does.
         site.nodes[0].stop_daemon();
@@ -27,7 +27,7 @@ fn engine_and_application_survive_daemon_restarts() {
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
         site.nodes[1].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
             before,
@@ -40,7 +40,7 @@ fn engine_and_application_survive_daemon_restarts() {
         // The adopted module can still be switched over.
         site.nodes[0].send_module_request("swap", serde_json::json!({}));
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-        site.wait_roles(1);
-        site.finish_and_check(1, clients, Some(watch));
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }

@@ -10,7 +10,7 @@ use std::process::{Child, Stdio};
 use tests::cluster::node::Node;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// Starts a shell that runs until its input is closed or it is killed.
@@ -49,7 +49,7 @@ fn logged_reasons_with_code(node: &Node, code: &str) -> Vec<String> {
 /// Regression test: the switchover hung for 31 s, was abandoned, and the application was restarted
 /// on the same node. Only then was the shell killed.
 #[test]
-fn directory_users_do_not_delay_switchover() {
+fn processes_using_directory_do_not_delay_switchover() {
     run_scenario("c-held", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         let (clients, watch) = (site.start_clients("c-held"), site.start_vip_monitor());
@@ -78,7 +78,7 @@ fn directory_users_do_not_delay_switchover() {
             ),
         ];
         a.send_module_request("swap", json!({}));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         for user in &mut users {
             user.wait().expect("wait for a child");
@@ -119,8 +119,8 @@ fn directory_users_do_not_delay_switchover() {
             b"before"
         );
         b.send_local_module_request("start");
-        site.wait_roles(0);
-        site.finish_and_check(0, clients, Some(watch));
+        site.wait_in_sync_with_primary(0);
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }
 
@@ -146,7 +146,7 @@ fn stop_during_resync_completes_promptly() {
         b.send_local_module_request("start");
         let has_arrived = || b.backing_dir().join("large").exists().then_some(());
         assert!(
-            wait_for(REACTION_TIMEOUT, has_arrived).is_some(),
+            poll_until_some(REACTION_TIMEOUT, has_arrived).is_some(),
             "the resync did not begin"
         );
         assert_eq!(b.module_status()["phase"], "Joining");
@@ -161,9 +161,9 @@ fn stop_during_resync_completes_promptly() {
 /// Regression test: the database that was to be protected was still running, and the first
 /// promotion killed it.
 #[test]
-fn first_start_does_not_kill_directory_users() {
+fn first_start_does_not_kill_processes_using_directory() {
     run_scenario("c-held-first", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(lab, Setup::default());
+        let mut site = Site::create_without_starting(lab, Setup::default());
         std::fs::write(site.nodes[0].backing_dir().join("rows"), "data").expect("write a file");
         let mut database = spawn_shell(
             &site.nodes[0],
@@ -174,7 +174,7 @@ fn first_start_does_not_kill_directory_users() {
         site.nodes[0].send_module_request("promote", json!({ "accept": "first" }));
         let [a, _] = &site.nodes;
         assert!(
-            wait_for(REACTION_TIMEOUT, || (!logged_reasons_with_code(
+            poll_until_some(REACTION_TIMEOUT, || (!logged_reasons_with_code(
                 a,
                 "engine_failed"
             )
@@ -201,6 +201,6 @@ fn first_start_does_not_kill_directory_users() {
         drop(database.stdin.take());
         database.wait().expect("wait for a child");
         a.send_module_request("promote", json!({ "accept": "first" }));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
     });
 }

@@ -55,7 +55,7 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
         .expect_err("the disk is full");
         fs::remove_file(&name).expect("remove the filler");
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert_eq!(
             site.nodes[0].application_pid(),
             application,
@@ -67,7 +67,7 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
                 .contains(&"degraded".to_owned()),
             "the primary's error disconnected the secondary"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }
 
@@ -101,7 +101,7 @@ fn full_secondary_is_disconnected_and_resynced_later() {
         assert_eq!(status["can_fail_over"]["now"], false, "{status:#}");
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         fs::remove_file(&name).expect("remove the large file");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
             site.nodes[0].application_pid(),
@@ -113,6 +113,6 @@ fn full_secondary_is_disconnected_and_resynced_later() {
             1,
             "only the primary may acknowledge"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

@@ -14,7 +14,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
 use tests::cluster::client::enter_namespace;
 use tests::cluster::etcd::{Etcd, client_endpoints};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 use uuid::Uuid;
@@ -53,7 +53,7 @@ fn generation_id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-fn claim_request(by: u16, next: u128) -> WitnessRequest {
+fn build_claim_request(by: u16, next: u128) -> WitnessRequest {
     WitnessRequest::Claim {
         by: NodeId(by),
         lineage: vec![generation_id(1)],
@@ -64,7 +64,7 @@ fn claim_request(by: u16, next: u128) -> WitnessRequest {
 /// Retries `request` until there is a response.
 fn request_with_retry(client: &WitnessClient, request: &WitnessRequest) -> Reply {
     let mut failed = None;
-    let response = wait_for(WORK_TIMEOUT, || {
+    let response = poll_until_some(WORK_TIMEOUT, || {
         client
             .send_request(SET, request, CALL_TIMEOUT)
             .map_err(|err| failed = Some(err))
@@ -106,13 +106,13 @@ fn is_granted(reply: &Reply) -> bool {
 }
 
 #[test]
-fn one_claim_is_granted_despite_member_failures() {
+fn one_claim_is_granted_despite_etcd_member_failures() {
     run_scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start_etcd(lab, 3);
         let nodes =
             [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(3)));
         assert_eq!(
-            request_with_retry(&nodes[0], &claim_request(1, 2)),
+            request_with_retry(&nodes[0], &build_claim_request(1, 2)),
             Reply::Blank,
             "no pair has registered"
         );
@@ -123,7 +123,7 @@ fn one_claim_is_granted_despite_member_failures() {
                 scope.spawn(move || {
                     request_with_retry(
                         &nodes[usize::from(number % 2)],
-                        &claim_request(1 + number % 2, 10 + u128::from(number)),
+                        &build_claim_request(1 + number % 2, 10 + u128::from(number)),
                     )
                 })
             };
@@ -143,7 +143,7 @@ fn one_claim_is_granted_despite_member_failures() {
             .expect("one was granted") as u16;
         let (winner, same) = (
             &nodes[usize::from(won % 2)],
-            claim_request(1 + won % 2, 10 + u128::from(won)),
+            build_claim_request(1 + won % 2, 10 + u128::from(won)),
         );
         assert!(
             is_granted(&request_with_retry(winner, &same)),
@@ -176,14 +176,14 @@ fn one_claim_is_granted_despite_member_failures() {
         etcd.start_members(&host);
         assert!(is_granted(&request_with_retry(winner, &same)));
         assert!(matches!(
-            request_with_retry(winner, &claim_request(1, 99)),
+            request_with_retry(winner, &build_claim_request(1, 99)),
             Reply::Refused { .. }
         ));
     });
 }
 
 #[test]
-fn restored_snapshot_grants_nothing() {
+fn etcd_restored_from_snapshot_grants_no_claim() {
     run_scenario("c-etcd-snapshot", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start_etcd(lab, 1);
         let nodes =
@@ -202,40 +202,40 @@ fn restored_snapshot_grants_nothing() {
                     .then_some(())
             };
             assert!(
-                wait_for(WORK_TIMEOUT, recorded).is_some(),
+                poll_until_some(WORK_TIMEOUT, recorded).is_some(),
                 "node {name} did not record the etcd counter"
             );
         }
         assert!(is_granted(&request_with_retry(
             &nodes[1],
-            &claim_request(2, 2)
+            &build_claim_request(2, 2)
         )));
         // Negative control: a client without a recorded etcd counter is granted a successor of the
         // same generation again.
         etcd.restore_snapshot(&host, &snapshot);
         assert!(is_granted(&request_with_retry(
             &create_client(&host, "forgetful", config_without_tls(1)),
-            &claim_request(1, 3)
+            &build_claim_request(1, 3)
         )));
 
         etcd.restore_snapshot(&host, &snapshot);
         assert_eq!(
-            request_with_retry(&nodes[0], &claim_request(1, 3)),
+            request_with_retry(&nodes[0], &build_claim_request(1, 3)),
             Reply::Blank
         );
         assert_eq!(
-            request_with_retry(&nodes[1], &claim_request(2, 2)),
+            request_with_retry(&nodes[1], &build_claim_request(2, 2)),
             Reply::Blank
         );
         register_pair(&nodes[0]);
         assert!(is_granted(&request_with_retry(
             &nodes[0],
-            &claim_request(1, 3)
+            &build_claim_request(1, 3)
         )));
         // Delete all records.
         etcd.run_etcdctl(&host, &["del", "--prefix", "understudy/demo/"]);
         assert_eq!(
-            request_with_retry(&nodes[1], &claim_request(2, 2)),
+            request_with_retry(&nodes[1], &build_claim_request(2, 2)),
             Reply::Blank
         );
     });
@@ -304,7 +304,10 @@ fn tls_and_user_authentication_are_enforced() {
         };
         let node = create_client(&host, "1", full_config.clone());
         register_pair(&node);
-        assert!(is_granted(&request_with_retry(&node, &claim_request(2, 2))));
+        assert!(is_granted(&request_with_retry(
+            &node,
+            &build_claim_request(2, 2)
+        )));
         let refused = |etcd: config::Etcd| {
             create_client(&host, "2", etcd)
                 .send_request(SET, &WitnessRequest::Query, WORK_TIMEOUT)

@@ -30,7 +30,7 @@ fn application_fails_back_to_the_preferred_node() {
                 .any(|code| code == "in_sync")
         });
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert!(
             site.nodes[1]
                 .logged_reason_codes()
@@ -38,6 +38,6 @@ fn application_fails_back_to_the_preferred_node() {
             "{:?}",
             site.nodes[1].logged_reason_codes()
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

@@ -10,7 +10,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU16, Ordering::SeqCst};
 use tests::cluster::{Node, REACTION_TIMEOUT, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario};
 
 const PORT: u16 = 8080;
@@ -62,7 +62,7 @@ fn create_module(node: &Node, address: Ipv4Addr, file: &str) {
 
 /// Starts an nginx farm on both nodes and returns the site and the farm's address.
 fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
-    let mut site = Site::prepare(lab, Setup::default());
+    let mut site = Site::create_without_starting(lab, Setup::default());
     let address = site.host_address(101);
     let file = write_nginx_config(lab);
     for node in &mut site.nodes {
@@ -70,7 +70,7 @@ fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
         node.start_daemon();
     }
     for node in &site.nodes {
-        node.request("start", &json!({ "module": "web", "node": node.name }))
+        node.send_daemon_request("start", &json!({ "module": "web", "node": node.name }))
             .expect("the start succeeds");
     }
     (site, address)
@@ -78,7 +78,11 @@ fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
 
 /// For each new client, returns the node that served it (empty if none did) and the node that the
 /// share function selects.
-fn sample_clients(site: &Site, address: Ipv4Addr, queried_node: usize) -> Vec<(String, String)> {
+fn sample_actual_and_expected_servers(
+    site: &Site,
+    address: Ipv4Addr,
+    queried_node: usize,
+) -> Vec<(String, String)> {
     let hub = site.host_address(9);
     let probe = |port: u16| {
         let command = format!(
@@ -118,8 +122,8 @@ fn wait_for_client_distribution(
     predicate: Predicate<'_>,
 ) {
     let mut last = Vec::new();
-    let found = wait_for(REACTION_TIMEOUT, || {
-        last = sample_clients(site, address, queried_node);
+    let found = poll_until_some(REACTION_TIMEOUT, || {
+        last = sample_actual_and_expected_servers(site, address, queried_node);
         predicate(&last).then_some(())
     });
     assert!(found.is_some(), "not {description}: {last:?}");
@@ -165,7 +169,7 @@ fn nginx_on_two_nodes_shares_one_address() {
         site.nodes[0].run_cli(["stop", "web"]);
         for node in &site.nodes {
             assert!(
-                wait_for(REACTION_TIMEOUT, || (rules(node) == 0).then_some(())).is_some(),
+                poll_until_some(REACTION_TIMEOUT, || (rules(node) == 0).then_some(())).is_some(),
                 "{}: rules remain",
                 node.name
             );
@@ -174,7 +178,7 @@ fn nginx_on_two_nodes_shares_one_address() {
 }
 
 #[test]
-fn the_other_server_takes_the_share_of_a_dead_one() {
+fn surviving_server_takes_over_clients_of_dead_server() {
     run_scenario("c-farm-dead", SCENARIO_TIMEOUT, |lab| {
         let (mut site, address) = start_farm(lab);
         wait_for_client_distribution(&site, address, 1, "shared", &is_load_shared);
@@ -195,14 +199,14 @@ fn console_drains_a_server_and_looks_up_a_client() {
         browser.click("//dialog//button[.='Drain']");
         browser.click("//button[.='Close']");
         browser.expect_text("b: serving, 100 %");
-        browser.check_layout("farm");
+        browser.assert_accessible_and_fits_phone("farm");
         browser.click("//button[.='Find the server for a client']");
         browser.fill_field(
             "Client address",
             &format!("{}:4711{ENTER}", site.host_address(9)),
         );
         browser.expect_text(&format!("{PORT}: b"));
-        browser.check_layout("whose");
+        browser.assert_accessible_and_fits_phone("whose");
         browser.click("//button[.='Close']");
         browser.click("//section[contains(., 'understudy undrain web --node a')]/button");
         browser.click("//dialog//button[.='Undrain']");

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tests::cluster::setup::{FENCE_AGENT, module_name};
 use tests::cluster::{Clients, MODULE, Node, REACTION_TIMEOUT, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario, understudy_binary};
 
 const FENCE_DUMMY: &str = "/usr/sbin/fence_dummy";
@@ -66,7 +66,7 @@ while [ -e \"$UNDERSTUDY_NODE.power\" ]; do sleep 0.05; done
         let file = self.dir.join(format!("{}.power", site.nodes[which].name));
         let is_off = || (fs::read_to_string(&file).ok()? == "off").then_some(());
         assert!(
-            wait_for(REACTION_TIMEOUT, is_off).is_some(),
+            poll_until_some(REACTION_TIMEOUT, is_off).is_some(),
             "calls: {:?}",
             self.fenced_targets()
         );
@@ -84,7 +84,7 @@ fn run_fencing_scenario(name: &str, body: fn(&Arc<Lab>, &PowerSwitch)) {
     });
 }
 
-fn boot_into_partition(site: &mut Site, which: usize) {
+fn boot_node_while_partitioned(site: &mut Site, which: usize) {
     site.boot(which);
     site.set_network_cut(0, true);
     site.nodes[which].start_daemon();
@@ -106,11 +106,11 @@ fn run_fence_confirm(node: &Node, peer: &str) -> Option<i32> {
 
 fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
     let module_status = || {
-        node.request("status", &json!({ "module": module }))
+        node.send_daemon_request("status", &json!({ "module": module }))
             .map_or(Value::Null, |status| status["modules"][0].clone())
     };
     assert!(
-        wait_for(REACTION_TIMEOUT, || (module_status()[key] == expected)
+        poll_until_some(REACTION_TIMEOUT, || (module_status()[key] == expected)
             .then_some(()))
         .is_some(),
         "{}: {key} is not {expected}: {:#}",
@@ -120,7 +120,7 @@ fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
 }
 
 #[test]
-fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
+fn primary_fences_without_daemon_and_again_after_peer_rejoins() {
     run_fencing_scenario("c-fence-one", |lab, switch| {
         let mut site = Site::start_in_sync(lab, FENCING);
         let clients = site.start_clients("c-fence-one");
@@ -135,7 +135,7 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
         site.nodes[0].start_daemon();
         site.power_on(1);
         site.set_network_cut(0, false);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.set_network_cut(0, true);
         switch.await_fence_and_power_off(&mut site, 1);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
@@ -148,12 +148,12 @@ fn a_primary_fences_without_its_daemon_and_again_after_the_peer_has_returned() {
                 .contains(&"peer_fenced".into())
                 .then_some(())
         };
-        assert!(wait_for(REACTION_TIMEOUT, is_logged).is_some());
+        assert!(poll_until_some(REACTION_TIMEOUT, is_logged).is_some());
     });
 }
 
 #[test]
-fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence() {
+fn mutual_fencing_leaves_one_survivor_even_after_reboot() {
     run_fencing_scenario("c-fence-two", |lab, switch| {
         // With `ack = "disk"`, a power cut loses no acknowledged write, so the power cut alone does
         // not keep the fenced primary from starting again after its reboot.
@@ -162,14 +162,14 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
             ack: "disk",
             ..FENCING
         };
-        let mut site = Site::prepare(lab, setup);
-        site.first_start_all_modules(REACTION_TIMEOUT);
-        site.wait_all_primary_on(0);
+        let mut site = Site::create_without_starting(lab, setup);
+        site.perform_first_start_of_all_modules(REACTION_TIMEOUT);
+        site.wait_until_primary_of_all_modules(0);
         let second = module_name(1);
         wait_for_module_field(&site.nodes[0], &second, "phase", "Prim");
         site.nodes[0].run_cli(["swap", second.as_str()]);
         wait_for_module_field(&site.nodes[1], &second, "phase", "Prim");
-        site.wait_all_modules("able to fail over", REACTION_TIMEOUT, |status| {
+        site.wait_for_all_module_statuses("able to fail over", REACTION_TIMEOUT, |status| {
             status["can_fail_over"]["now"] == true
         });
         let clients: [Clients; 2] = [0, 1].map(|number| {
@@ -184,12 +184,12 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
             .iter()
             .for_each(|client| client.wait_for_acks_from("a", 50, WORK_TIMEOUT));
 
-        boot_into_partition(&mut site, 1);
+        boot_node_while_partitioned(&mut site, 1);
         for module in [MODULE, second.as_str()] {
             wait_for_module_field(&site.nodes[1], module, "reason_code", "consent_needed");
         }
         site.set_network_cut(0, false);
-        site.wait_all_primary_on(0);
+        site.wait_until_primary_of_all_modules(0);
         for (number, clients) in clients.into_iter().enumerate() {
             site.assert_module_has_acked_writes(0, number, &clients.stop());
         }
@@ -198,7 +198,7 @@ fn opposite_primaries_leave_one_survivor_that_the_rebooted_node_does_not_fence()
 }
 
 #[test]
-fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
+fn no_write_is_acknowledged_while_fence_agent_hangs_or_fails() {
     run_fencing_scenario("c-fence-fails", |lab, switch| {
         let setup = Setup {
             fence: Some("delay = \"40s\"\ntimeout = \"2s\""),
@@ -225,7 +225,7 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
         assert!(text.contains("fence confirm"), "{text}");
         // The third run of the fence agent begins only after the second has failed.
         assert!(
-            wait_for(REACTION_TIMEOUT, || (switch.fenced_targets().len() >= 3)
+            poll_until_some(REACTION_TIMEOUT, || (switch.fenced_targets().len() >= 3)
                 .then_some(()))
             .is_some()
         );
@@ -239,7 +239,7 @@ fn nothing_is_acknowledged_while_the_agent_hangs_or_fails() {
 }
 
 #[test]
-fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
+fn reachable_or_stopped_peer_is_fenced_only_by_forced_promotion() {
     run_fencing_scenario("c-fence-never", |lab, switch| {
         let setup = Setup {
             networks: 2,
@@ -255,11 +255,11 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
                 .contains(&"degraded".into())
                 .then_some(())
         };
-        assert!(wait_for(REACTION_TIMEOUT, is_degraded).is_some());
+        assert!(poll_until_some(REACTION_TIMEOUT, is_degraded).is_some());
         site.set_network_cut(0, false);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
 
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.nodes[0].wait_for_status("aware that b has stopped", REACTION_TIMEOUT, |status| {
             status["nodes"][1]["state"] == "STOP"
         });
@@ -289,7 +289,7 @@ fn a_reachable_or_cleanly_stopped_peer_is_not_fenced_but_an_override_fences() {
 }
 
 #[test]
-fn several_directories_share_one_run_of_the_agent_on_either_node() {
+fn fence_agent_runs_once_for_several_directories() {
     run_fencing_scenario("c-fence-dirs", |lab, switch| {
         let setup = Setup {
             directories: 3,
@@ -297,7 +297,7 @@ fn several_directories_share_one_run_of_the_agent_on_either_node() {
         };
         let mut site = Site::start_in_sync(lab, setup);
         site.nodes[0].run_cli(["swap", MODULE]);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         let clients = site.start_clients("c-fence-dirs");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
 
@@ -310,14 +310,14 @@ fn several_directories_share_one_run_of_the_agent_on_either_node() {
             assert_eq!(switch.fenced_targets(), vec!["b"; runs]);
             site.power_on(1);
             site.set_network_cut(0, false);
-            site.wait_roles(0);
+            site.wait_in_sync_with_primary(0);
         }
-        site.finish_and_check(0, clients, None);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 
 #[test]
-fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
+fn with_witness_only_promotion_fences_and_awaits_agent() {
     run_fencing_scenario("c-fence-witness", |lab, switch| {
         let setup = Setup {
             witness: true,
@@ -333,7 +333,7 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.set_links_up(1, true);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         wait_for_module_field(&site.nodes[1], MODULE, "phase", "Second");
         assert!(
             switch.fenced_targets().is_empty(),
@@ -349,7 +349,7 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
                 .contains(&"fence_failed".into())
                 .then_some(())
         };
-        assert!(wait_for(REACTION_TIMEOUT, has_failed).is_some());
+        assert!(poll_until_some(REACTION_TIMEOUT, has_failed).is_some());
         assert!(!clients.stats().by_node.contains_key("b"));
 
         fs::remove_file(switch.dir.join("fence-fails")).expect("repair the device");
@@ -358,7 +358,7 @@ fn with_a_witness_only_a_promotion_fences_and_it_waits_for_the_agent() {
         assert!(switch.fenced_targets().iter().all(|target| target == "a"));
         site.set_links_up(0, true);
         site.power_on(0);
-        site.wait_roles(1);
-        site.finish_and_check(1, clients, None);
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, None);
     });
 }

@@ -12,9 +12,9 @@ use tests::cluster::{MODULE, Node, Setup, Site};
 use tests::lab::run_scenario;
 
 #[test]
-fn operator_chooses_the_source_only_once() {
+fn operator_chooses_initial_sync_source_only_once() {
     run_scenario("c-first", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(lab, Setup::default());
+        let mut site = Site::create_without_starting(lab, Setup::default());
         site.nodes.iter_mut().for_each(Node::start_daemon);
         site.nodes[0].send_module_request("start", json!({}));
         for node in &site.nodes {
@@ -28,19 +28,19 @@ fn operator_chooses_the_source_only_once() {
             );
         }
         site.nodes[1].send_module_request("promote", json!({ "accept": "first" }));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         let clients = site.start_clients("c-first");
         clients.wait_for_acks(300, WORK_TIMEOUT);
         let acked = clients.stop();
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
         // After the first start, the node whose data is the source need not be chosen again.
         site.nodes[0].send_module_request("start", json!({}));
         // Both nodes are up to date, so the first to request promotion becomes primary.
         let primary = site.wait_for_primary();
-        site.wait_roles(primary);
+        site.wait_in_sync_with_primary(primary);
         site.assert_acked_writes_present(primary, &acked);
-        site.stop_and_check_trees(&acked);
+        site.stop_and_assert_trees_complete(&acked);
     });
 }
 
@@ -75,7 +75,7 @@ fn wait_for_conflict_copies(site: &Site, count: usize) -> Value {
 #[test]
 fn wrong_source_is_refused_and_replaced_files_are_preserved() {
     run_scenario("c-wrong-side", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(lab, Setup::default());
+        let mut site = Site::create_without_starting(lab, Setup::default());
         let good = site.nodes[1].backing_dir();
         fs::create_dir(good.join("deep")).expect("create a directory");
         fs::write(good.join("deep/one"), "the only copy").expect("write a file");
@@ -106,7 +106,7 @@ fn wrong_source_is_refused_and_replaced_files_are_preserved() {
         );
 
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first", "--replace", "b"]);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert!(!good.join("two").exists());
         let copies = wait_for_conflict_copies(&site, 1);
         assert_eq!(
@@ -132,16 +132,16 @@ fn wrong_source_is_refused_and_replaced_files_are_preserved() {
             "the only copy"
         );
         // The copies are also listed while the module is stopped.
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         wait_for_conflict_copies(&site, 1);
         let output = site.nodes[0].run_cli(["kept", MODULE]);
         assert!(output.contains(&id) && output.contains("on b"), "{output}");
         site.nodes[0].send_module_request("start", json!({}));
         let primary = site.wait_for_primary();
-        site.wait_roles(primary);
+        site.wait_in_sync_with_primary(primary);
         site.nodes[0].run_cli(["kept", MODULE, "remove", &id]);
         wait_for_conflict_copies(&site, 0);
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }

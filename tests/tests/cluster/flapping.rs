@@ -45,7 +45,7 @@ fn flapping_link_does_not_change_roles() {
                 _ => {}
             }
         }
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(
             site.nodes[0].application_pid(),
@@ -57,6 +57,6 @@ fn flapping_link_does_not_change_roles() {
             1,
             "only the primary may acknowledge"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

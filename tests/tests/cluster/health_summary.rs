@@ -72,7 +72,7 @@ fn exhausted_restarts_are_reported_as_critical() {
         site.nodes[0].run_cli(["start", MODULE, "--node", "b"]);
         wait_for_health_code(&site, 0, "peer_stopped");
         site.nodes[0].run_cli(["start", MODULE, "--node", "a"]);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         wait_for_health_code(&site, 1, "in_sync");
     });
 }
@@ -100,12 +100,12 @@ fn dead_peer_and_witness_are_reported() {
         );
         assert_eq!(health["lost"], "No acknowledged writes were lost.");
         site.power_on(0);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         wait_for_health_code(&site, 0, "in_sync");
         site.kill_witness();
         wait_for_health_code(&site, 1, "quorum_away");
         site.start_witness();
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         // The secondary goes down, and then the primary. The secondary returns first; it must not
         // start with its older data, and must report why.
         site.power_off(0);
@@ -157,7 +157,7 @@ fn dead_daemon_is_reported_on_both_nodes() {
         assert_eq!(site.nodes[0].try_run_cli(["status", "--check"]).0, Some(1));
         assert_eq!(wait_for_health_code(&site, 1, "daemon_gone").0, Some(1));
         site.nodes[0].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[1].kill_daemon();
         wait_for_health_code(&site, 0, "peer_daemon_gone");
     });
@@ -168,7 +168,7 @@ fn dead_daemon_is_reported_on_both_nodes() {
 #[test]
 fn missing_directory_is_reported() {
     run_scenario("c-health-directory", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(lab, Setup::default());
+        let mut site = Site::create_without_starting(lab, Setup::default());
         let data_dir = site.nodes[0].data[0].display().to_string();
         for node in &site.nodes {
             let file = node
@@ -198,7 +198,7 @@ fn missing_directory_is_reported() {
         let (_, output) = wait_for_health_code(&site, 0, "peer_cannot_follow");
         assert!(output.contains("inner"), "{output}");
         fs::create_dir(dir_on_b).expect("create the directory on the other node");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
     });
 }
 
@@ -228,7 +228,7 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
         // Apply the change on the secondary first and then switch over to it, as in a rolling
         // configuration change.
         apply_config(1);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].send_module_request("swap", json!({}));
         site.nodes[1].wait_phase("Prim", WORK_TIMEOUT);
         wait_for_health_code(&site, 1, "other_configuration");
@@ -241,7 +241,7 @@ fn configuration_mismatch_is_reported_and_blocks_swap() {
             "{code:?} {output}"
         );
         apply_config(0);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         wait_for_health_code(&site, 1, "in_sync");
     });
 }
@@ -266,8 +266,8 @@ fn reload_picks_up_changed_script() {
         }
         site.nodes[0].stop_daemon();
         site.nodes[0].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].run_cli(["swap", MODULE]);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
     });
 }

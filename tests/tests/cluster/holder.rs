@@ -3,13 +3,13 @@
 use crate::SCENARIO_TIMEOUT;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site, vip_monitor};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 #[test]
 fn monitor_detects_an_address_on_both_hosts() {
     run_scenario("c-holder", SCENARIO_TIMEOUT, |lab| {
-        let site = Site::prepare(lab, Setup::default());
+        let site = Site::create_without_starting(lab, Setup::default());
         let address = site.virtual_address();
         let alone = site.start_vip_monitor();
         let put = |which: usize, verb: &str| {
@@ -29,15 +29,18 @@ fn monitor_detects_an_address_on_both_hosts() {
             address
         ));
         assert!(
-            wait_for(REACTION_TIMEOUT, || (alone.sample_count() > 20)
+            poll_until_some(REACTION_TIMEOUT, || (alone.sample_count() > 20)
                 .then_some(()))
             .is_some()
         );
-        alone.stop().assert_no_overlap();
+        alone.stop().assert_vip_never_on_both_hosts();
         let both = site.start_vip_monitor();
         put(1, "add");
         assert!(
-            wait_for(REACTION_TIMEOUT, || both.has_overlap().then_some(())).is_some(),
+            poll_until_some(REACTION_TIMEOUT, || both
+                .has_seen_vip_on_both_hosts()
+                .then_some(()))
+            .is_some(),
             "the monitor missed the overlap"
         );
         put(1, "del");

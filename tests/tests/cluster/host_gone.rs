@@ -21,7 +21,7 @@ fn run_primary_host_loss(name: &'static str, setup: Setup) {
             Some(application),
             "the application was stopped by the return of the other node"
         );
-        site.finish_and_check(1, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }
 

@@ -15,7 +15,7 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
     run_scenario("c-isolated", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         let hub = site.hub.init_pid();
-        let first = Clients::start_numbered(
+        let first = Clients::start_with_first_thread_number(
             hub,
             site.application_address_on(0),
             0,
@@ -26,7 +26,7 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         site.set_network_cut(0, true);
         site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
         site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
-        let second = Clients::start_numbered(
+        let second = Clients::start_with_first_thread_number(
             hub,
             site.application_address_on(1),
             1,
@@ -39,7 +39,7 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         assert!(!lost.is_empty());
         site.set_network_cut(0, false);
         // The node that was primary before the partition wins the split brain.
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         first.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         let acked = first.stop();
         check_final_state(&acked, &read_all_registers(&site.nodes[0].mounted_dir(), 1))
@@ -74,6 +74,6 @@ fn split_brain_is_resolved_with_a_conflict_copy() {
         let report = check_final_state(&lost, &seen);
         assert!(report.acknowledged > 0);
         report.assert_no_problems();
-        site.stop_and_check_trees(&acked);
+        site.stop_and_assert_trees_complete(&acked);
     });
 }

@@ -9,15 +9,19 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site};
-use tests::engine::{EngineBuilder, wait_for};
+use tests::engine::{EngineBuilder, poll_until_some};
 use tests::lab::run_scenario;
 
 #[test]
-fn machines_join_by_invitation() {
+fn nodes_join_cluster_by_invitation() {
     run_scenario("c-joining", SCENARIO_TIMEOUT, |lab| {
         let data = lab.dir.join("data");
-        let mut site =
-            Site::for_template(lab, Setup::default(), vec![data.clone()], Box::new(|_| ()));
+        let mut site = Site::create_without_module(
+            lab,
+            Setup::default(),
+            vec![data.clone()],
+            Box::new(|_| ()),
+        );
         let configs = [0, 1].map(|which: usize| site.nodes[which].host.dir.join("config"));
         configs
             .iter()
@@ -28,7 +32,7 @@ fn machines_join_by_invitation() {
         crate::console::create_user(&site, 0);
 
         // Try a mistyped code first.
-        let invitation = site.nodes[0].invite(&[]);
+        let invitation = site.nodes[0].create_invitation(&[]);
         let mut mistyped = invitation.command.clone();
         let digits = mistyped.pop().expect("the code is last");
         mistyped.push(
@@ -44,7 +48,7 @@ fn machines_join_by_invitation() {
             code == Some(3) && output.contains("the code is wrong") && !configs[1].exists(),
             "{output}"
         );
-        site.nodes[1].join(&invitation);
+        site.nodes[1].join_cluster(&invitation);
         let invite_output = invitation.wait_for_exit();
         assert!(
             invite_output.contains("wrong_code") && invite_output.contains("\"name\":\"b\""),
@@ -68,8 +72,10 @@ fn machines_join_by_invitation() {
                 & 0o777,
             0o600
         );
-        let both = wait_for(REACTION_TIMEOUT, || {
-            let status = site.nodes[0].request("status", &json!({})).ok()?;
+        let both = poll_until_some(REACTION_TIMEOUT, || {
+            let status = site.nodes[0]
+                .send_daemon_request("status", &json!({}))
+                .ok()?;
             let reachable = status["nodes"]
                 .as_array()?
                 .iter()
@@ -81,7 +87,7 @@ fn machines_join_by_invitation() {
             both.is_some(),
             "{:#}",
             site.nodes[0]
-                .request("status", &json!({}))
+                .send_daemon_request("status", &json!({}))
                 .unwrap_or_default()
         );
         crate::console::wait_for_user(&site, 1);
@@ -102,14 +108,14 @@ fn machines_join_by_invitation() {
         site.nodes[0].run_cli(["config", "push"]);
         fs::write(site.nodes[0].backing_dir().join("good"), "data").expect("write a file");
         site.nodes[0].run_cli(["promote", MODULE, "--accept", "first"]);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert_eq!(
             fs::read_to_string(site.nodes[1].backing_dir().join("good")).expect("copied"),
             "data"
         );
         // Add a witness on the hub while the module is running, so that its engines must start
         // using it. The other node then rejoins to get the key.
-        let invitation = site.nodes[0].invite(&["--witness"]);
+        let invitation = site.nodes[0].create_invitation(&["--witness"]);
         let dir_options = ["config", "state", "run"].map(|name| {
             (
                 format!("--{name}"),
@@ -135,13 +141,13 @@ fn machines_join_by_invitation() {
         );
         invitation.wait_for_exit();
         let listen = format!("{}:7409", site.host_address(9));
-        let witness = EngineBuilder::without_dir(&site.hub, "witness")
+        let witness = EngineBuilder::for_subcommand_without_dir(&site.hub, "witness")
             .args(["--listen", &listen, "--keys"])
             .args([site.hub.dir.join("config/witness")])
             .spawn();
         witness.wait_ready();
 
-        let invitation = site.nodes[0].invite(&[]);
+        let invitation = site.nodes[0].create_invitation(&[]);
         site.nodes[1].run_cli(
             invitation
                 .command
@@ -151,10 +157,10 @@ fn machines_join_by_invitation() {
         );
         invitation.wait_for_exit();
         assert!(site.nodes.iter().all(|node| {
-            node.request("status", &json!({}))
+            node.send_daemon_request("status", &json!({}))
                 .is_ok_and(|status| status["quorum"]["kind"] == "witness")
         }));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].wait_for_status("ready to fail over", REACTION_TIMEOUT, |module| {
             module["can_fail_over"]["now"] == true
         });
@@ -162,7 +168,7 @@ fn machines_join_by_invitation() {
         site.nodes[1].wait_state("ALONE", REACTION_TIMEOUT);
         site.set_links_up(0, true);
         // If the isolated node had continued without a grant, there would be a split brain now.
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         assert!(
             !site.nodes[0]
                 .logged_reason_codes()

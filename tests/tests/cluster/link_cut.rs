@@ -5,7 +5,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};
 use tests::lab::run_scenario;
 
-fn assert_application_stays(name: &'static str, cut: fn(&Site, bool)) {
+fn assert_link_cut_causes_no_failover(name: &'static str, cut: fn(&Site, bool)) {
     run_scenario(name, SCENARIO_TIMEOUT, move |lab| {
         let site = Site::start_in_sync(
             lab,
@@ -24,7 +24,7 @@ fn assert_application_stays(name: &'static str, cut: fn(&Site, bool)) {
         // generation.
         site.nodes[1].wait_state("WAIT", WORK_TIMEOUT);
         cut(&site, false);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         assert_eq!(site.nodes[0].application_pid(), application);
         assert_eq!(
@@ -32,18 +32,18 @@ fn assert_application_stays(name: &'static str, cut: fn(&Site, bool)) {
             1,
             "only the primary may acknowledge"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }
 
 #[test]
 fn symmetric_link_cut_causes_no_failover() {
-    assert_application_stays("c-cut", |site, cut| site.set_network_cut(0, cut));
+    assert_link_cut_causes_no_failover("c-cut", |site, cut| site.set_network_cut(0, cut));
 }
 
 /// The secondary can send but not receive. Its messages must not trigger any action, and it must
 /// not take over.
 #[test]
 fn one_way_link_cut_causes_no_failover() {
-    assert_application_stays("c-deaf", |site, cut| site.set_inbound_blocked(1, 0, cut));
+    assert_link_cut_causes_no_failover("c-deaf", |site, cut| site.set_inbound_blocked(1, 0, cut));
 }

@@ -13,7 +13,7 @@ const CLIENT_PAUSE: Duration = Duration::from_millis(50);
 #[test]
 fn many_modules_fail_over_together() {
     run_scenario("c-many", Duration::from_secs(400), |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 modules: MODULES,
@@ -21,7 +21,7 @@ fn many_modules_fail_over_together() {
                 ..Setup::default()
             },
         );
-        site.first_start_all_modules(WORK_TIMEOUT * 4);
+        site.perform_first_start_of_all_modules(WORK_TIMEOUT * 4);
         let clients: Vec<_> = (0..MODULES)
             .map(|number| site.start_module_clients(number, CLIENT_TIMEOUT, CLIENT_PAUSE))
             .collect();
@@ -33,7 +33,7 @@ fn many_modules_fail_over_together() {
             .iter()
             .for_each(|clients| clients.wait_for_acks_from("b", 20, WORK_TIMEOUT * 2));
         site.power_on(0);
-        site.wait_all_primary_on(1);
+        site.wait_until_primary_of_all_modules(1);
         for (number, clients) in clients.into_iter().enumerate() {
             let acked = clients.stop();
             site.assert_module_has_acked_writes(1, number, &acked);

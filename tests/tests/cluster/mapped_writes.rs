@@ -4,7 +4,7 @@
 use crate::SCENARIO_TIMEOUT;
 use rustix::process::Signal;
 use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
-use tests::engine::{DEFAULT_TIMEOUT, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_writeback_helpers};
@@ -38,7 +38,7 @@ fn mapped_writes_survive_a_swap_and_a_host_loss() {
 
         site.nodes[0].stop_daemon();
         writer.fill_records(1);
-        wait_for(DEFAULT_TIMEOUT, || {
+        poll_until_some(DEFAULT_TIMEOUT, || {
             (count_stored_records(&site, 1, 1) == RECORDS).then_some(())
         })
         .expect("periodic writeback needs no daemon");
@@ -47,12 +47,12 @@ fn mapped_writes_survive_a_swap_and_a_host_loss() {
         site.nodes[0].run_cli(["sync", MODULE]);
         assert_eq!(count_stored_records(&site, 1, 2), RECORDS);
         site.nodes[0].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
 
         // The switchover terminates the writer process, because it uses the replicated directory.
         writer.fill_records(3);
         site.nodes[0].send_module_request("swap", serde_json::json!({}));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         assert_eq!(count_stored_records(&site, 1, 3), RECORDS);
         writer.exit();
         wait_for_writeback_helpers(&site.nodes[0].host, 0);

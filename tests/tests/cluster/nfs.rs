@@ -53,7 +53,7 @@ fn wait_until_in_sync_with_primary(site: &Site, primary: usize) {
     wait_until("both are in sync", || {
         site.nodes[primary].module_status()["phase"] == "Prim"
     });
-    site.wait_roles(primary);
+    site.wait_in_sync_with_primary(primary);
 }
 
 fn build_record(number: usize) -> Vec<u8> {
@@ -89,7 +89,7 @@ fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) 
         &format!("{}:{SHARE}", site.virtual_address()),
         "/mnt",
     ]);
-    host.external_path(Path::new("/mnt/records"))
+    host.path_from_test_process(Path::new("/mnt/records"))
 }
 
 fn try_lock(path: &Path) -> Result<File, Errno> {
@@ -135,7 +135,7 @@ impl Writer {
     /// Asserts that the writer continues after `event` and keeps its lock. A second NFS client
     /// tries to lock the file through the path `rival` immediately, racing with the writer's lock
     /// reclaim, and again afterwards.
-    fn assert_continues_after(&self, event: &str, rival: &Path) {
+    fn assert_writes_continue_after(&self, event: &str, rival: &Path) {
         let started = Instant::now();
         assert_eq!(
             try_lock(rival).err(),
@@ -177,7 +177,7 @@ fn power_off_during_request(node: &mut Node, client: &Host, writer: &Writer) {
         .expect("the client is connected");
     let connections_file = node
         .host
-        .external_path(&Path::new(STATE).join("connections"));
+        .path_from_test_process(&Path::new(STATE).join("connections"));
     wait_until("the connection is recorded", || {
         fs::read_to_string(&connections_file).is_ok_and(|all| all.contains(client_address))
     });
@@ -217,7 +217,7 @@ fn power_off_during_request(node: &mut Node, client: &Host, writer: &Writer) {
 }
 
 #[test]
-fn client_keeps_writing_and_keeps_its_lock() {
+fn nfs_client_keeps_writing_and_keeps_lock_across_failover() {
     run_scenario_in_guest("c-nfs", LIMIT, |lab| {
         let boot =
             |host: &Host| drop(host.run(["sh", "-c", BOOT, "-", &host.dir.display().to_string()]));
@@ -225,37 +225,41 @@ fn client_keeps_writing_and_keeps_its_lock() {
             witness: true,
             ..Setup::default()
         };
-        let mut site =
-            Site::for_template(lab, setup, vec![SHARE.into(), STATE.into()], Box::new(boot));
+        let mut site = Site::create_without_module(
+            lab,
+            setup,
+            vec![SHARE.into(), STATE.into()],
+            Box::new(boot),
+        );
         site.nodes[0].host.run(["chown", "nobody", SHARE]);
         let (clients, address) = (
             format!("clients={}/24", site.host_address(0)),
             format!("address={}/24", site.virtual_address()),
         );
-        site.create_from_template("nfs", &[format!("directory={SHARE}"), clients, address]);
+        site.create_module_from_template("nfs", &[format!("directory={SHARE}"), clients, address]);
         let hosts = [("writer", 21), ("rival", 22), ("idler", 23)]
             .map(|(name, number)| (lab.start_host(name), number));
         let [writer_file, rival] =
             [0, 1].map(|which| connect_and_mount_share(lab, &site, &hosts[which]));
         let writer = Writer::start(&writer_file);
-        writer.assert_continues_after("the start", &rival);
+        writer.assert_writes_continue_after("the start", &rival);
 
         site.power_off(0);
-        writer.assert_continues_after("the host failure", &rival);
+        writer.assert_writes_continue_after("the host failure", &rival);
         site.power_on(0);
         wait_until_in_sync_with_primary(&site, 1);
-        writer.assert_continues_after("its return", &rival);
+        writer.assert_writes_continue_after("its return", &rival);
         for (event, to) in [("a switchover", 0), ("the switchover back", 1)] {
             site.nodes[1 - to].send_local_module_request("swap");
             wait_until_in_sync_with_primary(&site, to);
-            writer.assert_continues_after(event, &rival);
+            writer.assert_writes_continue_after(event, &rival);
         }
         // The NFS grace period must wait for an idle client to reclaim its lock, but the writer
         // must not be delayed by it.
         let idle = try_lock(&connect_and_mount_share(lab, &site, &hosts[2]).with_file_name("idle"))
             .expect("that lock is free");
         power_off_during_request(&mut site.nodes[1], &hosts[0].0, &writer);
-        writer.assert_continues_after("a host failure during a request", &rival);
+        writer.assert_writes_continue_after("a host failure during a request", &rival);
         assert_eq!(
             try_lock(&rival.with_file_name("idle")).err(),
             Some(Errno::AGAIN),

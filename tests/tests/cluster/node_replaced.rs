@@ -8,7 +8,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{MODULE, Setup, Site, VipMonitor, vip_monitor};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::files::copy_tree;
 use tests::lab::run_scenario;
 use tests::tree::{Ignore, list_tree_differences};
@@ -17,24 +17,24 @@ use tests::tree::{Ignore, list_tree_differences};
 /// the secondary.
 fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
     site.boot(0);
-    site.copy_configuration(0);
+    site.copy_cluster_config_from_peer(0);
     watch.include_host(0, site.nodes[0].host.init_pid());
     site.nodes[0].start_daemon();
     site.nodes[0].send_local_module_request("start");
-    site.wait_roles(1);
+    site.wait_in_sync_with_primary(1);
     // Both nodes run the same configuration, including the one that learned of the new server
     // without a restart.
     let same = || {
         site.nodes.iter().all(|node| {
-            node.request("status", &json!({}))
+            node.send_daemon_request("status", &json!({}))
                 .is_ok_and(|status| has_same_config(&status))
         })
     };
     assert!(
-        wait_for(REACTION_TIMEOUT, || same().then_some(())).is_some(),
+        poll_until_some(REACTION_TIMEOUT, || same().then_some(())).is_some(),
         "{:#}",
         site.nodes[1]
-            .request("status", &json!({}))
+            .send_daemon_request("status", &json!({}))
             .unwrap_or_default()
     );
 }
@@ -54,7 +54,7 @@ fn power_off_and_remove_disk(site: &mut Site, watch: &VipMonitor, label: &str) {
     site.nodes[1].wait_phase("Alone", REACTION_TIMEOUT);
 }
 
-fn is_refused_as_replaced(status: &Value) -> bool {
+fn is_refused_as_replaced_node(status: &Value) -> bool {
     status["reason_code"] == "replaced"
         && status["state"] == "WAIT"
         && status["reason"]
@@ -62,7 +62,7 @@ fn is_refused_as_replaced(status: &Value) -> bool {
             .is_some_and(|reason| reason.contains("as node a on 20"))
 }
 
-fn assert_no_engine(site: &Site) {
+fn assert_no_engine_running(site: &Site) {
     let node = &site.nodes[0];
     assert_eq!(node.engine_pid(), None, "{:#}", node.module_status());
     assert_not_primary(site);
@@ -89,7 +89,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         let (clients, watch) = (site.start_clients(name), site.start_vip_monitor());
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let reason = site.nodes[1]
-            .request("node-replace", &json!({ "node": "a" }))
+            .send_daemon_request("node-replace", &json!({ "node": "a" }))
             .expect_err("the server is still running");
         assert!(
             reason.contains("its daemon is still responding"),
@@ -133,7 +133,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             site.nodes[0].wait_for_status("refused by the witness", REACTION_TIMEOUT, |status| {
                 status["data"] == "outdated" && status["state"] == "WAIT"
             });
-            assert_no_engine(&site);
+            assert_no_engine_running(&site);
             site.set_network_cut(0, false);
         } else {
             site.nodes[0].start_daemon();
@@ -141,9 +141,9 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         site.nodes[0].wait_for_status(
             "aware that it was replaced",
             REACTION_TIMEOUT,
-            is_refused_as_replaced,
+            is_refused_as_replaced_node,
         );
-        assert_no_engine(&site);
+        assert_no_engine_running(&site);
         site.nodes[1].wait_for_status("aware of the old server", REACTION_TIMEOUT, |_| {
             site.nodes[1]
                 .logged_reason_codes()
@@ -155,7 +155,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
                 .contains(&"replaced".to_owned())
         );
         let reason = site.nodes[0]
-            .request(
+            .send_daemon_request(
                 "promote",
                 &json!({ "module": MODULE, "node": "a", "accept": "outdated" }),
             )
@@ -173,9 +173,9 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         site.nodes[0].wait_for_status(
             "still aware that it was replaced",
             REACTION_TIMEOUT,
-            is_refused_as_replaced,
+            is_refused_as_replaced_node,
         );
-        assert_no_engine(&site);
+        assert_no_engine_running(&site);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         let found =
             list_tree_differences(&before, &site.nodes[0].backing_dir(), &Ignore::default());
@@ -191,7 +191,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
         // The old disk is also refused under the new configuration.
         site.insert_disk(0, "former");
         site.boot(0);
-        site.copy_configuration(0);
+        site.copy_cluster_config_from_peer(0);
         watch.include_host(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
         let refused = |_: &Value| {
@@ -223,7 +223,7 @@ fn run_server_replacement(name: &'static str, setup: Setup) {
             "the application was stopped"
         );
         assert_eq!(clients.stats().by_node.len(), 2);
-        site.finish_and_check(1, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }
 

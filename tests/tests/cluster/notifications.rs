@@ -3,12 +3,12 @@
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use std::fs;
 use tests::cluster::{Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// Regression test: a failover produced half a dozen notifications, from both nodes.
 #[test]
-fn each_condition_is_notified_once() {
+fn each_health_problem_sends_one_notification() {
     run_scenario("c-told", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, Setup::default());
         let log_path = lab.dir.join("told");
@@ -28,7 +28,7 @@ fn each_condition_is_notified_once() {
             node.run_cli(["reload"]);
         }
         let wait = |last: &str| {
-            wait_for(WORK_TIMEOUT, || {
+            poll_until_some(WORK_TIMEOUT, || {
                 notifications().ends_with(last).then_some(())
             })
             .unwrap_or_else(|| {
@@ -45,7 +45,7 @@ fn each_condition_is_notified_once() {
         site.power_off(0);
         wait("b moved peer_silent\n");
         site.boot(0);
-        site.copy_configuration(0);
+        site.copy_cluster_config_from_peer(0);
         site.nodes[0].start_daemon();
         wait("b solved in_sync\n");
         assert_eq!(notifications().lines().count(), 4, "{}", notifications());

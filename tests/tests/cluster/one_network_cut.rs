@@ -21,7 +21,7 @@ fn loss_of_one_network_causes_no_failover() {
         for network in [0, 1] {
             site.set_network_cut(network, true);
             clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-            site.wait_roles(0);
+            site.wait_in_sync_with_primary(0);
             clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
             site.set_network_cut(network, false);
             site.nodes[0].wait_for_status("connected over both networks", WORK_TIMEOUT, |_| {
@@ -37,6 +37,6 @@ fn loss_of_one_network_causes_no_failover() {
             1,
             "only the primary may acknowledge"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

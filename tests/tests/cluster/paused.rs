@@ -9,15 +9,15 @@ use serde_json::Value;
 use std::fs;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tests::cluster::client::send_once;
+use tests::cluster::client::send_request_once;
 use tests::cluster::ledger_server::UpdateRequest;
 use tests::cluster::site::CLIENT_THREADS;
 use tests::cluster::{Node, vip_monitor};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::ledger::Register;
 
 #[test]
-fn resumed_primary_acknowledges_nothing() {
+fn paused_primary_acknowledges_no_writes_after_failover() {
     run_paused_primary_scenario(
         "c-paused",
         Setup {
@@ -57,10 +57,10 @@ fn resumed_primary_ignores_a_restored_etcd() {
                 .filter(|count| Some(*count) > memory["count"].as_u64())
         };
         assert!(
-            wait_for(WORK_TIMEOUT, recorded).is_some(),
+            poll_until_some(WORK_TIMEOUT, recorded).is_some(),
             "the counter was not recorded"
         );
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
     };
     let restore = move |site: &mut Site| {
         site.set_network_cut(0, true);
@@ -107,7 +107,7 @@ fn run_paused_primary_scenario(
         let late = std::thread::spawn(move || {
             (0..60)
                 .filter_map(|_| {
-                    let response = send_once(hub, old_primary, request);
+                    let response = send_request_once(hub, old_primary, request);
                     std::thread::sleep(Duration::from_millis(20));
                     response.ok()
                 })
@@ -125,14 +125,14 @@ fn run_paused_primary_scenario(
                 .then_some(())
         };
         assert!(
-            wait_for(WORK_TIMEOUT, is_released).is_some(),
+            poll_until_some(WORK_TIMEOUT, is_released).is_some(),
             "the address was not released"
         );
         watch.include_host(0, site.nodes[0].host.init_pid());
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         let acked = clients.stop();
-        watch.stop().assert_no_overlap();
+        watch.stop().assert_vip_never_on_both_hosts();
         site.assert_acked_writes_present(1, &acked);
         site.nodes.iter().for_each(|node: &Node| {
             assert!(
@@ -141,6 +141,6 @@ fn run_paused_primary_scenario(
                 node.name
             )
         });
-        site.stop_and_check_trees(&acked);
+        site.stop_and_assert_trees_complete(&acked);
     });
 }

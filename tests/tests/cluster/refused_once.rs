@@ -28,10 +28,10 @@ fn exit_cause_of_an_earlier_engine_is_not_reused() {
         site.nodes[0].freeze();
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
         site.nodes[0].thaw();
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         watch.include_host(0, site.nodes[0].host.init_pid());
         site.nodes[1].send_module_request("swap", json!({}));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
 
         watch.exclude_host(1);
@@ -41,7 +41,7 @@ fn exit_cause_of_an_earlier_engine_is_not_reused() {
         site.nodes[0].kill_named_process("engine");
         let codes = || site.nodes[0].logged_reason_codes();
         assert!(
-            tests::engine::wait_for(WORK_TIMEOUT, || codes()
+            tests::engine::poll_until_some(WORK_TIMEOUT, || codes()
                 .contains(&"engine_died".into())
                 .then_some(()))
             .is_some(),
@@ -52,7 +52,7 @@ fn exit_cause_of_an_earlier_engine_is_not_reused() {
         site.boot(1);
         watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
-        site.wait_roles(0);
-        site.finish_and_check(0, clients, Some(watch));
+        site.wait_in_sync_with_primary(0);
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

@@ -36,7 +36,7 @@ fn read_preserved_versions(site: &Site, node: usize, name: &str) -> Vec<Vec<u8>>
 }
 
 #[test]
-fn repair_from_the_secondary_swaps_and_loses_nothing() {
+fn repair_from_secondary_switches_over_without_data_loss() {
     run_scenario("c-repair-source", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(lab, Setup::default());
         fs::write(
@@ -68,7 +68,7 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
             (Some(5), Some(true)),
             "{result}"
         );
-        assert_eq!(site.nodes[0].state(), "PRIM");
+        assert_eq!(site.nodes[0].module_state(), "PRIM");
         assert!(read_preserved_versions(&site, 0, "victim").is_empty());
 
         let (code, result) = run_verify(&site, 0, &["--repair", "--source", "b"]);
@@ -78,7 +78,7 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
             "{result}"
         );
         assert_eq!(result["conflict_copies"][0]["node"], "a", "{result}");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         for dir in [site.nodes[1].mounted_dir(), site.nodes[0].backing_dir()] {
             assert!(fs::read(dir.join("victim")).expect("read") == patterned_bytes(SIZE));
         }
@@ -89,9 +89,9 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
             run_verify(&site, 1, &["--repair", "--source", "a"]).0,
             Some(0)
         );
-        assert_eq!(site.nodes[1].state(), "PRIM");
+        assert_eq!(site.nodes[1].module_state(), "PRIM");
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
-        site.finish_and_check(1, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }
 
@@ -100,7 +100,7 @@ fn repair_from_the_secondary_swaps_and_loses_nothing() {
 /// not restart the sessions before the large one has been compared and the secondary's version
 /// saved as a conflict copy.
 #[test]
-fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
+fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {
     run_scenario("c-repair-dirs", SCENARIO_TIMEOUT, |lab| {
         let setup = Setup {
             directories: 2,
@@ -130,10 +130,10 @@ fn repair_of_several_directories_preserves_all_before_it_overwrites_any() {
                 "{name}"
             );
         }
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[1].run_cli(["resync", MODULE, "--full"]);
-        site.wait_roles(0);
-        site.stop_everywhere();
+        site.wait_in_sync_with_primary(0);
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }
@@ -162,7 +162,7 @@ fn failback_waits_for_a_repair_from_the_other_node() {
             (Some(5), Some(0)),
             "{result}"
         );
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert!(
             site.nodes[1]
                 .logged_reason_codes()

@@ -18,9 +18,9 @@ fn swap_repeatedly(name: &'static str, setup: Setup) {
             let next = 1 - swap % 2;
             site.nodes[next].send_module_request("swap", json!({}));
             clients.wait_for_acks_from(site.nodes[next].name, 50, WORK_TIMEOUT);
-            site.wait_roles(next);
+            site.wait_in_sync_with_primary(next);
         }
-        site.finish_and_check(0, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(0, clients, Some(vip_monitor));
     });
 }
 

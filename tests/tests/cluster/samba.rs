@@ -6,7 +6,7 @@ use std::fs;
 use std::io::Write;
 use std::process::{Command, Stdio};
 use tests::cluster::{Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 use tests::rng::{Rng, choose_and_print_seed};
@@ -101,7 +101,7 @@ fn assert_copy_resumes_after_move(
         .write_all(&bytes[..BEFORE_CUT])
         .expect("feed the client");
     let replica = site.nodes[1 - from].backing_dir().join(&name);
-    wait_for(WORK_TIMEOUT, || {
+    poll_until_some(WORK_TIMEOUT, || {
         fs::metadata(&replica).ok().filter(|file| file.len() > 0)
     })
     .expect("the copy starts");
@@ -151,7 +151,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
         )
         .expect("write a file");
         let data = vec![share.clone().into(), "/var/lib/samba".into()];
-        let mut site = Site::for_template(
+        let mut site = Site::create_without_module(
             lab,
             Setup {
                 witness: true,
@@ -164,7 +164,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
         site.nodes[0].host.run(["mkdir", "/var/lib/samba/private"]);
         site.nodes[0].host.run(["chown", OWNER, &share]);
         let address = format!("address={}/24", site.virtual_address());
-        site.create_from_template(
+        site.create_module_from_template(
             "samba",
             &[
                 format!("directory={share}"),
@@ -211,11 +211,11 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
             site.power_off(0);
             site.nodes[1].wait_state("ALONE", WORK_TIMEOUT);
             site.power_on(0);
-            site.wait_roles(1);
+            site.wait_in_sync_with_primary(1);
         });
         assert_copy_resumes_after_move(&mut site, 1, &source, |site| {
             site.nodes[1].send_local_module_request("swap");
-            site.wait_roles(0);
+            site.wait_in_sync_with_primary(0);
         });
         assert!(
             !site.nodes[1]
@@ -223,7 +223,7 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
                 .contains(&"directory_in_use".to_owned()),
             "`stop` left Samba processes running"
         );
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         // Samba preallocates its TDB files. The kernel reports an allocated but unwritten range as
         // a hole only while it is not cached, so the holes of equal files can appear to differ.
         let ignore = Ignore {

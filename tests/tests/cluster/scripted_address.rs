@@ -5,11 +5,11 @@ use crate::SCENARIO_TIMEOUT;
 use serde_json::json;
 use std::fs;
 use tests::cluster::{REACTION_TIMEOUT, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 #[test]
-fn address_script_follows_the_primary() {
+fn address_script_moves_virtual_ip_with_primary() {
     run_scenario("c-scripted", SCENARIO_TIMEOUT, |lab| {
         let site = Site::start_in_sync(
             lab,
@@ -24,7 +24,7 @@ fn address_script_follows_the_primary() {
         let expect_call = |node: &str, action: &str| {
             let line = format!("{node} {action} {address}");
             assert!(
-                wait_for(REACTION_TIMEOUT, || moves()
+                poll_until_some(REACTION_TIMEOUT, || moves()
                     .lines()
                     .any(|logged| logged == line)
                     .then_some(()))
@@ -35,7 +35,7 @@ fn address_script_follows_the_primary() {
         };
         expect_call("a", "add");
         site.nodes[1].send_module_request("swap", json!({}));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         expect_call("a", "remove");
         expect_call("b", "add");
         // Make the address script fail on `a`. As with an application that fails to start, `a`
@@ -49,9 +49,9 @@ fn address_script_follows_the_primary() {
         fs::remove_file(lab.dir.join("a.stuck")).expect("remove");
         fs::remove_file(lab.dir.join("moves")).expect("remove");
         site.nodes[0].send_local_module_request("reset");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         site.nodes[1].send_module_request("swap", json!({}));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         expect_call("a", "add");
     });
 }

@@ -14,7 +14,7 @@ fn application_survives_loss_of_the_secondary() {
         let application = site.nodes[0].application_pid();
         site.nodes[1].kill_named_process("engine");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         watch.exclude_host(1);
         site.power_off(1);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
@@ -22,13 +22,13 @@ fn application_survives_loss_of_the_secondary() {
         site.boot(1);
         watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert_eq!(site.nodes[0].application_pid(), application);
         assert_eq!(
             clients.stats().by_node.len(),
             1,
             "only the primary may acknowledge"
         );
-        site.finish_and_check(0, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(0, clients, Some(watch));
     });
 }

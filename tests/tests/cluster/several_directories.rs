@@ -11,7 +11,7 @@ use tests::cluster::ledger_server::read_all_registers;
 use tests::cluster::{Setup, Site};
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
-use tests::ledger::{check_final_state, check_state_after_early_acks};
+use tests::ledger::{check_final_state, check_state_allowing_write_behind_loss};
 
 const TWO_DIRECTORIES: Setup = Setup {
     directories: 2,
@@ -54,9 +54,9 @@ fn fail_over_and_switch_back(name: &'static str, setup: Setup) {
         });
         clients.wait_for_acks_from("b", 100, WORK_TIMEOUT);
         site.nodes[1].send_local_module_request("swap");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
-        site.finish_and_check(0, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(0, clients, Some(vip_monitor));
     });
 }
 
@@ -141,7 +141,7 @@ fn secondary_with_one_disconnected_directory_is_not_promoted() {
             send_signal(engine, Signal::CONT);
         }
         site.power_on(0);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         assert_eq!(
             clients.stats().by_node.len(),
@@ -149,7 +149,7 @@ fn secondary_with_one_disconnected_directory_is_not_promoted() {
             "only the primary may acknowledge: {:?}",
             clients.stats().by_node
         );
-        site.finish_and_check(0, clients, None);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 
@@ -167,19 +167,19 @@ fn secondary_rejoins_with_all_directories() {
             let current = query_directory_generations(&site, 0);
             current.len() == 2 && current[0] == current[1] && current[0] != before[0]
         });
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert_eq!(
             query_directory_generations(&site, 0),
             query_directory_generations(&site, 1)
         );
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        site.finish_and_check(0, clients, None);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 
 /// A restarted daemon adopts both running engines.
 #[test]
-fn restarted_daemon_adopts_both_engines() {
+fn restarted_daemon_reattaches_to_both_running_engines() {
     run_scenario("c-two-daemon", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, TWO_DIRECTORIES);
         let clients = site.start_clients("c-two-daemon");
@@ -191,7 +191,7 @@ fn restarted_daemon_adopts_both_engines() {
         site.nodes[0].kill_daemon();
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         assert_eq!(
             (
                 site.nodes[0].engine_pid(),
@@ -199,7 +199,7 @@ fn restarted_daemon_adopts_both_engines() {
             ),
             engines
         );
-        site.finish_and_check(0, clients, None);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 
@@ -207,7 +207,7 @@ fn restarted_daemon_adopts_both_engines() {
 /// continue. Three directories are used as a regression test: of three engines, the last to exit
 /// used to be killed.
 #[test]
-fn write_behind_keeps_prefix_and_flushed_writes() {
+fn write_behind_preserves_write_order_and_flushed_writes() {
     run_scenario("c-two-ahead", LONG_DEADLINE, |lab| {
         let mut site = Site::start_in_sync(
             lab,
@@ -225,9 +225,9 @@ fn write_behind_keeps_prefix_and_flushed_writes() {
                 .iter()
                 .all(|current| *current != before[0])
         });
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].send_local_module_request("swap");
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         // With its daemon dead, this node can neither consent to the primary continuing degraded
         // nor take over.
@@ -239,7 +239,7 @@ fn write_behind_keeps_prefix_and_flushed_writes() {
         site.nodes[1].freeze();
         site.power_off(1);
         site.power_off(0);
-        check_state_after_early_acks(
+        check_state_allowing_write_behind_loss(
             &clients.stop(),
             &read_all_registers(
                 &site.nodes[0].backing_dirs(),
@@ -257,7 +257,7 @@ fn writes_stay_ordered_across_directories() {
         let mounted: Vec<_> = site.nodes[0]
             .data
             .iter()
-            .map(|path| site.nodes[0].host.external_path(path))
+            .map(|path| site.nodes[0].host.path_from_test_process(path))
             .collect();
         let replicas = site.nodes[1].backing_dirs();
         fs::write(mounted[1].join("covered"), "by a flush elsewhere").expect("write");
@@ -302,15 +302,15 @@ fn write_behind_does_not_block_failover() {
         site.power_off(0);
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
         site.power_on(0);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.stop();
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
 }
 
 #[test]
-fn older_secondary_disables_write_behind() {
+fn secondary_with_older_protocol_disables_write_behind() {
     fail_over_and_switch_back(
         "c-two-older",
         Setup {

@@ -68,7 +68,7 @@ fn restored_pre_resync_snapshot_can_be_promoted() {
             "{:#}",
             b.module_status()
         );
-        b.request("put-back", &json!({ "module": MODULE }))
+        b.send_daemon_request("put-back", &json!({ "module": MODULE }))
             .expect("the snapshot can be restored");
         b.wait_for_status("outdated", REACTION_TIMEOUT, |status| {
             status["data"] == "outdated" && status["consistent"].is_null()

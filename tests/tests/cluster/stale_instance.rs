@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
 use tests::cluster::{MODULE, PORT, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::{Lab, helper_binary, run_scenario};
 
@@ -54,7 +54,7 @@ fn assert_switchover_replaces_stale_instance(name: &str, edits: &[(&str, &str)])
             format!("directory={}", data.display()),
             format!("command={command}"),
         ];
-        site.create_from_template_with_edits("mirror", &settings, &edits);
+        site.create_module_from_edited_template("mirror", &settings, &edits);
 
         let [primary, secondary] = &site.nodes;
         let host = &secondary.host;
@@ -69,10 +69,12 @@ fn assert_switchover_replaces_stale_instance(name: &str, edits: &[(&str, &str)])
         fs::write(primary.mounted_dir().join("value"), "new").expect("change the data");
 
         primary.run_cli(["swap", MODULE]);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         wait_for_served_value(host, "new");
         assert!(
-            !host.external_path(Path::new("/run/saved")).exists(),
+            !host
+                .path_from_test_process(Path::new("/run/saved"))
+                .exists(),
             "the stale instance was allowed to save its state"
         );
         assert!(
@@ -103,7 +105,7 @@ fn stale_instance_that_cannot_be_stopped_prevents_promotion() {
             format!("command={}", server(&data)),
             format!("port={PORT}"),
         ];
-        site.create_from_template_with_edits("mirror", &settings, &[PRIVATE_LOG]);
+        site.create_module_from_edited_template("mirror", &settings, &[PRIVATE_LOG]);
         let [primary, secondary] = &site.nodes;
         let by_hand = format!(
             "mkdir /run/old; UNDERSTUDY_NODE=b setsid -f {} > /dev/null 2>&1
@@ -115,7 +117,7 @@ fn stale_instance_that_cannot_be_stopped_prevents_promotion() {
         primary.run_cli(["swap", MODULE, "--no-wait"]);
         let cause = format!("a process that listens on port {PORT}) and could not be stopped");
         let is_logged = || secondary.run_cli(["log", MODULE]).contains(&cause);
-        assert!(wait_for(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
+        assert!(poll_until_some(WORK_TIMEOUT, || is_logged().then_some(())).is_some());
         let codes = secondary.logged_reason_codes();
         assert!(!codes.contains(&"starting_application".to_owned()));
     });
@@ -125,12 +127,14 @@ fn stale_instance_that_cannot_be_stopped_prevents_promotion() {
 /// their PID files there.
 fn create_site_with_private_run_dir(lab: &Arc<Lab>, data: &Path) -> Site {
     let on_boot = |host: &Host| drop(host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]));
-    Site::for_template(lab, Setup::default(), vec![data.into()], Box::new(on_boot))
+    Site::create_without_module(lab, Setup::default(), vec![data.into()], Box::new(on_boot))
 }
 
 fn wait_for_served_value(host: &Host, expected: &str) {
-    let served =
-        || fs::read_to_string(host.external_path(Path::new("/run/served"))).unwrap_or_default();
-    let found = wait_for(WORK_TIMEOUT, || (served() == expected).then_some(()));
+    let served = || {
+        fs::read_to_string(host.path_from_test_process(Path::new("/run/served")))
+            .unwrap_or_default()
+    };
+    let found = poll_until_some(WORK_TIMEOUT, || (served() == expected).then_some(()));
     assert!(found.is_some(), "serves `{}`, not `{expected}`", served());
 }

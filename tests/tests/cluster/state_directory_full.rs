@@ -12,9 +12,9 @@ use tests::engine::{closed_pipe_output, full_disk_output};
 use tests::lab::run_scenario;
 
 #[test]
-fn survivor_serves_with_full_run_directories() {
+fn surviving_node_serves_when_run_directory_is_full() {
     run_scenario("c-run-full", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 witness: true,
@@ -48,7 +48,7 @@ fn survivor_serves_with_full_run_directories() {
         watch.include_host(1, site.nodes[1].host.init_pid());
         site.nodes[1].mount_small_run_dir();
         site.nodes[1].start_daemon();
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
 
         site.nodes[1].fill_run_dir();
         watch.exclude_host(0);
@@ -57,15 +57,15 @@ fn survivor_serves_with_full_run_directories() {
         site.boot(0);
         watch.include_host(0, site.nodes[0].host.init_pid());
         site.nodes[0].start_daemon();
-        site.wait_roles(1);
-        site.finish_and_check(1, clients, Some(watch));
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }
 
 /// Returns the epoch of a daemon's last start, as stored on its disk.
 fn read_daemon_epoch(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
-    std::fs::read_to_string(host.external_path(&host.dir.join("state/epoch")))
+    std::fs::read_to_string(host.path_from_test_process(&host.dir.join("state/epoch")))
         .expect("read")
         .trim()
         .parse()
@@ -77,9 +77,9 @@ fn read_daemon_epoch(site: &Site, which: usize) -> u64 {
 /// Previously, an operator's command was lost after a reboot, and a witness that could not write
 /// granted nothing.
 #[test]
-fn survivor_serves_with_full_state_directories() {
+fn surviving_node_serves_when_state_directory_is_full() {
     run_scenario("c-state-full", SCENARIO_TIMEOUT, |lab| {
-        let mut site = Site::prepare(
+        let mut site = Site::create_without_starting(
             lab,
             Setup {
                 witness: true,
@@ -96,7 +96,7 @@ fn survivor_serves_with_full_state_directories() {
         site.nodes
             .iter()
             .for_each(|node| node.fill_file_system("state"));
-        fill_file_system(&site.hub.external_path(&witness_disk));
+        fill_file_system(&site.hub.path_from_test_process(&witness_disk));
         let text = site.nodes[0].run_cli(["status"]);
         assert!(text.contains("state is nearly full"), "{text}");
 
@@ -112,7 +112,7 @@ fn survivor_serves_with_full_state_directories() {
             watch.include_host(lost, site.nodes[lost].host.init_pid());
             site.nodes[lost].mount_small_state_dir();
             site.nodes[lost].start_daemon();
-            site.wait_roles(survivor);
+            site.wait_in_sync_with_primary(survivor);
             assert!(
                 read_daemon_epoch(&site, lost) > before,
                 "the epoch was not stored, so the next start would look older if the clock \
@@ -120,7 +120,7 @@ fn survivor_serves_with_full_state_directories() {
             );
         }
         site.nodes[1].send_module_request("swap", json!({}));
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[1].send_local_module_request("stop");
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         watch.exclude_host(1);
@@ -131,15 +131,15 @@ fn survivor_serves_with_full_state_directories() {
         site.nodes[1].start_daemon();
         site.nodes[1].wait_state("STOP", WORK_TIMEOUT);
         site.nodes[1].send_local_module_request("start");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         // Once there is space again, new events are appended after those that could not be written.
         let state = site.nodes[0]
             .host
-            .external_path(&site.nodes[0].host.dir.join("state"));
+            .path_from_test_process(&site.nodes[0].host.dir.join("state"));
         std::fs::remove_file(state.join("filler")).expect("free space");
         site.nodes[0].send_module_request("swap", json!({}));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         assert!(
             site.nodes[0]
                 .logged_reason_codes()
@@ -148,6 +148,6 @@ fn survivor_serves_with_full_state_directories() {
             "{:?}",
             site.nodes[0].logged_reason_codes()
         );
-        site.finish_and_check(1, clients, Some(watch));
+        site.stop_and_assert_no_data_loss(1, clients, Some(watch));
     });
 }

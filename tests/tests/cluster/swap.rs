@@ -14,10 +14,10 @@ fn swap_under_load(name: &'static str, setup: Setup) {
         // The request is sent to the secondary, which forwards it to the primary.
         site.nodes[1].send_module_request("swap", json!({}));
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         site.nodes[1].send_module_request("swap", json!({}));
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         site.nodes[0].wait_for_status("reporting both transports", WORK_TIMEOUT, |module| {
             (0..2).all(|node| module["nodes"][node]["transport"]["name"] == transport)
         });
@@ -26,7 +26,7 @@ fn swap_under_load(name: &'static str, setup: Setup) {
             status.contains(&format!("transport {transport}\n")),
             "{status}"
         );
-        site.finish_and_check(0, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(0, clients, Some(vip_monitor));
     });
 }
 

@@ -59,10 +59,10 @@ fn failed_switchover_returns_to_original_node() {
         assert_eq!(a.module_status()["can_fail_over"]["now"], false);
         drop(port);
         b.send_local_module_request("reset");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         a.send_module_request("swap", json!({}));
         clients.wait_for_acks_from("b", 300, WORK_TIMEOUT);
-        site.wait_roles(1);
-        site.finish_and_check(1, clients, Some(vip_monitor));
+        site.wait_in_sync_with_primary(1);
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
     });
 }

@@ -33,8 +33,8 @@ fn primary_isolated_from_tiebreaker_stops() {
         );
         vip_monitor.include_host(0, a.host.init_pid());
         site.set_links_up(0, true);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-        site.finish_and_check(1, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
     });
 }

@@ -5,7 +5,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::site::REACTION_TIMEOUT;
 use tests::cluster::{Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 #[test]
@@ -24,7 +24,7 @@ fn removed_mount_is_restored_and_logged() {
                     .then_some(())
             };
             assert!(
-                wait_for(REACTION_TIMEOUT, is_logged).is_some(),
+                poll_until_some(REACTION_TIMEOUT, is_logged).is_some(),
                 "{}: {:?}",
                 node.name,
                 node.logged_reason_codes()
@@ -32,8 +32,8 @@ fn removed_mount_is_restored_and_logged() {
         }
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.nodes[0].send_module_request("swap", json!({}));
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         clients.wait_for_acks_from("b", 200, WORK_TIMEOUT);
-        site.finish_and_check(1, clients, Some(vip_monitor));
+        site.stop_and_assert_no_data_loss(1, clients, Some(vip_monitor));
     });
 }

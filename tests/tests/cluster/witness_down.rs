@@ -31,8 +31,8 @@ fn lose_witness_then_secondary(name: &'static str, etcd: bool) {
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         site.start_witness();
         site.power_on(1);
-        site.wait_roles(0);
-        site.finish_and_check(0, clients, None);
+        site.wait_in_sync_with_primary(0);
+        site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 

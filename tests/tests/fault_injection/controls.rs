@@ -32,7 +32,7 @@ macro_rules! assert_reports {
     }};
 }
 
-fn await_ack_step(role: Role) -> Step {
+fn step_waiting_for_ack(role: Role) -> Step {
     Step::Await(Event::Ack(role), Duration::from_secs(60))
 }
 
@@ -44,11 +44,11 @@ fn a_split_brain_without_a_witness_is_detected() {
             ..Options::new(Memory, 0, 0)
         };
         let partition = Fault::Partition(Partition::Peers);
-        let violations = Driver::start(lab, options).run_round(&[
+        let violations = Driver::start(lab, options).run_fault_round(&[
             Step::Inject(partition),
-            await_ack_step(Role::Secondary),
-            await_ack_step(Role::Primary),
-            await_ack_step(Role::Secondary),
+            step_waiting_for_ack(Role::Secondary),
+            step_waiting_for_ack(Role::Primary),
+            step_waiting_for_ack(Role::Secondary),
             Step::Heal(partition),
         ]);
         assert_reports!(violations, Violation::TwoPrimaries { .. });
@@ -72,7 +72,7 @@ fn records_lost_when_both_nodes_lose_power_are_detected() {
         // Try several times, because a checkpoint just before both nodes lose power can have
         // flushed everything.
         let violations = (0..5)
-            .map(|_| driver.run_round(&[Step::Inject(blackout), Step::Heal(blackout)]))
+            .map(|_| driver.run_fault_round(&[Step::Inject(blackout), Step::Heal(blackout)]))
             .find(|violations| !violations.is_empty())
             .unwrap_or_default();
         assert_reports!(violations, Violation::Lost(_));
@@ -83,7 +83,7 @@ fn records_lost_when_both_nodes_lose_power_are_detected() {
 fn a_damaged_replica_and_a_failed_recovery_are_detected() {
     run_scenario("faults-damage", LIMIT, |lab| {
         let mut driver = Driver::start(lab, Options::new(Memory, 0, 0));
-        let violations = driver.run_round(&[]);
+        let violations = driver.run_fault_round(&[]);
         assert!(violations.is_empty(), "{violations:?}");
 
         let replica = &driver.rig.replica_paths(driver.rig.primary)[0];
@@ -93,13 +93,13 @@ fn a_damaged_replica_and_a_failed_recovery_are_detected() {
         log.write_all_at(b"damage", 100).unwrap();
         log.set_modified(modified).unwrap();
         drop(log);
-        let violations = driver.run_round(&[]);
+        let violations = driver.run_fault_round(&[]);
         assert_reports!(violations, Violation::TreesDiffer(_));
         assert_reports!(violations, Violation::Corrupt(_));
         assert_reports!(violations, Violation::LostLater(_));
 
         driver.options.recovery_timeout = Duration::from_secs(1);
-        let violations = driver.run_round(&[Step::Inject(Fault::PowerCut(Role::Secondary))]);
+        let violations = driver.run_fault_round(&[Step::Inject(Fault::PowerCut(Role::Secondary))]);
         assert_reports!(violations, Violation::NotRecovered(_));
     });
 }
@@ -125,7 +125,7 @@ fn mark_flushed(mut ack: Ack) -> Ack {
     ack
 }
 
-fn contents_with_ids(ids: &[u64]) -> Contents {
+fn contents_with_record_ids(ids: &[u64]) -> Contents {
     Contents {
         ids: ids.iter().copied().collect(),
         corrupt: Vec::new(),
@@ -144,14 +144,14 @@ fn check_durability_after_faults(
         exposure.record_fault(impact, Duration::from_secs(10), true);
     }
     let survivors = Survivors {
-        live: contents_with_ids(live),
+        live: contents_with_record_ids(live),
         preserved: Contents::default(),
     };
     check_durability(mode, acks, &exposure, &survivors)
 }
 
 #[test]
-fn an_unflushed_record_may_be_lost_only_as_the_mode_permits() {
+fn unflushed_record_may_be_lost_only_if_ack_mode_permits() {
     use Impact::{Abrupt, CacheLoss, DoubleCacheLoss, Harmless, Orderly};
     let cases: [(&[Impact], &[AckMode]); 7] = [
         (&[Harmless, Orderly], &[]),
@@ -225,7 +225,7 @@ fn async_must_preserve_a_flushed_record_in_a_conflict_copy() {
         check_durability(Async, &acks, &exposure, &survivors),
         Violation::NotPreserved(_)
     );
-    survivors.preserved = contents_with_ids(&[1]);
+    survivors.preserved = contents_with_record_ids(&[1]);
     assert!(check_durability(Async, &acks, &exposure, &survivors).is_empty());
     assert_reports!(
         check_durability(Fsync, &acks, &exposure, &survivors),
@@ -269,7 +269,7 @@ fn the_reader_accepts_zeros_but_not_damaged_records() {
 }
 
 #[test]
-fn schedules_are_repeatable_heal_every_fault_and_cover_every_kind() {
+fn fault_schedules_are_repeatable_healed_and_cover_every_kind() {
     let mut kinds = BTreeSet::new();
     for round in 0..500 {
         let steps = generate_round(7, round, 3);

@@ -4,12 +4,12 @@
 //! With their own privileges, they plant symlinks, FIFOs, names that contain newlines, and
 //! processes with the server's name.
 
-use crate::rig::{RUN_DIR, path_arg};
+use crate::rig::{RUN_DIR, path_as_str};
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 
 /// The content of a file that only root may read.
@@ -35,7 +35,7 @@ impl<'a> Attacker<'a> {
     /// Creates the root-owned files that the attacks aim at, and starts decoy processes. `user`
     /// runs the application, whose executable is named `program`.
     pub fn set_up(host: &'a Host, user: &'static str, program: &str) -> Attacker<'a> {
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let (secret, protected_dir) = (host.dir.join("secret"), host.dir.join("roots"));
         fs::create_dir(&protected_dir).unwrap();
         fs::write(protected_dir.join("inside"), "x").unwrap();
@@ -58,7 +58,7 @@ impl<'a> Attacker<'a> {
     fn spawn_decoy(&mut self, name: &str) {
         let program = self.host.dir.join("strangers").join(name);
         fs::create_dir_all(program.parent().unwrap()).unwrap();
-        self.host.run(["cp", "/bin/sleep", path_arg(&program)]);
+        self.host.run(["cp", "/bin/sleep", path_as_str(&program)]);
         let mut child = self
             .build_shell_command(OTHER_USER, "echo $$; exec \"$0\" 600")
             .arg(&program)
@@ -76,11 +76,11 @@ impl<'a> Attacker<'a> {
         let has_execed = || {
             self.host
                 .run(["readlink", &format!("/proc/{pid}/exe")])
-                .starts_with(path_arg(&program))
+                .starts_with(path_as_str(&program))
                 .then_some(())
         };
         assert!(
-            wait_for(crate::WAIT_TIMEOUT, has_execed).is_some(),
+            poll_until_some(crate::WAIT_TIMEOUT, has_execed).is_some(),
             "process {name:?} did not start"
         );
     }
@@ -132,7 +132,7 @@ impl<'a> Attacker<'a> {
 
     /// Replaces the scripts' state files with symlinks to the secret, and plants a PID file that
     /// names another user's process.
-    pub fn plant_state_files(&self) {
+    pub fn plant_malicious_state_files(&self) {
         let (victim, start_time) = (
             self.decoys[0].1,
             "$(sed 's/.*) //' /proc/$V/stat | cut -d' ' -f20)",

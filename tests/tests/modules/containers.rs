@@ -2,8 +2,8 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, create_owned_dir, path_arg};
-use tests::engine::wait_for;
+use crate::rig::{Rig, create_owned_dir, path_as_str};
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// A script that builds an image from a shell and its libraries.
@@ -40,14 +40,14 @@ fn podman_container_starts_is_checked_and_stops() {
             "-c",
             "mkdir -p /var/lib/containers && mount --bind \"$1\" /var/lib/containers",
             "-",
-            path_arg(&storage),
+            path_as_str(&storage),
         ]);
         host.run([
             "sh",
             "-c",
             "umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup",
         ]);
-        host.run(["sh", "-c", BUILD_IMAGE, "-", path_arg(&root)]);
+        host.run(["sh", "-c", BUILD_IMAGE, "-", path_as_str(&root)]);
         std::fs::write(data.join("application"), APPLICATION).unwrap();
         let limits =
             "--ulimit nofile=1024:1024 --ulimit nproc=1000:1000 --cgroups=disabled --network=none";
@@ -72,14 +72,14 @@ fn podman_container_starts_is_checked_and_stops() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         rig.run_script("check-container").assert_success();
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
         rig.run_script("stop").assert_success();
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("sleep");
         rig.run_script("stop")
             .assert_success()
@@ -94,7 +94,7 @@ fn podman_container_starts_is_checked_and_stops() {
                 > 1)
             .then_some(())
         };
-        wait_for(crate::WAIT_TIMEOUT, has_restarted).expect("the application runs again");
+        poll_until_some(crate::WAIT_TIMEOUT, has_restarted).expect("the application runs again");
         rig.force_stop().assert_success();
         rig.assert_not_running("sleep");
         assert_eq!(
@@ -105,7 +105,7 @@ fn podman_container_starts_is_checked_and_stops() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("which is not replicated")
-            .assert_contains(path_arg(&data));
+            .assert_contains(path_as_str(&data));
         rig.set_variable("CHECK_COMMAND", "/bin/cat /data/nothing");
         rig.run_script("check-container")
             .assert_failure()

@@ -2,7 +2,7 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, path_arg};
+use crate::rig::{Rig, path_as_str};
 use std::fs;
 use std::path::Path;
 use tests::lab::run_scenario;
@@ -10,14 +10,14 @@ use tests::lab::run_scenario;
 const DATABASE: &str = "/var/lib/firebird/3.0/data/shop.fdb";
 
 /// Runs `body` on a host with private copies of a fresh Firebird installation's directories.
-fn with_firebird(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+fn with_firebird_host(name: &str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
     run_scenario(name, LIMIT, |lab| {
         let host = lab.start_host("a");
         for dir in ["/var/lib/firebird", "/etc/firebird"] {
             let private_copy = host.dir.join(Path::new(dir).strip_prefix("/").unwrap());
             fs::create_dir_all(private_copy.parent().unwrap()).unwrap();
-            host.run(["cp", "-a", dir, path_arg(&private_copy)]);
-            host.run(["mount", "--bind", path_arg(&private_copy), dir]);
+            host.run(["cp", "-a", dir, path_as_str(&private_copy)]);
+            host.run(["mount", "--bind", path_as_str(&private_copy), dir]);
         }
         host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/tmp"]);
         let mut rig = Rig::new(&host, "firebird");
@@ -67,23 +67,23 @@ fn run_sql(rig: &Rig<'_>, statement: &str) -> String {
 
 #[test]
 fn recovers_after_forced_stop() {
-    with_firebird("module-firebird", |rig| {
+    with_firebird_host("module-firebird", |rig| {
         rig.run_script("check-sql")
             .assert_failure()
             .assert_contains("is not running");
         rig.run_script("start")
             .assert_success()
             .assert_contains("Firebird is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         rig.run_script("check-sql").assert_success();
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
         assert_eq!(run_sql(&rig, "SELECT n FROM t"), "7");
         run_sql(&rig, "INSERT INTO t VALUES (8); COMMIT");
         rig.force_stop().assert_success();
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("firebird");
         rig.run_script("start").assert_success();
         assert_eq!(run_sql(&rig, "SELECT MAX(n) FROM t"), "8");
@@ -97,7 +97,7 @@ fn recovers_after_forced_stop() {
 
 #[test]
 fn hung_server_fails_check_and_can_be_killed() {
-    with_firebird("module-firebird-hangs", |mut rig| {
+    with_firebird_host("module-firebird-hangs", |mut rig| {
         rig.set_variable("CHECK_SECONDS", "1");
         rig.run_script("start").assert_success();
         rig.send_signal("STOP", &rig.find_pids_by_name("firebird"));
@@ -113,7 +113,7 @@ fn hung_server_fails_check_and_can_be_killed() {
 /// `stop_timeout`.
 #[test]
 fn ignored_sigterm_escalates_to_sigkill() {
-    with_firebird("module-firebird-deaf", |mut rig| {
+    with_firebird_host("module-firebird-deaf", |mut rig| {
         rig.set_variable("STOP_SECONDS", "1");
         rig.run_script("start").assert_success();
         rig.send_signal("STOP", &rig.find_pids_by_name("firebird"));
@@ -130,7 +130,7 @@ fn ignored_sigterm_escalates_to_sigkill() {
 
 #[test]
 fn reports_dangerous_settings_and_unreplicated_paths() {
-    with_firebird("module-firebird-dangerous", |mut rig| {
+    with_firebird_host("module-firebird-dangerous", |mut rig| {
         rig.host
             .run(["gfix", "-write", "async", "-user", "sysdba", DATABASE]);
         let aliases = "/etc/firebird/3.0/databases.conf";
@@ -155,10 +155,10 @@ fn reports_dangerous_settings_and_unreplicated_paths() {
 /// the module from starting.
 #[test]
 fn other_users_cannot_block_the_start() {
-    with_firebird("module-firebird-siege", |mut rig| {
+    with_firebird_host("module-firebird-siege", |mut rig| {
         let log = rig.host.dir.join("firebird.log");
         std::os::unix::fs::symlink(rig.host.dir.join("secret"), &log).unwrap();
-        rig.set_variable("FB_LOG", path_arg(&log));
+        rig.set_variable("FB_LOG", path_as_str(&log));
         rig.set_variable("PROGRESS", "0");
         let mut attacker = Attacker::set_up(rig.host, "firebird", "firebird");
         let run = format!(
@@ -168,7 +168,7 @@ fn other_users_cannot_block_the_start() {
         rig.host.run(["sh", "-c", &run]);
         rig.host.run(["rm", "-rf", "/tmp/firebird"]);
         attacker.run_as_other_user("ln -s \"$ROOTS\" /tmp/firebird");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         rig.run_script("check-sql").assert_success();
         attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);

@@ -3,9 +3,9 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, create_owned_dir, path_arg};
+use crate::rig::{Rig, create_owned_dir, path_as_str};
 use std::fs;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 
 /// A fake `systemctl` with the subcommands that the scripts use. A unit is a program in `units/`,
@@ -45,10 +45,14 @@ pub fn install_fake_systemd(rig: &Rig<'_>, units: &[(&str, &str)]) {
     }
 }
 
-fn with_template(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
+fn with_module_from_template(
+    name: &str,
+    template: &'static str,
+    body: impl FnOnce(Rig<'_>) + Send + 'static,
+) {
     run_scenario(name, LIMIT, move |lab| {
         let host = lab.start_host("a");
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         body(Rig::new(&host, template));
     });
 }
@@ -56,12 +60,12 @@ fn with_template(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) 
 #[test]
 fn command_starts_is_checked_and_stops() {
     for template in ["mirror", "farm", "service"] {
-        with_template(&format!("module-{template}"), template, |mut rig| {
+        with_module_from_template(&format!("module-{template}"), template, |mut rig| {
             let stale = rig.host.dir.join("stale.pid");
             fs::write(&stale, "1").unwrap();
             rig.set_variable("APP_COMMAND", "sh -c 'sleep 600 & exec sleep 601'");
             rig.set_variable("APP_USER", "nobody");
-            rig.set_variable("APP_CLEAR", path_arg(&stale));
+            rig.set_variable("APP_CLEAR", path_as_str(&stale));
             rig.run_script("check-running")
                 .assert_failure()
                 .assert_contains("is not running");
@@ -91,14 +95,14 @@ fn command_starts_is_checked_and_stops() {
 
 #[test]
 fn immediate_exit_fails_start_or_check() {
-    with_template("module-mirror-ends", "mirror", |mut rig| {
+    with_module_from_template("module-mirror-ends", "mirror", |mut rig| {
         rig.set_variable("APP_COMMAND", "sh -c 'echo out of luck; sleep 0.3; exit 3'");
         // `start` may succeed if it sees the application before the application exits. The health
         // check must then fail.
         if !rig.run_script("start").success {
             return;
         }
-        let check_failed = wait_for(crate::WAIT_TIMEOUT, || {
+        let check_failed = poll_until_some(crate::WAIT_TIMEOUT, || {
             (!rig.run_script("check-running").success).then_some(())
         });
         assert!(
@@ -110,7 +114,7 @@ fn immediate_exit_fails_start_or_check() {
 
 #[test]
 fn missing_command_or_user_fails_start() {
-    with_template("module-mirror-nothing", "mirror", |mut rig| {
+    with_module_from_template("module-mirror-nothing", "mirror", |mut rig| {
         rig.run_script("start")
             .assert_failure()
             .assert_contains("APP_UNIT")
@@ -124,8 +128,8 @@ fn missing_command_or_user_fails_start() {
 }
 
 #[test]
-fn a_unit_is_disabled_started_stopped_and_killed() {
-    with_template("module-mirror-unit", "mirror", |mut rig| {
+fn scripts_disable_start_stop_and_kill_systemd_unit() {
+    with_module_from_template("module-mirror-unit", "mirror", |mut rig| {
         rig.set_variable("APP_UNIT", "thing.service");
         rig.run_script("start")
             .assert_failure()
@@ -141,22 +145,22 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
             .assert_contains("disabled thing.service")
             .assert_contains("to undo: systemctl enable thing.service");
         rig.assert_running("sleep");
-        rig.assert_probe_finds(true)
+        rig.assert_probe_reports_running(true)
             .assert_contains("unit thing.service");
         rig.run_script("check-running").assert_success();
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running")
-            .assert_lacks("disabled");
+            .assert_does_not_contain("disabled");
         rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
-        rig.assert_probe_finds(false)
+        rig.assert_probe_reports_running(false)
             .assert_contains("unit thing.service");
         rig.run_script("start").assert_success();
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.force_stop().assert_success();
         rig.assert_not_running("sleep");
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         assert!(
             calls.contains("systemctl kill --signal=KILL thing.service"),
             "{calls}"
@@ -172,7 +176,7 @@ fn a_unit_is_disabled_started_stopped_and_killed() {
 /// a slowly starting server was restarted endlessly.
 #[test]
 fn unit_start_waits_for_port_and_manages_socket() {
-    with_template("module-mirror-port", "mirror", |mut rig| {
+    with_module_from_template("module-mirror-port", "mirror", |mut rig| {
         let slow = "sleep 1; exec perl -MIO::Socket::INET -e 'my $s = \
              IO::Socket::INET->new(Listen => 1, LocalPort => 8080) or die; sleep 600'\n";
         install_fake_systemd(
@@ -245,13 +249,13 @@ fn every_script_has_valid_sh_syntax() {
 #[test]
 fn hostile_symlinks_and_process_names_are_harmless() {
     for template in ["mirror", "farm", "service"] {
-        with_template(&format!("module-{template}-siege"), template, |mut rig| {
+        with_module_from_template(&format!("module-{template}-siege"), template, |mut rig| {
             let data = create_owned_dir(rig.host, "data", "nobody");
             rig.set_variable("APP_COMMAND", "sleep 601");
             rig.set_variable("APP_USER", "nobody");
             rig.set_variable("APP_CLEAR", &format!("{0}/cache/* {0}/old", data.display()));
             let mut attacker = Attacker::set_up(rig.host, "nobody", "sleep");
-            attacker.plant_state_files();
+            attacker.plant_malicious_state_files();
             attacker.run_as_application_user(&format!(
                 "cd {}; ln -s \"$ROOTS\" cache; mkdir old; ln -s \"$ROOTS\" old/x",
                 data.display()

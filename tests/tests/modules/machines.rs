@@ -2,10 +2,10 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, create_owned_dir, path_arg};
+use crate::rig::{Rig, create_owned_dir, path_as_str};
 use std::fs;
 use std::path::Path;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 use tests::machines::GUESTS;
 
@@ -38,7 +38,7 @@ fn read_boot_count(disk: &Path) -> u8 {
 }
 
 fn wait_for_boot_count(disk: &Path, number: u8) {
-    let reached = wait_for(crate::WAIT_TIMEOUT, || {
+    let reached = poll_until_some(crate::WAIT_TIMEOUT, || {
         (read_boot_count(disk) == number).then_some(())
     });
     assert!(
@@ -72,7 +72,7 @@ fn guest_starts_is_checked_and_stops() {
         fs::write(&file, render_qemu_arguments(&image, "")).unwrap();
         let mut rig = Rig::new(&host, "kvm");
         rig.set_variable("KVM_GUEST", "tiny");
-        rig.set_variable("KVM_ARGUMENTS", path_arg(&file));
+        rig.set_variable("KVM_ARGUMENTS", path_as_str(&file));
         rig.set_variable("CHECK_SECONDS", "20");
         rig.set_replicated_directories(&[&images]);
         rig.run_script("check-guest")
@@ -81,10 +81,10 @@ fn guest_starts_is_checked_and_stops() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         wait_for_boot_count(&image, 1);
         rig.run_script("check-guest").assert_success();
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
@@ -92,7 +92,7 @@ fn guest_starts_is_checked_and_stops() {
         rig.run_script("stop")
             .assert_success()
             .assert_contains("guest tiny is off now");
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("qemu-system-x86");
         rig.run_script("start").assert_success();
         wait_for_boot_count(&image, 2);
@@ -140,8 +140,8 @@ fn guest_definition_writable_by_others_is_refused() {
         rig.install_stub("virsh", "exit 1\n");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "qemu-system-x86_64");
         for variable in ["KVM_ARGUMENTS", "KVM_XML"] {
-            rig.set_variable(variable, path_arg(&file));
-            attacker.plant_state_files();
+            rig.set_variable(variable, path_as_str(&file));
+            attacker.plant_malicious_state_files();
             attacker.assert_attack_failed(
                 &rig.run_script("start")
                     .assert_failure()

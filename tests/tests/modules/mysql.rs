@@ -2,12 +2,12 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, ScriptResult, create_owned_dir, path_arg};
+use crate::rig::{Rig, ScriptResult, create_owned_dir, path_as_str};
 use std::fs;
 use std::path::PathBuf;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
-use tests::mysql::{Flavor, SOCKET, with_mysql};
+use tests::mysql::{Flavor, SOCKET, run_if_mysql_installed};
 
 struct Database<'a> {
     flavor: Flavor,
@@ -18,14 +18,14 @@ struct Database<'a> {
 impl<'a> Database<'a> {
     fn new(host: &'a Host, flavor: Flavor) -> Database<'a> {
         let data = create_owned_dir(host, "data", "mysql");
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let mut rig = Rig::new(host, flavor.template_name());
         flavor.prepare_host(host);
         flavor.copy_initialised_data_dir(host, &data);
         rig.set_variable("MYSQL_BIN", &flavor.server_dir());
-        rig.set_variable("MYSQL_DATA", path_arg(&data));
+        rig.set_variable("MYSQL_DATA", path_as_str(&data));
         rig.set_variable("MYSQL_SOCKET", SOCKET);
-        rig.set_variable("MYSQL_CONFIG", path_arg(&host.dir.join("my.cnf")));
+        rig.set_variable("MYSQL_CONFIG", path_as_str(&host.dir.join("my.cnf")));
         rig.set_variable("MYSQL_OPTIONS", &flavor.server_options().join(" "));
         rig.set_replicated_directories(&[&data]);
         let database = Database { flavor, rig, data };
@@ -54,7 +54,7 @@ impl<'a> Database<'a> {
     }
 }
 
-fn run(flavor: Flavor, name: &str, body: fn(Database<'_>)) {
+fn run_with_database(flavor: Flavor, name: &str, body: fn(Database<'_>)) {
     let name = format!("module-{}-{name}", flavor.template_name());
     run_scenario(&name, LIMIT, move |lab| {
         let host = lab.start_host("a");
@@ -68,12 +68,12 @@ macro_rules! test_both_flavors {
         mod $name {
             #[test]
             fn on_mariadb() {
-                super::run(super::Flavor::Mariadb, stringify!($name), super::$name);
+                super::run_with_database(super::Flavor::Mariadb, stringify!($name), super::$name);
             }
 
             #[test]
             fn on_mysql() {
-                super::with_mysql(|flavor| super::run(flavor, stringify!($name), super::$name));
+                super::run_if_mysql_installed(|flavor| super::run_with_database(flavor, stringify!($name), super::$name));
             }
         }
     )*};
@@ -82,25 +82,25 @@ macro_rules! test_both_flavors {
 test_both_flavors!(
     recovers_after_forced_stop,
     hung_server_fails_check,
-    forced_stop_needs_no_data,
+    forced_stop_works_without_data_directory,
     reports_dangerous_settings,
     reports_external_tables,
     reports_refused_login,
-    port_checks_do_not_block_the_nodes,
+    port_checks_do_not_get_node_addresses_banned,
     user_cannot_become_root,
 );
 
 fn recovers_after_forced_stop(database: Database<'_>) {
     let (rig, process) = (&database.rig, database.flavor.process_name());
     rig.run_script("check-sql").assert_failure();
-    rig.assert_probe_finds(false);
+    rig.assert_probe_reports_running(false);
     database
         .start()
         .assert_contains("is ready")
-        .assert_lacks("WARNING");
+        .assert_does_not_contain("WARNING");
     rig.assert_running(process);
     rig.run_script("check-sql").assert_success();
-    rig.assert_probe_finds(true);
+    rig.assert_probe_reports_running(true);
     database.start().assert_contains("already running");
     database.run_sql("CREATE TABLE work.t (n INT) ENGINE=InnoDB; INSERT INTO work.t VALUES (7)");
     rig.force_stop()
@@ -137,12 +137,12 @@ fn hung_server_fails_check(mut database: Database<'_>) {
     database.rig.run_script("check-sql").assert_success();
 }
 
-fn forced_stop_needs_no_data(database: Database<'_>) {
+fn forced_stop_works_without_data_directory(database: Database<'_>) {
     database.start();
     database
         .rig
         .host
-        .run(["mount", "-t", "tmpfs", "tmpfs", path_arg(&database.data)]);
+        .run(["mount", "-t", "tmpfs", "tmpfs", path_as_str(&database.data)]);
     database.rig.force_stop().assert_success();
     database
         .rig
@@ -196,13 +196,13 @@ fn reports_external_tables(mut database: Database<'_>) {
     database
         .start()
         .assert_contains("which is not replicated")
-        .assert_contains(path_arg(&elsewhere));
+        .assert_contains(path_as_str(&elsewhere));
     database.rig.run_script("stop").assert_success();
     let data = database.data.clone();
     database
         .rig
         .set_replicated_directories(&[&data, &elsewhere]);
-    database.start().assert_lacks("not replicated");
+    database.start().assert_does_not_contain("not replicated");
 }
 
 /// A refused login must not fail the check, which would restart a healthy server.
@@ -218,18 +218,20 @@ fn reports_refused_login(mut database: Database<'_>) {
         .assert_contains("MYSQL_LOGIN");
     let login = database.rig.host.dir.join("login");
     fs::write(&login, "[client]\nuser = root\npassword = secret\n").unwrap();
-    database.rig.set_variable("MYSQL_LOGIN", path_arg(&login));
+    database
+        .rig
+        .set_variable("MYSQL_LOGIN", path_as_str(&login));
     database
         .rig
         .run_script("check-sql")
         .assert_success()
-        .assert_lacks("WARNING");
+        .assert_does_not_contain("WARNING");
     database.rig.run_script("stop").assert_success();
 }
 
 /// Regression test: with default settings, the server blocked both nodes' addresses after 100 runs
 /// of the TCP port check.
-fn port_checks_do_not_block_the_nodes(mut database: Database<'_>) {
+fn port_checks_do_not_get_node_addresses_banned(mut database: Database<'_>) {
     let options = database.flavor.server_options().join(" ");
     let options = options.replace("--skip-name-resolve", "--skip-networking=0");
     database.rig.set_variable("MYSQL_OPTIONS", &options);
@@ -240,7 +242,9 @@ fn port_checks_do_not_block_the_nodes(mut database: Database<'_>) {
         database.run_sql("SELECT @@max_connect_errors"),
         "4294967295"
     );
-    database.start().assert_lacks("max_connect_errors");
+    database
+        .start()
+        .assert_does_not_contain("max_connect_errors");
     database.run_sql("SET GLOBAL max_connect_errors = 7");
     database
         .start()
@@ -255,7 +259,7 @@ fn user_cannot_become_root(database: Database<'_>) {
     let mut attacker = Attacker::set_up(rig.host, "mysql", database.flavor.process_name());
     database.start();
     attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
-    attacker.plant_state_files();
+    attacker.plant_malicious_state_files();
     attacker.assert_attack_failed(&database.start().text);
     attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
     // If this name is read line by line, its second line is the path of the secret.
@@ -274,8 +278,8 @@ fn user_cannot_become_root(database: Database<'_>) {
 
 #[test]
 fn reports_risks_specific_to_mysql() {
-    with_mysql(|flavor| {
-        run(flavor, "specific", |database| {
+    run_if_mysql_installed(|flavor| {
+        run_with_database(flavor, "specific", |database| {
             let host = database.rig.host;
             let [doublewrite, index] =
                 ["doublewrite", "index"].map(|name| create_owned_dir(host, name, "mysql"));
@@ -297,7 +301,7 @@ fn reports_risks_specific_to_mysql() {
                     doublewrite.display()
                 ))
                 .assert_contains("the redo log is disabled")
-                .assert_lacks("DANGEROUS SETTING innodb_doublewrite");
+                .assert_does_not_contain("DANGEROUS SETTING innodb_doublewrite");
         });
     });
 }
@@ -310,9 +314,9 @@ fn program_directory_without_server_is_an_error() {
         let data = create_owned_dir(&host, "data", "mysql");
         fs::create_dir(data.join("mysql")).unwrap();
         let mut rig = Rig::new(&host, "mysql");
-        rig.set_variable("MYSQL_DATA", path_arg(&data));
+        rig.set_variable("MYSQL_DATA", path_as_str(&data));
         rig.set_variable("MYSQL_SOCKET", SOCKET);
-        rig.set_variable("MYSQL_BIN", path_arg(&host.dir));
+        rig.set_variable("MYSQL_BIN", path_as_str(&host.dir));
         rig.run_script("start")
             .assert_failure()
             .assert_contains("correct MYSQL_BIN");

@@ -2,11 +2,11 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, create_owned_dir, path_arg};
+use crate::rig::{Rig, create_owned_dir, path_as_str};
 use std::fs;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 
@@ -27,7 +27,7 @@ impl<'a> Database<'a> {
     fn new(host: &'a Host) -> Database<'a> {
         let data = create_owned_dir(host, "data", "postgres");
         // The server's user must be able to traverse the path to the data.
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let database = Database {
             rig: Rig::new(host, "postgresql"),
             data,
@@ -36,7 +36,7 @@ impl<'a> Database<'a> {
             "initdb",
             &[
                 "-D",
-                path_arg(&database.data),
+                path_as_str(&database.data),
                 "-A",
                 "trust",
                 "--no-instructions",
@@ -46,7 +46,7 @@ impl<'a> Database<'a> {
         let mut database = database;
         database
             .rig
-            .set_variable("PG_DATA", path_arg(&database.data));
+            .set_variable("PG_DATA", path_as_str(&database.data));
         database
             .rig
             .set_replicated_directories(&[&database.data.clone()]);
@@ -94,7 +94,7 @@ impl<'a> Database<'a> {
     }
 
     fn read_control_data(&self) -> String {
-        self.run_postgres_program("pg_controldata", &["-D", path_arg(&self.data)])
+        self.run_postgres_program("pg_controldata", &["-D", path_as_str(&self.data)])
     }
 
     fn read_postmaster_pid(&self) -> i32 {
@@ -126,12 +126,12 @@ fn recovers_after_forced_stop() {
             .run_script("start")
             .assert_success()
             .assert_contains("PostgreSQL is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         output
             .assert_contains("hint: recovery_prefetch = try")
             .assert_contains("hint: max_wal_size = 1024MB");
         rig.run_script("check-sql").assert_success();
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
@@ -141,7 +141,7 @@ fn recovers_after_forced_stop() {
         rig.force_stop()
             .assert_success()
             .assert_contains("has stopped");
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("postgres");
         assert!(
             database.read_control_data().contains("in production"),
@@ -149,13 +149,13 @@ fn recovers_after_forced_stop() {
         );
         rig.run_script("start")
             .assert_success()
-            .assert_lacks("hint: recovery_prefetch")
-            .assert_lacks("hint: max_wal_size");
+            .assert_does_not_contain("hint: recovery_prefetch")
+            .assert_does_not_contain("hint: max_wal_size");
         assert_eq!(database.run_sql("SELECT n FROM t"), "7");
         rig.run_script("stop")
             .assert_success()
             .assert_contains("stopping PostgreSQL (fast)")
-            .assert_lacks("terminating its remaining processes");
+            .assert_does_not_contain("terminating its remaining processes");
         rig.assert_not_running("postgres");
         assert!(
             database.read_control_data().contains("shut down"),
@@ -189,7 +189,7 @@ fn a_clean_stop_does_not_wait_for_clients() {
                 == "1"
         };
         assert!(
-            tests::engine::wait_for(crate::WAIT_TIMEOUT, || busy().then_some(())).is_some(),
+            tests::engine::poll_until_some(crate::WAIT_TIMEOUT, || busy().then_some(())).is_some(),
             "the client did not start its query"
         );
         database.rig.run_script("stop").assert_success();
@@ -244,7 +244,7 @@ fn dangerous_settings_are_reported_or_refused() {
             .rig
             .run_script("start")
             .assert_success()
-            .assert_lacks("DANGEROUS");
+            .assert_does_not_contain("DANGEROUS");
         // A per-user setting can be detected only by querying the server.
         database.run_sql("ALTER USER postgres SET synchronous_commit = off");
         database
@@ -272,7 +272,7 @@ fn reports_unreplicated_wal_and_tablespaces() {
         database
             .rig
             .host
-            .run(["mv", path_arg(&wal_link), path_arg(&wal)]);
+            .run(["mv", path_as_str(&wal_link), path_as_str(&wal)]);
         std::os::unix::fs::symlink(&wal, &wal_link).unwrap();
         let output = database.rig.run_script("start").assert_success();
         output
@@ -293,7 +293,7 @@ fn reports_unreplicated_wal_and_tablespaces() {
             .rig
             .run_script("start")
             .assert_success()
-            .assert_lacks("not replicated");
+            .assert_does_not_contain("not replicated");
     });
 }
 
@@ -304,7 +304,7 @@ fn starts_despite_crash_leftovers() {
         rig.run_script("start").assert_success();
         let postmaster = database.read_postmaster_pid();
         rig.send_signal("KILL", &[postmaster]);
-        wait_for(crate::WAIT_TIMEOUT, || {
+        poll_until_some(crate::WAIT_TIMEOUT, || {
             (!rig.find_pids_by_name("postgres").contains(&postmaster)).then_some(())
         })
         .expect("the postmaster exits");
@@ -322,7 +322,7 @@ fn starts_despite_crash_leftovers() {
             .args(["sleep", "600"])
             .spawn()
             .unwrap();
-        let sleeper_pid = tests::engine::wait_for(crate::WAIT_TIMEOUT, || {
+        let sleeper_pid = tests::engine::poll_until_some(crate::WAIT_TIMEOUT, || {
             rig.find_pids_by_name("sleep").first().copied()
         })
         .unwrap();
@@ -335,7 +335,7 @@ fn starts_despite_crash_leftovers() {
         fs::create_dir_all(&temp_dir).unwrap();
         fs::write(temp_dir.join("pgsql_tmp1.0"), "x").unwrap();
         rig.host
-            .run(["chown", "-R", "postgres", path_arg(&temp_dir)]);
+            .run(["chown", "-R", "postgres", path_as_str(&temp_dir)]);
         rig.run_script("start").assert_success();
         assert!(!temp_dir.join("pgsql_tmp1.0").exists());
         rig.assert_running("sleep");
@@ -359,14 +359,14 @@ fn reports_progress_during_startup() {
 }
 
 #[test]
-fn forced_stop_needs_no_data() {
+fn forced_stop_works_without_data_directory() {
     with_database("module-postgresql-cut-off", |database| {
         database.rig.run_script("start").assert_success();
         // Hide the content of the data directory.
         database
             .rig
             .host
-            .run(["mount", "-t", "tmpfs", "tmpfs", path_arg(&database.data)]);
+            .run(["mount", "-t", "tmpfs", "tmpfs", path_as_str(&database.data)]);
         database
             .rig
             .run_script("stop")
@@ -379,7 +379,7 @@ fn forced_stop_needs_no_data() {
 }
 
 #[test]
-fn errors_include_the_next_step() {
+fn error_messages_suggest_a_remedy() {
     with_database("module-postgresql-errors", |mut database| {
         database.append_to_config("shared_buffers = nonsense\n");
         database
@@ -397,7 +397,7 @@ fn errors_include_the_next_step() {
             .assert_contains("initdb");
         database
             .rig
-            .set_variable("PG_DATA", path_arg(Path::new("")));
+            .set_variable("PG_DATA", path_as_str(Path::new("")));
         database
             .rig
             .run_script("start")
@@ -426,7 +426,7 @@ fn user_cannot_become_root() {
                 .text,
         );
         database.append_to_config("unix_socket_directories = '/run/postgresql'\n");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         attacker.run_as_application_user(&format!(
             "cd {data}; ln -s \"$ROOTS\" base/pgsql_tmp; rm -rf pg_stat_tmp; ln -s \"$ROOTS\" pg_stat_tmp; mkdir -p x/PG_1
             ln -s \"$ROOTS\" x/PG_1/pgsql_tmp; ln -s {data}/x pg_tblspc/77; ln -s x 'pg_tblspc/a\nb'

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 
 /// The directory in which the scripts of the test module, `tried`, keep their run-time state.
@@ -55,7 +55,7 @@ impl ScriptResult {
     }
 
     #[track_caller]
-    pub fn assert_lacks(self, expected: &str) -> ScriptResult {
+    pub fn assert_does_not_contain(self, expected: &str) -> ScriptResult {
         assert!(
             !self.text.contains(expected),
             "unexpected in the output: {expected}\n{}",
@@ -124,7 +124,7 @@ impl<'a> Rig<'a> {
 
     /// Asserts whether the `probe` script reports a running instance.
     #[track_caller]
-    pub fn assert_probe_finds(&self, expected: bool) -> ScriptResult {
+    pub fn assert_probe_reports_running(&self, expected: bool) -> ScriptResult {
         let result = self.run_script("probe").assert_success();
         let found = result.text.lines().any(|line| line.starts_with("running "));
         assert_eq!(found, expected, "{}", result.text);
@@ -189,7 +189,7 @@ impl<'a> Rig<'a> {
     }
 
     /// Returns and clears the log of calls to the stubs.
-    pub fn take_calls(&self) -> String {
+    pub fn take_stub_call_log(&self) -> String {
         let calls = self.stub_state_dir().join("calls");
         let text = fs::read_to_string(&calls).unwrap();
         fs::write(&calls, "").unwrap();
@@ -214,7 +214,7 @@ impl<'a> Rig<'a> {
     /// called exec yet.
     #[track_caller]
     pub fn assert_running(&self, name: &str) {
-        let running = wait_for(crate::WAIT_TIMEOUT, || {
+        let running = poll_until_some(crate::WAIT_TIMEOUT, || {
             (!self.find_pids_by_name(name).is_empty()).then_some(())
         });
         assert!(running.is_some(), "{name} is not running");
@@ -223,7 +223,7 @@ impl<'a> Rig<'a> {
     /// Asserts that no process with this name remains, after allowing time for them to exit.
     #[track_caller]
     pub fn assert_not_running(&self, name: &str) {
-        if wait_for(crate::WAIT_TIMEOUT, || {
+        if poll_until_some(crate::WAIT_TIMEOUT, || {
             self.find_pids_by_name(name).is_empty().then_some(())
         })
         .is_some()
@@ -271,6 +271,6 @@ pub fn create_owned_dir(host: &Host, name: &str, user: &str) -> PathBuf {
 }
 
 /// Returns `path` as a command argument.
-pub fn path_arg(path: &Path) -> &str {
+pub fn path_as_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }

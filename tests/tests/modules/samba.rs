@@ -1,7 +1,7 @@
 //! Tests of the Samba modules against the real server.
 
 use crate::LIMIT;
-use crate::rig::{Rig, path_arg};
+use crate::rig::{Rig, path_as_str};
 use std::fs;
 use tests::lab::run_scenario;
 
@@ -9,12 +9,12 @@ use tests::lab::run_scenario;
 fn samba_start_check_and_stop() {
     run_scenario("module-samba", LIMIT, |lab| {
         let host = lab.start_host("a");
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let [share, state] = ["share", "state"].map(|name| host.dir.join(name));
         [&share, &state, &state.join("private")]
             .iter()
             .for_each(|dir| fs::create_dir(dir).unwrap());
-        host.run(["chmod", "777", path_arg(&share)]);
+        host.run(["chmod", "777", path_as_str(&share)]);
         let (dir, config) = (host.dir.display(), host.dir.join("smb.conf"));
         let settings = format!(
             "[global]\n interfaces = lo\n bind interfaces only = yes\n smb ports = 445\n map to \
@@ -25,9 +25,9 @@ fn samba_start_check_and_stop() {
         );
         fs::write(&config, &settings).unwrap();
         let mut rig = Rig::new(&host, "samba");
-        rig.set_variable("SMB_CONFIG", path_arg(&config));
+        rig.set_variable("SMB_CONFIG", path_as_str(&config));
         rig.set_variable("SMB_NAME", "files");
-        rig.set_variable("SMB_DIRECTORY", path_arg(&share));
+        rig.set_variable("SMB_DIRECTORY", path_as_str(&share));
         rig.set_replicated_directories(&[&share, &state]);
         rig.run_script("check-server")
             .assert_failure()
@@ -35,9 +35,9 @@ fn samba_start_check_and_stop() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         rig.run_script("check-server").assert_success();
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
@@ -47,7 +47,7 @@ fn samba_start_check_and_stop() {
         rig.run_script("stop")
             .assert_success()
             .assert_contains("has stopped");
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("smbd");
         rig.run_script("stop")
             .assert_success()

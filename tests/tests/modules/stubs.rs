@@ -7,7 +7,7 @@
 use crate::LIMIT;
 use crate::attacker::Attacker;
 use crate::generic::install_fake_systemd;
-use crate::rig::{Rig, create_owned_dir, path_arg};
+use crate::rig::{Rig, create_owned_dir, path_as_str};
 use std::fs;
 use std::path::Path;
 use tests::lab::run_scenario;
@@ -15,7 +15,7 @@ use tests::lab::run_scenario;
 fn run_with_stubs(name: &str, template: &'static str, body: impl FnOnce(Rig<'_>) + Send + 'static) {
     run_scenario(name, LIMIT, move |lab| {
         let host = lab.start_host("a");
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let mut rig = Rig::new(&host, template);
         // Each call to a stub starts several processes, which can be slow.
         rig.set_variable("CHECK_SECONDS", "20");
@@ -79,12 +79,12 @@ fn docker_container_lifecycle() {
         rig.set_variable("IMAGE", "shop:1");
         rig.set_variable("CONTAINER_OPTIONS", "--volume /srv/shop:/data");
         rig.set_variable("CHECK_COMMAND", "ask shop");
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.run_script("start")
             .assert_success()
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         assert!(
-            rig.take_calls()
+            rig.take_stub_call_log()
                 .contains("docker create --name shop --volume /srv/shop:/data shop:1\n")
         );
         rig.run_script("check-container").assert_success();
@@ -104,9 +104,9 @@ fn docker_container_lifecycle() {
             .assert_failure()
             .assert_contains("unhealthy");
         fs::remove_file(rig.stub_state_dir().join("health")).unwrap();
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.run_script("stop").assert_success();
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         assert!(
             calls.contains("docker stop --time 30 shop\n")
                 && calls.contains("docker rm --force shop\n"),
@@ -126,13 +126,13 @@ fn docker_container_lifecycle() {
             .assert_success()
             .assert_contains("in a docker volume")
             .assert_contains("restart policy 'always'");
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.force_stop().assert_success();
-        assert!(rig.take_calls().contains("docker kill shop\n"));
+        assert!(rig.take_stub_call_log().contains("docker kill shop\n"));
         let data = create_owned_dir(rig.host, "data", "nobody");
         rig.set_replicated_directories(&[&data]);
         let mut attacker = Attacker::set_up(rig.host, "nobody", "docker");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         attacker.run_as_application_user(&format!("ln -s \"$ROOTS\" {}/sub", data.display()));
         fs::write(
             rig.stub_state_dir().join("mounts"),
@@ -154,15 +154,15 @@ fn docker_compose_project_lifecycle() {
         set_up_docker(&mut rig);
         let file = rig.host.dir.join("compose.yaml");
         fs::write(&file, "services: {}\n").unwrap();
-        rig.set_variable("COMPOSE_FILE_OF_MODULE", path_arg(&file));
+        rig.set_variable("COMPOSE_FILE_OF_MODULE", path_as_str(&file));
         rig.run_script("check-container")
             .assert_failure()
             .assert_contains("has no containers");
         rig.run_script("start").assert_success();
         rig.run_script("check-container").assert_success();
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.run_script("stop").assert_success();
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         assert!(
             calls.contains("stop --timeout 30") && calls.contains("down"),
             "{calls}"
@@ -172,7 +172,7 @@ fn docker_compose_project_lifecycle() {
             .assert_contains("is not running");
         rig.run_script("start").assert_success();
         rig.force_stop().assert_success();
-        assert!(rig.take_calls().contains("kill"));
+        assert!(rig.take_stub_call_log().contains("kill"));
         fs::write(
             rig.stub_state_dir().join("mounts"),
             format!("bind true {}\n", rig.host.dir.display()),
@@ -215,7 +215,7 @@ fn oracle_lifecycle() {
         fs::create_dir_all(home.join("dbs")).unwrap();
         fs::write(home.join("dbs/lkSHOP"), "").unwrap();
         rig.host
-            .run(["chown", "-R", "nobody", path_arg(&home.join("dbs"))]);
+            .run(["chown", "-R", "nobody", path_as_str(&home.join("dbs"))]);
         // All processes of an instance run the same executable and are named after their function.
         fs::copy("/bin/sleep", rig.stub_state_dir().join("oracle")).unwrap();
         std::os::unix::fs::symlink("oracle", rig.stub_state_dir().join("ora_pmon_SHOP")).unwrap();
@@ -223,9 +223,9 @@ fn oracle_lifecycle() {
         let oratab = rig.host.dir.join("oratab");
         fs::write(&oratab, format!("SHOP:{}:Y\n", home.display())).unwrap();
         rig.set_variable("ORACLE_SID", "SHOP");
-        rig.set_variable("ORACLE_HOME", path_arg(&home));
+        rig.set_variable("ORACLE_HOME", path_as_str(&home));
         rig.set_variable("ORACLE_USER", "nobody");
-        rig.set_variable("ORATAB", path_arg(&oratab));
+        rig.set_variable("ORATAB", path_as_str(&oratab));
         rig.set_replicated_directories(&[Path::new("/u01/oradata")]);
         rig.run_script("check-sql")
             .assert_failure()
@@ -237,7 +237,7 @@ fn oracle_lifecycle() {
             .assert_contains("change the Y");
         result
             .assert_contains("/u09/other, which is not replicated")
-            .assert_lacks("/u01/oradata/SHOP,")
+            .assert_does_not_contain("/u01/oradata/SHOP,")
             .assert_contains("commit_wait")
             .assert_contains("NOWAIT");
         assert!(!home.join("dbs/lkSHOP").exists());
@@ -267,11 +267,11 @@ fn oracle_lifecycle() {
             .assert_contains("aborting");
         rig.assert_not_running("ora_pmon_SHOP");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "ora_pmon_SHOP");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         attacker.assert_attack_failed(
             &rig.run_script("start")
                 .assert_success()
-                .assert_lacks("aborting it first")
+                .assert_does_not_contain("aborting it first")
                 .text,
         );
         attacker.assert_attack_failed(&rig.force_stop().assert_success().text);
@@ -284,7 +284,7 @@ fn oracle_lifecycle() {
         fs::copy("/bin/sleep", &other).unwrap();
         attacker.run_as_application_user(&format!(
             "setsid {} 600 < /dev/null > /dev/null 2>&1 &",
-            path_arg(&other)
+            path_as_str(&other)
         ));
         rig.assert_running("ora_smon_SHOP");
         rig.force_stop()
@@ -324,10 +324,10 @@ fn sqlserver_lifecycle() {
         rig.install_stub("sqlcmd", SQLCMD);
         fs::create_dir_all(data.join("data")).unwrap();
         rig.write_stub(&server, "echo $$ > \"$STAND_IN/server\"\nexec sleep 600\n");
-        rig.set_variable("MSSQL_SERVER", path_arg(&server));
+        rig.set_variable("MSSQL_SERVER", path_as_str(&server));
         rig.set_variable("MSSQL_USER", "nobody");
-        rig.set_variable("MSSQL_LOGIN", path_arg(&login));
-        rig.set_variable("MSSQL_DATA", path_arg(&data));
+        rig.set_variable("MSSQL_LOGIN", path_as_str(&login));
+        rig.set_variable("MSSQL_DATA", path_as_str(&data));
         rig.set_replicated_directories(&[&data, Path::new("/var/opt/mssql")]);
         rig.run_script("start")
             .assert_failure()
@@ -348,13 +348,13 @@ fn sqlserver_lifecycle() {
         result.assert_contains("DANGEROUS SETTING delayed durability of shop = FORCED");
         rig.run_script("check-sql").assert_success();
         assert!(
-            !rig.take_calls().contains("secret"),
+            !rig.take_stub_call_log().contains("secret"),
             "the password appeared on a command line"
         );
         rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "sqlservr");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         fs::write(
             &login,
             format!(
@@ -398,7 +398,7 @@ fn k3s_lifecycle() {
         let data = rig.host.dir.join("k3s");
         fs::create_dir_all(data.join("server/db")).unwrap();
         fs::write(data.join("server/db/state.db-shm"), "").unwrap();
-        rig.set_variable("K3S_DATA", path_arg(&data));
+        rig.set_variable("K3S_DATA", path_as_str(&data));
         rig.set_variable("K3S_NODE", "one");
         rig.set_replicated_directories(&[&data.join("server")]);
         rig.run_script("check-api")
@@ -407,9 +407,12 @@ fn k3s_lifecycle() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("k3s is ready")
-            .assert_lacks("WARNING");
+            .assert_does_not_contain("WARNING");
         assert!(!data.join("server/db/state.db-shm").exists());
-        assert!(rig.take_calls().contains("k3s kubectl uncordon one\n"));
+        assert!(
+            rig.take_stub_call_log()
+                .contains("k3s kubectl uncordon one\n")
+        );
         rig.run_script("check-api").assert_success();
         fs::write(rig.stub_state_dir().join("node"), "False").unwrap();
         rig.run_script("check-api")
@@ -417,7 +420,7 @@ fn k3s_lifecycle() {
             .assert_contains("node one is not Ready");
         rig.run_script("stop").assert_success();
         rig.assert_not_running("sleep");
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         let drained = calls.find("kubectl drain one").expect("drained");
         assert!(
             drained
@@ -431,16 +434,16 @@ fn k3s_lifecycle() {
         rig.run_script("start")
             .assert_success()
             .assert_contains("embedded etcd");
-        rig.take_calls();
+        rig.take_stub_call_log();
         rig.force_stop().assert_success();
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         assert!(
             !calls.contains("drain") && calls.contains("k3s-killall.sh"),
             "{calls}"
         );
         rig.assert_not_running("sleep");
         let mut attacker = Attacker::set_up(rig.host, "nobody", "k3s");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         fs::remove_dir_all(data.join("server/db/etcd")).unwrap();
         attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
@@ -475,8 +478,8 @@ fn nfs_lifecycle() {
             create_owned_dir(rig.host, "clients", "root"),
         );
         let values = [
-            ("DIRECTORY", path_arg(&share)),
-            ("STATE", path_arg(&clients)),
+            ("DIRECTORY", path_as_str(&share)),
+            ("STATE", path_as_str(&clients)),
             ("CLIENTS", "10.0.0.0/24 *.example.org"),
         ];
         let options = [
@@ -490,7 +493,7 @@ fn nfs_lifecycle() {
             .chain(&options)
             .for_each(|(name, value)| rig.set_variable(&format!("NFS_{name}"), value));
         let state = rig.stub_state_dir();
-        rig.set_variable("NFS_CONTROL", path_arg(&state));
+        rig.set_variable("NFS_CONTROL", path_as_str(&state));
         rig.set_replicated_directories(&[&share]);
         rig.run_script("check-server")
             .assert_failure()
@@ -499,7 +502,7 @@ fn nfs_lifecycle() {
             .assert_success()
             .assert_contains("is ready")
             .assert_contains("the list of clients is in");
-        assert!(rig.take_calls().contains(&format!(
+        assert!(rig.take_stub_call_log().contains(&format!(
             "exportfs -i -o rw,sync,fsid=7 *.example.org:{}\n",
             share.display()
         )));
@@ -513,14 +516,14 @@ fn nfs_lifecycle() {
         rig.run_script("check-server")
             .assert_failure()
             .assert_contains("not exported any more");
-        rig.assert_probe_finds(true);
+        rig.assert_probe_reports_running(true);
         rig.run_script("start")
             .assert_success()
             .assert_contains("already running");
         rig.run_script("stop")
             .assert_success()
             .assert_contains("has stopped");
-        rig.assert_probe_finds(false);
+        rig.assert_probe_reports_running(false);
         rig.assert_not_running("sleep");
         rig.assert_not_running("tail");
         rig.run_script("stop")
@@ -537,7 +540,7 @@ fn nfs_lifecycle() {
             "the stop script stopped a server that it did not start"
         );
         fs::write(state.join("threads"), "0").unwrap();
-        rig.host.run(["chmod", "777", path_arg(&clients)]);
+        rig.host.run(["chmod", "777", path_as_str(&clients)]);
         rig.run_script("start")
             .assert_failure()
             .assert_contains("users other than root can write");
@@ -570,9 +573,9 @@ fn libvirt_guest_lifecycle() {
         let xml = "<domain><os><nvram template='x'>/var/lib/libvirt/qemu/nvram/win.fd</nvram></os><driver cache='unsafe'/></domain>\n";
         fs::write(images.join("domain.xml"), xml).unwrap();
         rig.install_stub("virsh", VIRSH);
-        rig.set_variable("IMAGES", path_arg(&images));
+        rig.set_variable("IMAGES", path_as_str(&images));
         rig.set_variable("KVM_GUEST", "win");
-        rig.set_variable("KVM_XML", path_arg(&images.join("domain.xml")));
+        rig.set_variable("KVM_XML", path_as_str(&images.join("domain.xml")));
         rig.set_variable("KVM_AGENT", "yes");
         fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
         rig.set_replicated_directories(&[&images]);
@@ -595,7 +598,7 @@ fn libvirt_guest_lifecycle() {
         result
             .assert_contains("/var/lib/libvirt/qemu/nvram, which is not replicated")
             .assert_contains("disk /dev/sdz of win is a block");
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         for expected_call in [
             "autostart --disable win",
             "managedsave-remove win",
@@ -617,13 +620,13 @@ fn libvirt_guest_lifecycle() {
             .assert_success()
             .assert_contains("is off now");
         assert!(
-            rig.take_calls().matches("shutdown win").count() >= 2,
+            rig.take_stub_call_log().matches("shutdown win").count() >= 2,
             "the shutdown request must be repeated"
         );
         fs::write(rig.stub_state_dir().join("agent"), "").unwrap();
         rig.run_script("start").assert_success();
         rig.force_stop().assert_success();
-        assert!(rig.take_calls().contains("destroy win"));
+        assert!(rig.take_stub_call_log().contains("destroy win"));
     });
 }
 
@@ -649,7 +652,7 @@ fn command_runs_in_transient_unit_under_systemd() {
         rig.install_stub("systemd-run", SYSTEMD_RUN);
         rig.set_variable("APP_COMMAND", "sleep 600");
         rig.run_script("start").assert_success();
-        let calls = rig.take_calls();
+        let calls = rig.take_stub_call_log();
         assert!(calls.contains("--unit=understudy-app-tried-application.service --uid=root --property=KillMode=mixed"), "{calls}");
         rig.run_script("check-running").assert_success();
         rig.run_script("stop").assert_success();

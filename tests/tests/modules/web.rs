@@ -2,9 +2,9 @@
 
 use crate::LIMIT;
 use crate::attacker::Attacker;
-use crate::rig::{Rig, path_arg};
+use crate::rig::{Rig, path_as_str};
 use std::fs;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 
@@ -49,23 +49,23 @@ fn render_apache_config(host: &Host) -> String {
     )
 }
 
-fn test_web_module(
+fn test_web_server_module(
     template: &'static str,
     process: &'static str,
     configuration: fn(&Host) -> String,
 ) {
     run_scenario(&format!("module-{template}"), LIMIT, move |lab| {
         let host = lab.start_host("a");
-        host.run(["chmod", "755", path_arg(&host.dir)]);
+        host.run(["chmod", "755", path_as_str(&host.dir)]);
         let file = host.dir.join("server.conf");
         fs::write(&file, configuration(&host)).unwrap();
         let mut rig = Rig::new(&host, template);
-        rig.set_variable("WEB_CONFIG", path_arg(&file));
+        rig.set_variable("WEB_CONFIG", path_as_str(&file));
         rig.set_variable("CHECK_URL", "http://127.0.0.1:8080/");
-        run_lifecycle(&mut rig, process);
+        run_start_check_and_stop(&mut rig, process);
         let mut attacker = Attacker::set_up(rig.host, "www-data", process);
         attacker.run_as_other_user("ln -s \"$ROOTS\" /run/lock/apache2");
-        attacker.plant_state_files();
+        attacker.plant_malicious_state_files();
         attacker.assert_attack_failed(&rig.run_script("start").assert_success().text);
         attacker.assert_attack_failed(
             &rig.run_script("stop")
@@ -97,7 +97,7 @@ fn test_web_module(
     });
 }
 
-fn run_lifecycle(rig: &mut Rig<'_>, process: &str) {
+fn run_start_check_and_stop(rig: &mut Rig<'_>, process: &str) {
     rig.run_script("check-http").assert_failure();
     rig.run_script("start")
         .assert_success()
@@ -120,7 +120,7 @@ fn run_lifecycle(rig: &mut Rig<'_>, process: &str) {
     rig.run_script("start").assert_success();
     let master = *rig.find_pids_by_name(process).iter().min().unwrap();
     rig.send_signal("KILL", &[master]);
-    wait_for(crate::WAIT_TIMEOUT, || {
+    poll_until_some(crate::WAIT_TIMEOUT, || {
         (!rig.find_pids_by_name(process).contains(&master)).then_some(())
     })
     .expect("the master exits");
@@ -132,10 +132,10 @@ fn run_lifecycle(rig: &mut Rig<'_>, process: &str) {
 
 #[test]
 fn nginx_start_check_and_stop() {
-    test_web_module("nginx", "nginx", render_nginx_config);
+    test_web_server_module("nginx", "nginx", render_nginx_config);
 }
 
 #[test]
 fn apache_start_check_and_stop() {
-    test_web_module("apache", "apache2", render_apache_config);
+    test_web_server_module("apache", "apache2", render_apache_config);
 }

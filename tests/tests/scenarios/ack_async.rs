@@ -12,11 +12,11 @@ use tests::pair::{PORT, Pair};
 use tests::rng::{Rng, choose_and_print_seed};
 
 fn start_pair(lab: &std::sync::Arc<Lab>) -> Pair {
-    let mut pair = Pair::prepare(lab);
-    pair.secondary = Some(pair.receive_command().spawn());
+    let mut pair = Pair::create_without_starting(lab);
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount_command()
+        pair.primary_engine_command()
             .args(["--ack", "async", "--peer-timeout", "60s"])
             .spawn(),
     );
@@ -30,7 +30,7 @@ fn unreplicated_flushed_write_becomes_conflict_copy() {
     run_scenario("ack-async-kept", LIMIT, |lab| {
         let mut pair = start_pair(lab);
         fs::write(pair.mount_path().join("before"), "there").expect("write");
-        pair.sync();
+        pair.flush_both_nodes();
         pair.b.block_incoming(pair.link.second.0);
         let mut file = File::create(pair.mount_path().join("late")).expect("create");
         file.write_all(b"flushed here").expect("write");

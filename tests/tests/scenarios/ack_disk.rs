@@ -10,10 +10,14 @@ use tests::rng::choose_and_print_seed;
 #[test]
 fn ack_disk_replicates_all_acknowledged_writes() {
     run_scenario("ack-disk", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().args(["--ack", "disk"]).spawn());
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .args(["--ack", "disk"])
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let workload = Workload::start(
@@ -33,14 +37,18 @@ fn ack_disk_replicates_all_acknowledged_writes() {
 #[test]
 fn ack_disk_waits_for_the_secondarys_disk() {
     run_scenario("ack-disk-slow", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .env("UNDERSTUDY_TEST_FSYNC_DELAY", "2s")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().args(["--ack", "disk"]).spawn());
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .args(["--ack", "disk"])
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let start = Instant::now();

@@ -6,21 +6,21 @@ use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::lab::{Lab, run_scenario};
 use tests::ledger::{
-    Workload, check_changing_tree, check_final_state, check_state_after_early_acks,
-    read_all_registers,
+    Workload, check_final_state, check_state_allowing_write_behind_loss,
+    check_tree_read_during_writes, read_all_registers,
 };
 use tests::pair::Pair;
 use tests::rng::{Rng, choose_and_print_seed};
 
 fn start_pair(lab: &Arc<Lab>, options: &[&str]) -> Pair {
-    let mut pair = Pair::prepare(lab);
-    pair.secondary = Some(pair.receive_command().args(options).spawn());
+    let mut pair = Pair::create_without_starting(lab);
+    pair.secondary = Some(pair.secondary_engine_command().args(options).spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount_command()
+        pair.primary_engine_command()
             .args(["--ack", "fsync"])
             .args(options)
             .spawn(),
@@ -55,7 +55,7 @@ fn only_flush_waits_for_secondary() {
         );
         let written = read_primary_counter(&pair, "sequence");
         let flush = std::thread::spawn(move || file.sync_all());
-        wait_for(DEFAULT_TIMEOUT, || {
+        poll_until_some(DEFAULT_TIMEOUT, || {
             (read_primary_counter(&pair, "sequence") > written).then_some(())
         })
         .expect("the flush is sent");
@@ -84,23 +84,23 @@ fn writers_block_when_lag_exceeds_limit() {
         workload.wait_acknowledged(200, WORK);
         pair.secondary().freeze();
         let wait_age = |age: f64| {
-            wait_for(DEFAULT_TIMEOUT, || {
+            poll_until_some(DEFAULT_TIMEOUT, || {
                 (read_primary_counter(&pair, "on_way_milliseconds") > age * 1000.0).then_some(())
             })
             .expect("the replication lag grows")
         };
         wait_age(3.0);
-        let acknowledged = workload.acknowledged();
+        let acknowledged = workload.acknowledged_count();
         wait_age(4.0);
         assert_eq!(
-            workload.acknowledged(),
+            workload.acknowledged_count(),
             acknowledged,
             "writes must block while the lag exceeds its limit"
         );
         pair.secondary().thaw();
         workload.wait_acknowledged(acknowledged + 200, WORK);
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         pair.stop_and_compare();
@@ -120,7 +120,7 @@ fn reader_on_secondary_sees_consistent_prefix() {
         for round in 1..=60 {
             workload.wait_acknowledged(round * 60, WORK);
             let observed = read_all_registers(&pair.replica_path(), THREADS);
-            check_changing_tree(&workload.history(), &observed).assert_no_problems();
+            check_tree_read_during_writes(&workload.history(), &observed).assert_no_problems();
         }
         workload.stop();
         pair.stop_and_compare();
@@ -142,7 +142,7 @@ fn primary_failure_loses_only_unflushed_suffix() {
             let history = workload.stop_after_crash();
             pair.secondary().wait_state("WAIT", "uptodate");
             let observed = read_all_registers(&pair.replica_path(), THREADS);
-            let result = check_state_after_early_acks(&history, &observed);
+            let result = check_state_allowing_write_behind_loss(&history, &observed);
             result.assert_no_problems();
             missing += check_final_state(&history, &observed).lost.len();
             pair.secondary.take().expect("the engine is running").stop();
@@ -195,7 +195,11 @@ fn shutdown_outdates_unresponsive_secondary() {
             event.is_state("ALONE")
         });
         pair.secondary().thaw();
-        pair.primary = Some(pair.mount_command().args(["--ack", "fsync"]).spawn());
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .args(["--ack", "fsync"])
+                .spawn(),
+        );
         pair.wait_in_sync();
         pair.stop_and_compare();
     });

@@ -4,7 +4,7 @@ use crate::LIMIT;
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some, understudy_command};
 use tests::fault_injection::loop_disk::LoopDisk;
 use tests::files::patterned_bytes;
 use tests::hosts::Host;
@@ -26,17 +26,17 @@ fn start_pair_with_unflushed_file(
     let disk = LoopDisk::create(a.dir.join("disk"), 64);
     disk.mount(&a);
     let (dir_a, dir_b) = (disk.mount_point().join("data"), b.dir.join("data"));
-    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
-    pair.secondary = Some(pair.receive_command().spawn());
+    let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
-    let mount = pair.mount_command().args(["--ack", ack]);
+    let mount = pair.primary_engine_command().args(["--ack", ack]);
     let (variable, value) = hook.unwrap_or((CRASH_AT, ""));
     pair.primary = Some(mount.env(variable, value).spawn());
     pair.primary().wait_ready();
     pair.wait_in_sync();
     fs::write(pair.mount_path().join("unflushed"), CONTENT).expect("write a file");
     let is_replicated = || fs::read(pair.replica_path().join("unflushed")).ok()?.pop();
-    wait_for(DEFAULT_TIMEOUT, is_replicated).expect("the secondary receives the file");
+    poll_until_some(DEFAULT_TIMEOUT, is_replicated).expect("the secondary receives the file");
     (pair, disk)
 }
 
@@ -51,10 +51,10 @@ fn remount_primary_disk(pair: &Pair, disk: &LoopDisk) {
 fn a_remounted_primary_does_not_overwrite_the_secondary() {
     run_scenario("cache-loss", LIMIT, |lab| {
         let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", None);
-        disk.shut_down(&pair.a);
+        disk.force_fs_shutdown(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount_primary_disk(&pair, &disk);
-        pair.mount_command()
+        pair.primary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["only on the secondary"]);
         let content = fs::read_to_string(pair.replica_path().join("unflushed"));
@@ -74,7 +74,7 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
         pair.secondary.take().expect("the secondary runs").stop();
         let mut primary = pair.primary.take().expect("the primary runs");
         primary.wait_exit(DEFAULT_TIMEOUT);
-        disk.shut_down(&pair.a);
+        disk.force_fs_shutdown(&pair.a);
         remount_primary_disk(&pair, &disk);
         pair.start();
         assert_unflushed_file_is_preserved(&pair);
@@ -91,18 +91,19 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
         let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", Some(delay));
         let mark = pair.primary().event_count();
         pair.secondary.take().expect("the secondary runs").kill();
-        pair.wait_alone_since(mark);
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.wait_degraded_since(mark);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_for_event_since(
             0,
             "the resync",
             DEFAULT_TIMEOUT,
             |event| matches!(event, OutputEvent::State { state, .. } if state == "SECOND"),
         );
-        disk.shut_down(&pair.a);
+        disk.force_fs_shutdown(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount_primary_disk(&pair, &disk);
-        let content = fs::read_to_string(pair.a.external_path(&pair.dir_a).join("unflushed"));
+        let content =
+            fs::read_to_string(pair.a.path_from_test_process(&pair.dir_a).join("unflushed"));
         assert_eq!(content.expect("read the file"), CONTENT);
     });
 }
@@ -118,14 +119,14 @@ fn assert_unflushed_file_is_preserved(pair: &Pair) {
 /// With `async`, the file was never guaranteed to survive, but the secondary has its only copy and
 /// must preserve it.
 #[test]
-fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
+fn page_cache_loss_on_async_primary_causes_conflict_copy() {
     run_scenario("cache-loss-async", LIMIT, |lab| {
         let (mut pair, disk) = start_pair_with_unflushed_file(lab, "async", None);
-        disk.shut_down(&pair.a);
+        disk.force_fs_shutdown(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         remount_primary_disk(&pair, &disk);
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .args(["--ack", "async", "--alone"])
                 .spawn(),
         );
@@ -140,16 +141,16 @@ fn an_async_primary_without_its_cache_causes_a_conflict_copy() {
 fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
     run_scenario("cache-loss-both", LIMIT, |lab| {
         let (mut pair, disk) = start_pair_with_unflushed_file(lab, "memory", None);
-        disk.shut_down(&pair.a);
+        disk.force_fs_shutdown(&pair.a);
         pair.primary.take().expect("the primary runs").kill();
         pair.secondary.take().expect("the secondary runs").kill();
         remount_primary_disk(&pair, &disk);
         let rebooted = pair
-            .receive_command()
+            .secondary_engine_command()
             .env("UNDERSTUDY_TEST_BOOT_ID", "next");
         pair.secondary = Some(rebooted.spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_unflushed_file_is_preserved(&pair);
@@ -171,16 +172,16 @@ fn run_shell_script(host: &Host, script: &str) {
 
 /// A resync must not make the primary forget that its disk lacks pages that are in its cache.
 #[test]
-fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
+fn primary_remembers_writeback_error_after_resync() {
     run_scenario("cache-loss-primary", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         run_shell_script(&a, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("disk/data"), b.dir.join("data"));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
-        pair.start_with(&["--ack", "memory"]);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        pair.start_with_mount_options(&["--ack", "memory"]);
         let content = patterned_bytes(4 << 20);
         fs::write(pair.mount_path().join("file"), "").expect("create the file");
-        pair.sync();
+        pair.flush_both_nodes();
         run_shell_script(&pair.a, FILL_POOL);
         fs::write(pair.mount_path().join("file"), &content).expect("write the file");
         let sync = understudy_command(&pair.a).args(["sync", "pair"]).output();
@@ -189,12 +190,12 @@ fn a_primary_stays_suspect_after_a_writeback_error_and_a_resync() {
 
         let mark = pair.primary().event_count();
         pair.secondary.take().expect("the secondary runs").stop();
-        pair.wait_alone_since(mark);
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.wait_degraded_since(mark);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.wait_in_sync();
         pair.primary.take().expect("the primary runs").stop();
-        pair.mount_command()
+        pair.primary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["only on the secondary"]);
         let replica = fs::read(pair.replica_path().join("file")).expect("read the file");
@@ -209,19 +210,19 @@ fn a_resync_rewrites_what_the_secondary_failed_to_write_back() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         run_shell_script(&b, CREATE_THIN_DISK);
         let (dir_a, dir_b) = (a.dir.join("data"), b.dir.join("disk/data"));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
-        pair.start_with(&["--ack", "memory"]);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
+        pair.start_with_mount_options(&["--ack", "memory"]);
         let content = patterned_bytes(4 << 20);
         fs::write(pair.mount_path().join("file"), "").expect("create the file");
-        pair.sync();
+        pair.flush_both_nodes();
         let mark = pair.primary().event_count();
         run_shell_script(&pair.b, FILL_POOL);
         fs::write(pair.mount_path().join("file"), &content).expect("write the file");
         let _ = understudy_command(&pair.a).args(["sync", "pair"]).output();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         run_shell_script(&pair.b, "rm pool/filler");
         pair.wait_in_sync();
-        pair.sync();
+        pair.flush_both_nodes();
         run_shell_script(
             &pair.b,
             "dd if=disk/data/file of=on-disk iflag=direct bs=1M",

@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::fs::File;
 use std::io::Write;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
@@ -22,11 +22,11 @@ fn count_dirty_directories(pair: &Pair) -> Option<u64> {
 #[test]
 fn resync_of_content_only_changes_completes() {
     run_scenario("content-alone", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .env("UNDERSTUDY_TEST_CHECKPOINT", "100ms")
                 .spawn(),
         );
@@ -35,7 +35,7 @@ fn resync_of_content_only_changes_completes() {
         let path = pair.mount_path().join("slot");
         std::fs::write(&path, "before").expect("write");
         // Dirty regions are cleared only by checkpoints that follow some replicated activity.
-        let cleared = wait_for(DEFAULT_TIMEOUT, || {
+        let cleared = poll_until_some(DEFAULT_TIMEOUT, || {
             let file = File::options()
                 .write(true)
                 .open(&path)
@@ -50,7 +50,7 @@ fn resync_of_content_only_changes_completes() {
             count_dirty_directories(&pair)
         );
         for round in 0..2 {
-            pair.lose_secondary();
+            pair.kill_secondary_and_wait_degraded();
             let file = File::options()
                 .write(true)
                 .open(&path)

@@ -10,8 +10,8 @@ use tests::pair::Pair;
 #[test]
 fn changes_made_while_degraded_are_resynced() {
     run_scenario("degrade", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.primary = Some(pair.mount_command().args(["--alone"]).spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.primary = Some(pair.primary_engine_command().args(["--alone"]).spawn());
         pair.primary().wait_ready();
         pair.primary().wait_state("ALONE", "uptodate");
         fs::create_dir(pair.mount_path().join("tree")).expect("create");
@@ -19,7 +19,7 @@ fn changes_made_while_degraded_are_resynced() {
         pair.restart_secondary();
         pair.assert_equal();
 
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         let root = pair.mount_path();
         fs::rename(root.join("tree"), root.join("moved")).expect("rename");
         fs::remove_file(root.join("moved/plain")).expect("remove");
@@ -35,15 +35,15 @@ fn changes_made_while_degraded_are_resynced() {
 #[test]
 fn primary_waits_for_secondary_without_alone_option() {
     run_scenario("waits", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.primary = Some(pair.mount_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_state("WAIT", "uptodate");
         let ready = pair
             .primary()
             .events_since(0)
             .contains(&tests::engine::OutputEvent::Ready);
         assert!(!ready, "the primary became ready without a secondary");
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.stop_and_compare();

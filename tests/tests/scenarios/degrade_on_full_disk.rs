@@ -13,7 +13,7 @@ fn primary_degrades_on_full_disk() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.create_small_disk("disk", "ext4", 96).join("data");
         let dir_b = b.dir.join("data");
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mount_path().join("slot"), "before").expect("write");
         let mut big = File::create(pair.mount_path().join("big")).expect("create");
@@ -21,7 +21,7 @@ fn primary_degrades_on_full_disk() {
         while big.write_all(&[7; 512]).is_ok() {}
         drop(big);
         for _ in 0..3 {
-            pair.lose_secondary();
+            pair.kill_secondary_and_wait_degraded();
             // Overwriting needs no free space.
             fs::File::options()
                 .write(true)

@@ -3,7 +3,7 @@
 
 use crate::LIMIT;
 use std::process::{Child, Stdio};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::find_only_child_pid;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -21,7 +21,7 @@ fn spawn_process_with_open_file(pair: &Pair) -> Child {
         .stdin(Stdio::null())
         .spawn()
         .expect("run bash");
-    wait_for(LIMIT, || {
+    poll_until_some(LIMIT, || {
         pair.mount_path().join("open").exists().then_some(())
     })
     .expect("the file appears");
@@ -31,7 +31,7 @@ fn spawn_process_with_open_file(pair: &Pair) -> Child {
 #[test]
 fn mount_refuses_directory_in_use() {
     run_scenario("in-use", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let mut holder = spawn_process_with_open_file(&pair);
         let pid = find_only_child_pid(holder.id()).expect("nsenter forks");
         let inner =
@@ -42,16 +42,16 @@ fn mount_refuses_directory_in_use() {
             .expect("NSpid")
             .to_owned();
         let inner = inner.split_whitespace().last().expect("a number");
-        let receive = pair.receive_command().spawn();
+        let receive = pair.secondary_engine_command().spawn();
         receive.wait_ready();
-        pair.mount_command()
+        pair.primary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["use", inner]);
 
         tests::hosts::send_signal(pid, rustix::process::Signal::KILL);
         let _ = holder.wait();
         pair.secondary = Some(receive);
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.stop_and_compare();
@@ -64,7 +64,7 @@ fn directory_in_use_is_reported_at_shutdown() {
         let mut pair = Pair::start_in_sync(lab);
         let mut holder = spawn_process_with_open_file(&pair);
         tests::hosts::send_signal(pair.primary().pid(), rustix::process::Signal::TERM);
-        let reported = wait_for(tests::engine::DEFAULT_TIMEOUT, || {
+        let reported = poll_until_some(tests::engine::DEFAULT_TIMEOUT, || {
             let output = format!(
                 "{:?} {}",
                 pair.primary().events_since(0),

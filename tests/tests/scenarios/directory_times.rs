@@ -14,9 +14,9 @@ use tests::pair::Pair;
 #[test]
 fn directory_attributes_are_never_stale_after_change() {
     run_scenario("directory-times", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         // Early acknowledgement makes it more likely that a change overtakes the stat reply.
-        pair.start_with(&["--ack", "fsync"]);
+        pair.start_with_mount_options(&["--ack", "fsync"]);
         let dir = pair.mount_path().join("dir");
         fs::create_dir(&dir).expect("create");
         // Check the link count instead of the modification time. The kernel caches both together,

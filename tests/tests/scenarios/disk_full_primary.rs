@@ -6,7 +6,7 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::FileExt;
-use tests::engine::{DEFAULT_TIMEOUT, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
@@ -16,7 +16,7 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.create_small_disk("disk", "ext4", 96).join("data");
         let dir_b = b.dir.join("data");
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let mark = pair.primary().event_count();
 
@@ -57,7 +57,7 @@ fn failed_calls_leave_mount_and_both_copies_equal() {
                 a.create_small_disk("disk", kind, megabytes).join("data"),
                 b.dir.join("data"),
             );
-            let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+            let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
             pair.start();
             let mark = pair.primary().event_count();
             let create =
@@ -81,7 +81,7 @@ fn failed_calls_leave_mount_and_both_copies_equal() {
 
             // The pages of a failed write are dropped just after the call returns.
             let read = |dir: &std::path::Path| fs::read(dir.join("sparse")).expect("read");
-            wait_for(DEFAULT_TIMEOUT, || {
+            poll_until_some(DEFAULT_TIMEOUT, || {
                 (read(&pair.mount_path()) == read(&pair.replica_path())).then_some(())
             })
             .expect("the mount returns data that was not stored");

@@ -13,7 +13,7 @@ fn full_secondary_is_dropped_and_later_resynced() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.dir.join("data");
         let dir_b = b.create_small_disk("disk", "ext4", 96).join("data");
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let mark = pair.primary().event_count();
 

@@ -10,12 +10,12 @@ use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
-fn exchanged_directories_keep_equal_times() {
+fn rename_exchange_keeps_directory_times_equal_on_replicas() {
     run_scenario("exchange", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let [dir_a, dir_b] =
             [&a, &b].map(|host| host.create_small_disk("disk", "xfs", 320).join("data"));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let root = pair.mount_path();
         for name in ["one/inner", "two/inner"] {

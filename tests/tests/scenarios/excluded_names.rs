@@ -18,11 +18,11 @@ fn save_via_rename(root: &Path, text: &str) {
 #[test]
 fn rename_from_excluded_name_is_replicated_before_reply() {
     run_scenario("excluded-names", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .args(["--exclude", "/**/*.tmp", "--exclude", "/cache/**"])
                 .spawn(),
         );
@@ -48,7 +48,7 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
                 }
                 n
             });
-            pair.lose_secondary();
+            pair.kill_secondary_and_wait_degraded();
             pair.restart_secondary();
             finished.store(true, SeqCst);
             let text = format!("saved meanwhile {}", saving.join().expect("no save fails"));
@@ -62,7 +62,7 @@ fn rename_from_excluded_name_is_replicated_before_reply() {
         fs::write(root.join("cache/deep/file"), "content").expect("write");
         let mark = pair.primary().event_count();
         fs::rename(root.join("cache"), root.join("data")).expect("rename");
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         pair.wait_in_sync();
         assert_eq!(
             fs::read_to_string(replica.join("data/deep/file")).expect("the file was replicated"),

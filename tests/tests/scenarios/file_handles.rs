@@ -50,7 +50,7 @@ while (<STDIN>) {
 "#;
 
 /// Runs the handle script on `host` and returns its output.
-fn run_handle_script(host: &Host, verb: &str, dir: &Path, lines: &str) -> String {
+fn run_file_handle_script(host: &Host, verb: &str, dir: &Path, lines: &str) -> String {
     let mut server = host.command("perl");
     let mut server = server
         .args(["-e", HANDLE_SCRIPT, verb])
@@ -77,7 +77,7 @@ type Expected = BTreeMap<String, String>;
 fn assert_handles_resolve(when: &str, host: &Host, dir: &Path, handles: &str, expected: &Expected) {
     // Evict all unused inodes from the kernel's cache.
     fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
-    let output = run_handle_script(host, "open", dir, handles);
+    let output = run_file_handle_script(host, "open", dir, handles);
     let found: Expected = output
         .lines()
         .filter_map(|line| line.split_once('\t'))
@@ -115,7 +115,7 @@ fn handles_survive_eviction_restart_and_failover() {
             .map(|name| format!("{name}\n"))
             .chain(["one/deep\n".into(), "one/deep/deeper\n".into()])
             .collect();
-        let handles = run_handle_script(&pair.a, "take", &pair.dir_a, &names);
+        let handles = run_file_handle_script(&pair.a, "take", &pair.dir_a, &names);
         // Remove, link and move files after their handles were taken.
         fs::remove_file(path_of("one/file0")).expect("remove");
         expected.insert("one/file0".into(), ESTALE.into());
@@ -135,7 +135,7 @@ fn handles_survive_eviction_restart_and_failover() {
 
         assert_handles_resolve("without caches", &pair.a, &pair.dir_a, &handles, &expected);
         pair.primary.take().expect("the engine is running").stop();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert_handles_resolve("after a restart", &pair.a, &pair.dir_a, &handles, &expected);
@@ -144,7 +144,7 @@ fn handles_survive_eviction_restart_and_failover() {
         // node.
         fs::write(pair.mount_path().join("young"), "young").expect("write");
         expected.insert("young".into(), "young".into());
-        let handles = handles + &run_handle_script(&pair.a, "take", &pair.dir_a, "young\n");
+        let handles = handles + &run_file_handle_script(&pair.a, "take", &pair.dir_a, "young\n");
         let mark = pair.secondary().event_count();
         pair.primary.take().expect("the engine is running").kill();
         // Wait until the secondary has detected the loss. If it were stopped earlier, it would
@@ -192,15 +192,15 @@ fn handles_survive_eviction_restart_and_failover() {
 #[test]
 fn pre_crash_handle_never_resolves_to_another_file() {
     run_scenario("handles-crash", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        let mount = |pair: &Pair| pair.mount_command().args(["--alone"]).spawn();
+        let mut pair = Pair::create_without_starting(lab);
+        let mount = |pair: &Pair| pair.primary_engine_command().args(["--alone"]).spawn();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
         let names: String = (0..100).map(|n| format!("old{n}\n")).collect();
         names
             .lines()
             .for_each(|name| fs::write(pair.mount_path().join(name), name).expect("write"));
-        let handles = run_handle_script(&pair.a, "take", &pair.dir_a, &names);
+        let handles = run_file_handle_script(&pair.a, "take", &pair.dir_a, &names);
         pair.primary.take().expect("the engine is running").kill();
         pair.primary = Some(mount(&pair));
         pair.primary().wait_ready();
@@ -208,7 +208,7 @@ fn pre_crash_handle_never_resolves_to_another_file() {
             fs::write(pair.mount_path().join(format!("new{n}")), "another").expect("write")
         });
         fs::write("/proc/sys/vm/drop_caches", "2").expect("drop caches");
-        let found = run_handle_script(&pair.a, "open", &pair.dir_a, &handles);
+        let found = run_file_handle_script(&pair.a, "open", &pair.dir_a, &handles);
         for line in found.lines() {
             let (name, target) = line.split_once('\t').expect("a name and its result");
             assert!(

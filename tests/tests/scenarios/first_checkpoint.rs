@@ -4,7 +4,7 @@
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;
-use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::files::create_varied_tree;
 use tests::lab::run_scenario;
 use tests::ledger::Workload;
@@ -16,13 +16,13 @@ use tests::rng::choose_and_print_seed;
 #[test]
 fn first_checkpoint_clears_initial_sync_regions() {
     run_scenario("first-checkpoint", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         create_varied_tree(&pair.dir_a.join("tree"));
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         // Disable periodic checkpoints, leaving only the one that runs when the pair gets in sync.
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .env("UNDERSTUDY_TEST_CHECKPOINT", "1h")
                 .spawn(),
         );
@@ -34,7 +34,7 @@ fn first_checkpoint_clears_initial_sync_regions() {
             false,
         );
         pair.wait_in_sync();
-        let cleared = wait_for(DEFAULT_TIMEOUT, || (!is_fully_dirty(&pair)).then_some(()));
+        let cleared = poll_until_some(DEFAULT_TIMEOUT, || (!is_fully_dirty(&pair)).then_some(()));
         assert!(
             cleared.is_some(),
             "the whole tree is still dirty: {}",

@@ -4,32 +4,32 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use tests::disk::configured_fs_type;
-use tests::history::{Faults, History, consecutive_seeds, history_count, time_limit_for_histories};
+use tests::history::{Faults, History, consecutive_seeds, random_run_count, time_limit_for_runs};
 use tests::lab::{Lab, run_scenario};
 
 const ROUNDS: u64 = 4;
 
-fn run_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Faults, rounds: u64) {
-    let mut history = History::begin(lab, seed, fs_type, faults);
+fn run_random_fault_history(lab: &Arc<Lab>, seed: u64, fs_type: &str, faults: Faults, rounds: u64) {
+    let mut history = History::start_in_sync_pair(lab, seed, fs_type, faults);
     for _ in 0..rounds {
-        history.run_round();
+        history.run_fault_and_recovery_round();
     }
     history.stop_and_compare_replicas(|_| {});
     lab.clear_scratch_dir();
 }
 
-fn run_histories(name: &'static str, default_count: u64, faults: Faults) {
-    let count = history_count(default_count);
-    run_scenario(name, time_limit_for_histories(count), move |lab| {
+fn run_random_fault_histories(name: &'static str, default_count: u64, faults: Faults) {
+    let count = random_run_count(default_count);
+    run_scenario(name, time_limit_for_runs(count), move |lab| {
         for seed in consecutive_seeds(name, count) {
-            run_history(lab, seed, &configured_fs_type(), faults, ROUNDS);
+            run_random_fault_history(lab, seed, &configured_fs_type(), faults, ROUNDS);
         }
     });
 }
 
 #[test]
-fn histories_with_kills_and_link_cuts() {
-    run_histories(
+fn replicas_converge_after_random_kills_and_link_cuts() {
+    run_random_fault_histories(
         "histories-kills",
         2,
         Faults {
@@ -40,8 +40,8 @@ fn histories_with_kills_and_link_cuts() {
 }
 
 #[test]
-fn histories_with_power_cuts() {
-    run_histories(
+fn replicas_converge_after_random_power_cuts() {
+    run_random_fault_histories(
         "histories-power",
         3,
         Faults {
@@ -52,8 +52,8 @@ fn histories_with_power_cuts() {
 }
 
 #[test]
-fn histories_with_resyncs_killed_at_fail_points() {
-    run_histories(
+fn replicas_converge_after_resyncs_killed_at_fail_points() {
+    run_random_fault_histories(
         "histories-points",
         2,
         Faults {
@@ -65,13 +65,13 @@ fn histories_with_resyncs_killed_at_fail_points() {
 }
 
 #[test]
-fn histories_on_other_file_systems() {
-    run_scenario("histories-kinds", time_limit_for_histories(2), |lab| {
+fn replicas_converge_after_faults_on_other_file_systems() {
+    run_scenario("histories-kinds", time_limit_for_runs(2), |lab| {
         for (fs_type, seed) in ["xfs", "btrfs"]
             .into_iter()
             .zip(consecutive_seeds("histories-kinds", 2))
         {
-            run_history(
+            run_random_fault_history(
                 lab,
                 seed,
                 fs_type,
@@ -89,12 +89,13 @@ fn histories_on_other_file_systems() {
 /// is restored.
 #[test]
 #[should_panic(expected = "content at byte")]
-fn history_check_detects_one_changed_byte() {
-    run_scenario("histories-control", time_limit_for_histories(1), |lab| {
+fn replica_comparison_detects_one_changed_byte() {
+    run_scenario("histories-control", time_limit_for_runs(1), |lab| {
         let seed = consecutive_seeds("histories-control", 1)
             .next()
             .expect("one seed was requested");
-        let history = History::begin(lab, seed, &configured_fs_type(), Faults::default());
+        let history =
+            History::start_in_sync_pair(lab, seed, &configured_fs_type(), Faults::default());
         history.stop_and_compare_replicas(|root| {
             let path = root.join("durable/victim");
             let victim = [path, root.join("calm1/big")]

@@ -40,8 +40,8 @@ const ON_DISK: &str = "open 33:0 777\n\
 #[test]
 fn owners_are_mapped_without_privilege_escalation() {
     run_scenario("idmap", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.start_with(&["--idmap"]);
+        let mut pair = Pair::create_without_starting(lab);
+        pair.start_with_mount_options(&["--idmap"]);
         let mounted = pair.a.try_run([
             "perl".as_ref(),
             "-e".as_ref(),

@@ -12,7 +12,7 @@ use tests::rng::choose_and_print_seed;
 #[test]
 fn initial_copy_completes_under_load() {
     run_scenario("initial-copy", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         create_varied_tree(&pair.dir_a.join("tree"));
         for n in 0..3000 {
             fs::write(
@@ -21,9 +21,9 @@ fn initial_copy_completes_under_load() {
             )
             .expect("write");
         }
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         let workload = Workload::start(
             &pair.mount_path(),
@@ -34,7 +34,7 @@ fn initial_copy_completes_under_load() {
         pair.wait_in_sync();
         workload.wait_acknowledged(200, WORK);
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         assert!(

@@ -36,7 +36,7 @@ fn killed_primary_loses_no_acknowledged_writes() {
             !stale.status.success(),
             "a killed engine must leave a dead mount behind"
         );
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         check_final_state(&history, &read_all_registers(&pair.mount_path(), THREADS))

@@ -18,12 +18,12 @@ fn killed_secondary_is_resynced_on_return() {
             true,
         );
         workload.wait_acknowledged(500, WORK);
-        pair.lose_secondary();
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        pair.kill_secondary_and_wait_degraded();
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         pair.restart_secondary();
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         pair.stop_and_compare();

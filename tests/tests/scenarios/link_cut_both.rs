@@ -19,16 +19,16 @@ fn assert_recovery_after_link_cut(name: &'static str, cut: fn(&Pair), restore: f
         workload.wait_acknowledged(500, WORK);
         let (mark_a, mark_b) = (pair.primary().event_count(), pair.secondary().event_count());
         cut(&pair);
-        pair.wait_alone_since(mark_a);
+        pair.wait_degraded_since(mark_a);
         pair.secondary()
             .wait_for_event_since(mark_b, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         restore(&pair);
         pair.wait_in_sync();
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         pair.stop_and_compare();

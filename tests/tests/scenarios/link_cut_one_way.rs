@@ -23,12 +23,12 @@ fn assert_recovery_after_one_way_cut(name: &'static str, block_primary: bool) {
         workload.wait_acknowledged(500, WORK);
         let mark = pair.primary().event_count();
         host.block_incoming(nic);
-        pair.wait_alone_since(mark);
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        pair.wait_degraded_since(mark);
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         host.unblock_incoming(nic);
         pair.wait_in_sync();
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         pair.stop_and_compare();

@@ -14,17 +14,21 @@ use tests::rng::choose_and_print_seed;
 
 fn assert_writes_continue_with_unwritable_log(name: &'static str, make_stderr: fn() -> Stdio) {
     run_scenario(name, LIMIT, move |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let start_secondary = |pair: &mut Pair| {
             pair.secondary = Some(
-                pair.receive_command()
+                pair.secondary_engine_command()
                     .redirect_stderr(make_stderr())
                     .spawn(),
             );
             pair.secondary().wait_ready();
         };
         start_secondary(&mut pair);
-        pair.primary = Some(pair.mount_command().redirect_stderr(make_stderr()).spawn());
+        pair.primary = Some(
+            pair.primary_engine_command()
+                .redirect_stderr(make_stderr())
+                .spawn(),
+        );
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let workload = Workload::start(
@@ -34,11 +38,11 @@ fn assert_writes_continue_with_unwritable_log(name: &'static str, make_stderr: f
             true,
         );
         workload.wait_acknowledged(300, WORK);
-        pair.lose_secondary();
-        workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+        pair.kill_secondary_and_wait_degraded();
+        workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
         start_secondary(&mut pair);
         pair.wait_in_sync();
-        workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
         workload.stop();
         pair.stop_and_compare();
     });

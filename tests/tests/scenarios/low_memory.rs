@@ -36,7 +36,7 @@ impl MemoryCgroup {
 impl Drop for MemoryCgroup {
     fn drop(&mut self) {
         // Removal fails with EBUSY until all its processes have exited.
-        tests::engine::wait_for(LIMIT, || fs::remove_dir(&self.0).ok());
+        tests::engine::poll_until_some(LIMIT, || fs::remove_dir(&self.0).ok());
     }
 }
 
@@ -44,7 +44,7 @@ impl Drop for MemoryCgroup {
 fn pair_stays_in_sync_under_memory_limit() {
     run_scenario("low-memory", LIMIT, |lab| {
         let group = MemoryCgroup::new();
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.wrapper = match &group {
             Some(MemoryCgroup(path)) => {
                 let script = format!("echo $$ > {}/cgroup.procs && exec \"$@\"", path.display());

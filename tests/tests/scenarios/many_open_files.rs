@@ -11,7 +11,7 @@ const FILES: usize = 700;
 #[test]
 fn open_files_may_exceed_engine_descriptor_limit() {
     run_scenario("many-open", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.wrapper = vec!["prlimit".into(), "--nofile=256:256".into()];
         pair.start();
         let path = |n: usize| pair.mount_path().join(format!("file{n}"));

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
-use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::hosts::send_signal;
 use tests::lab::{Lab, run_scenario};
 use tests::machines::run_scenario_in_guest;
@@ -17,9 +17,9 @@ use tests::pair::Pair;
 /// Starts a pair that acknowledges writes slowly, so that writeback takes long enough to expose
 /// code that starts it but does not wait for it.
 fn start_slow_pair(lab: &Arc<Lab>) -> Pair {
-    let mut pair = Pair::prepare(lab);
+    let mut pair = Pair::create_without_starting(lab);
     let receive = pair
-        .receive_command()
+        .secondary_engine_command()
         .env("UNDERSTUDY_TEST_FSYNC_DELAY", "10ms");
     pair.secondary = Some(receive.spawn());
     pair.secondary().wait_ready();
@@ -28,7 +28,11 @@ fn start_slow_pair(lab: &Arc<Lab>) -> Pair {
 }
 
 fn restart_primary(pair: &mut Pair) {
-    pair.primary = Some(pair.mount_command().args(["--ack", "disk"]).spawn());
+    pair.primary = Some(
+        pair.primary_engine_command()
+            .args(["--ack", "disk"])
+            .spawn(),
+    );
     pair.primary().wait_ready();
     pair.wait_in_sync();
 }
@@ -39,7 +43,7 @@ fn suspend_periodic_writeback(pair: &Pair) {
     let helper = wait_for_writeback_helpers(&pair.a, 1)[0];
     // The helper changes its name when it has completed the setup that ties it to the engine.
     let name = || fs::read_to_string(format!("/proc/{helper}/comm")).ok();
-    wait_for(DEFAULT_TIMEOUT, || {
+    poll_until_some(DEFAULT_TIMEOUT, || {
         name().filter(|name| name == "understudy-wb\n")
     })
     .expect("the helper starts");
@@ -50,12 +54,12 @@ fn suspend_periodic_writeback(pair: &Pair) {
 /// 30 s after which the kernel writes pages back by itself.
 fn wait_until_replicated(pair: &Pair, value: u8) {
     let complete = || (count_records(&pair.replica_path(), value) == RECORDS).then_some(());
-    wait_for(DEFAULT_TIMEOUT, complete).expect("the records reach the secondary");
+    poll_until_some(DEFAULT_TIMEOUT, complete).expect("the records reach the secondary");
 }
 
 fn wait_for_primary_log_text(pair: &Pair, text: &str) {
     let found = || pair.primary().stderr().contains(text).then_some(());
-    wait_for(DEFAULT_TIMEOUT, found)
+    poll_until_some(DEFAULT_TIMEOUT, found)
         .unwrap_or_else(|| panic!("the engine did not report {text:?}"));
 }
 
@@ -64,7 +68,7 @@ fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
     suspend_periodic_writeback(&pair);
     let mut writer = MappedWriter::start_in_container(&pair.a, &pair.dir_a);
     writer.fill_records(1);
-    pair.sync();
+    pair.flush_both_nodes();
     // Freeze the primary immediately. Otherwise, writeback that `sync` failed to wait for could
     // still complete and hide the fault.
     pair.primary().freeze();
@@ -73,7 +77,7 @@ fn check_sync_replicates_mapped_writes(lab: &Arc<Lab>) {
     pair.wait_in_sync();
 
     writer.fill_records(2);
-    pair.sync();
+    pair.flush_both_nodes();
     pair.a.power_off();
     assert_eq!(count_records(&pair.replica_path(), 2), RECORDS);
     writer.exit();
@@ -143,7 +147,7 @@ fn check_forced_stop_with_dirty_pages(lab: &Arc<Lab>) {
 }
 
 #[test]
-fn sync_covers_mapped_writes() {
+fn sync_replicates_mapped_writes() {
     run_scenario("mapped-sync", LIMIT, check_sync_replicates_mapped_writes);
 }
 
@@ -167,8 +171,11 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
     run_scenario("mapped-full", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let disk = a.create_small_disk("disk", "ext4", 64);
-        let (filler, dir_b) = (a.external_path(&disk.join("filler")), b.dir.join("data"));
-        let mut pair = Pair::on_hosts(lab, a, b, disk.join("data"), dir_b);
+        let (filler, dir_b) = (
+            a.path_from_test_process(&disk.join("filler")),
+            b.dir.join("data"),
+        );
+        let mut pair = Pair::create_on_hosts(lab, a, b, disk.join("data"), dir_b);
         pair.start();
         let mut writer = MappedWriter::start(&pair.a, &pair.dir_a);
         fs::write(&filler, vec![1; 64 << 20]).expect_err("the disk becomes full");
@@ -184,7 +191,7 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
         fs::remove_file(&filler).expect("free the space");
         writer.fill_records(2);
         pair.wait_in_sync();
-        pair.sync();
+        pair.flush_both_nodes();
         assert_eq!(count_records(&pair.replica_path(), 2), RECORDS);
         writer.exit();
         pair.stop_and_compare();
@@ -194,7 +201,7 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
 const GUEST_LIMIT: Duration = Duration::from_secs(900);
 
 #[test]
-fn sync_covers_mapped_writes_on_linux_6_1() {
+fn sync_replicates_mapped_writes_on_linux_6_1() {
     run_scenario_in_guest(
         "mapped-sync-6.1",
         GUEST_LIMIT,

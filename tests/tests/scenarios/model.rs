@@ -21,7 +21,12 @@ const RUNS: u32 = 6;
 
 /// Creates two directories of the same name, one plain and one in the mount, and starts an actor
 /// process for each user in both.
-fn start_reference_and_mount_actors(pair: &Pair, plain: &Path, helper: &Path, n: u32) -> [Side; 2] {
+fn start_workers_in_plain_and_mounted_dirs(
+    pair: &Pair,
+    plain: &Path,
+    helper: &Path,
+    n: u32,
+) -> [Side; 2] {
     let name = format!("run{n}");
     let create_dir_in = |parent: &Path| {
         let dir = parent.join(&name);
@@ -91,7 +96,7 @@ fn compare_with_unreplicated_directory(name: &'static str, space: SpaceMode) {
                 .collect();
             assert_equivalent(&ops, || {
                 n += 1;
-                start_reference_and_mount_actors(&pair, &plain, &helper, n)
+                start_workers_in_plain_and_mounted_dirs(&pair, &plain, &helper, n)
             });
         }
         let holes = Ignore {

@@ -9,7 +9,7 @@ use tests::pair::Pair;
 #[test]
 fn nested_mount_is_refused() {
     run_scenario("mount-inside", LIMIT, |lab| {
-        let pair = Pair::prepare(lab);
+        let pair = Pair::create_without_starting(lab);
         let inside = pair.dir_a.join("inside");
         std::fs::create_dir(&inside).expect("create");
         pair.a.run([
@@ -19,7 +19,7 @@ fn nested_mount_is_refused() {
             Path::new("x"),
             &inside,
         ]);
-        pair.mount_command()
+        pair.primary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["inside"]);
     });

@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::thread::JoinHandle;
-use tests::engine::{DEFAULT_TIMEOUT, Engine, OutputEvent, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, Engine, OutputEvent, poll_until_some};
 use tests::files::patterned_bytes;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -68,7 +68,7 @@ impl Writers {
                 .all(|(now, before)| *now >= before + 2)
                 .then_some(())
         };
-        wait_for(DEFAULT_TIMEOUT, all_advanced)
+        poll_until_some(DEFAULT_TIMEOUT, all_advanced)
             .unwrap_or_else(|| panic!("a write is stalled: {before:?}, then {:?}", now()));
     }
 
@@ -114,7 +114,7 @@ fn mtu_black_hole_during_resync_does_not_block_writes() {
     run_scenario("narrow-resync", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         fs::write(pair.mount_path().join("old"), patterned_bytes(48 << 20)).expect("write");
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         File::options()
             .write(true)
             .open(pair.mount_path().join("old"))
@@ -127,7 +127,7 @@ fn mtu_black_hole_during_resync_does_not_block_writes() {
             host.drop_incoming(end.0, LARGE_PACKETS);
         }
         let mark = pair.primary().event_count();
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         assert_reports_mtu_problem(pair.primary(), mark);
         writers.assert_progress();
         pair.a.unblock_incoming(pair.link.first.0);
@@ -148,7 +148,7 @@ fn secondary_disconnect_does_not_block_large_writes() {
         writers.assert_progress();
         pair.a
             .drop_incoming(pair.link.first.0, "tcp flags & rst == rst");
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         writers.assert_progress();
         pair.a.unblock_incoming(pair.link.first.0);
         writers.stop();
@@ -162,19 +162,19 @@ fn secondary_disconnect_does_not_block_large_writes() {
 #[test]
 fn stalled_secondary_disk_during_resync_does_not_block_writes() {
     run_scenario("still-disk-resync", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         fs::write(
-            pair.a.external_path(&pair.dir_a).join("old"),
+            pair.a.path_from_test_process(&pair.dir_a).join("old"),
             patterned_bytes(48 << 20),
         )
         .expect("write");
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .env("UNDERSTUDY_TEST_HANG", "resync-applied:30")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         let mark = pair.primary().event_count();
         let writers = Writers::start(&pair.mount_path());

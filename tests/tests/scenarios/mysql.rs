@@ -6,10 +6,10 @@ use std::fs;
 use std::path::Path;
 use std::process::{Child, Stdio};
 use std::time::Duration;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::{Host, send_signal};
 use tests::lab::run_scenario;
-use tests::mysql::{Flavor, SOCKET, with_mysql};
+use tests::mysql::{Flavor, SOCKET, run_if_mysql_installed};
 use tests::pair::Pair;
 use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
 
@@ -52,7 +52,7 @@ impl<'a> Database<'a> {
             .stderr(log)
             .spawn()
             .expect("run the server");
-        let version = wait_for(START_TIMEOUT, || {
+        let version = poll_until_some(START_TIMEOUT, || {
             let status = server.try_wait().expect("poll the server");
             assert_eq!(status, None, "the server exited during start-up");
             self.flavor.query(self.host, "SELECT VERSION();").ok()
@@ -135,7 +135,7 @@ fn mariadb_survives_host_loss() {
 
 #[test]
 fn mysql_survives_host_loss() {
-    with_mysql(assert_database_survives_host_loss);
+    run_if_mysql_installed(assert_database_survives_host_loss);
 }
 
 #[test]
@@ -145,5 +145,5 @@ fn mariadb_recovers_without_replication() {
 
 #[test]
 fn mysql_recovers_without_replication() {
-    with_mysql(assert_recovery_without_replication);
+    run_if_mysql_installed(assert_recovery_without_replication);
 }

@@ -16,15 +16,15 @@ fn start_populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
     let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = Disk::new(&b, &configured_fs_type(), 256);
     let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
-    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+    let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
     pair.start();
     create_varied_tree(&pair.mount_path());
-    pair.sync();
+    pair.flush_both_nodes();
     (pair, disk)
 }
 
 /// Makes many small changes, so that it is unlikely that all of them are repeated by chance.
-fn make_changes(pair: &Pair, round: u8) {
+fn make_many_small_file_changes(pair: &Pair, round: u8) {
     for n in 0..20 {
         fs::write(
             pair.mount_path().join(format!("file{n}")),
@@ -47,7 +47,7 @@ fn make_changes(pair: &Pair, round: u8) {
 fn stop_secondary(pair: &mut Pair) {
     let mark = pair.primary().event_count();
     pair.secondary.take().expect("the engine is running").stop();
-    pair.wait_alone_since(mark);
+    pair.wait_degraded_since(mark);
 }
 
 /// The secondary's disk is restored while it is stopped. The copies must end up equal.
@@ -56,28 +56,28 @@ fn restored_secondary_is_resynced() {
     run_scenario("older-replica", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         for (round, both_stop) in [(1, false), (3, true), (5, false)] {
-            make_changes(&pair, round);
+            make_many_small_file_changes(&pair, round);
             if both_stop {
                 pair.primary.take().expect("the engine is running").stop();
                 pair.secondary.take().expect("the engine is running").stop();
             } else {
                 stop_secondary(&mut pair);
             }
-            let image = disk.snapshot(&pair.b);
+            let image = disk.take_power_cut_image(&pair.b);
             // Reach sync, make changes and reach sync again, so that neither node has any dirty
             // regions.
-            pair.secondary = Some(pair.receive_command().spawn());
+            pair.secondary = Some(pair.secondary_engine_command().spawn());
             pair.secondary().wait_ready();
             if both_stop {
-                pair.primary = Some(pair.mount_command().spawn());
+                pair.primary = Some(pair.primary_engine_command().spawn());
                 pair.primary().wait_ready();
             }
             pair.wait_in_sync();
-            make_changes(&pair, round + 1);
-            pair.sync();
+            make_many_small_file_changes(&pair, round + 1);
+            pair.flush_both_nodes();
             stop_secondary(&mut pair);
             disk.restore(&pair.b, &image);
-            pair.secondary = Some(pair.receive_command().spawn());
+            pair.secondary = Some(pair.secondary_engine_command().spawn());
             pair.secondary().wait_ready();
             pair.wait_in_sync();
             pair.assert_equal();
@@ -93,12 +93,12 @@ fn restored_secondary_of_stopped_pair_is_resynced() {
     run_scenario("older-at-rest", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         for round in [1, 3] {
-            make_changes(&pair, round);
+            make_many_small_file_changes(&pair, round);
             pair.primary.take().expect("the engine is running").stop();
             pair.secondary.take().expect("the engine is running").stop();
-            let image = disk.snapshot(&pair.b);
+            let image = disk.take_power_cut_image(&pair.b);
             pair.start();
-            make_changes(&pair, round + 1);
+            make_many_small_file_changes(&pair, round + 1);
             pair.primary.take().expect("the engine is running").stop();
             pair.secondary.take().expect("the engine is running").stop();
             disk.restore(&pair.b, &image);
@@ -116,10 +116,10 @@ fn restored_copy_is_refused_as_primary() {
     run_scenario("older-primary", LIMIT, |lab| {
         let (mut pair, mut disk) = start_populated_pair(lab);
         stop_secondary(&mut pair);
-        let image = disk.snapshot(&pair.b);
-        make_changes(&pair, 1);
+        let image = disk.take_power_cut_image(&pair.b);
+        make_many_small_file_changes(&pair, 1);
         pair.restart_secondary();
-        make_changes(&pair, 2);
+        make_many_small_file_changes(&pair, 2);
         pair.primary.take().expect("the engine is running").stop();
         pair.secondary.take().expect("the engine is running").stop();
         disk.restore(&pair.b, &image);

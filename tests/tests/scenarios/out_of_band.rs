@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tests::disk::{Disk, configured_fs_type};
 use tests::engine::{
-    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, poll_until_some, understudy_command,
 };
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
-use tests::survivors::{Versions, list_conflict_copies, write_labelled_files};
+use tests::survivors::{Versions, list_conflict_copies, write_files_with_unique_content};
 use tests::tree::{Ignore, list_tree_differences};
 
 const FILES: &[&str] = &["top", "base/one", "base/two", "base/deep/three"];
@@ -20,8 +20,8 @@ const FILES: &[&str] = &["top", "base/one", "base/two", "base/deep/three"];
 /// Starts the pair with `FILES`, and returns them.
 fn start_and_write_files(pair: &mut Pair) -> Versions {
     pair.start();
-    write_labelled_files(&pair.mount_path(), "good", FILES);
-    pair.sync();
+    write_files_with_unique_content(&pair.mount_path(), "good", FILES);
+    pair.flush_both_nodes();
     Versions::read_from_tree(&pair.replica_path())
 }
 
@@ -44,7 +44,7 @@ pub fn wait_for_fs_clock_tick(scratch: &Path) {
             .expect("stat")
     };
     let start = now();
-    wait_for(DEFAULT_TIMEOUT, || (now() > start).then_some(())).expect("the clock advances");
+    poll_until_some(DEFAULT_TIMEOUT, || (now() > start).then_some(())).expect("the clock advances");
 }
 
 /// Like `rm -rf DIR/*`, which leaves `.understudy`.
@@ -61,7 +61,7 @@ fn start_and_wait_until_equal(pair: &mut Pair) {
 }
 
 fn wait_until_equal(pair: &Pair) {
-    wait_for(DEFAULT_TIMEOUT, || {
+    poll_until_some(DEFAULT_TIMEOUT, || {
         let found =
             list_tree_differences(&pair.mount_path(), &pair.replica_path(), &Ignore::default());
         found.is_empty().then_some(())
@@ -72,12 +72,12 @@ fn wait_until_equal(pair: &Pair) {
 #[test]
 fn an_emptied_primary_does_not_destroy_the_secondary() {
     run_scenario("oob-emptied", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let good = start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
         remove_files(&pair.dir_a);
         start_and_wait_until_equal(&mut pair);
-        good.assert_preserved(&pair.replica_path());
+        good.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -85,7 +85,7 @@ fn an_emptied_primary_does_not_destroy_the_secondary() {
 #[test]
 fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
     run_scenario("oob-crashed", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let good = start_and_write_files(&mut pair);
         pair.primary.take().expect("the primary is running").kill();
         pair.secondary
@@ -96,7 +96,7 @@ fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
         // path reaches the backing directory.
         remove_files(&pair.dir_a);
         start_and_wait_until_equal(&mut pair);
-        good.assert_preserved(&pair.replica_path());
+        good.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -104,13 +104,13 @@ fn a_primary_emptied_after_a_crash_does_not_destroy_the_secondary() {
 #[test]
 fn conflict_copy_contains_only_modified_files() {
     run_scenario("oob-edited", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let good = start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
-        write_labelled_files(&pair.dir_a, "edited", &["base/one", "base/new"]);
+        write_files_with_unique_content(&pair.dir_a, "edited", &["base/one", "base/new"]);
         fs::remove_file(pair.dir_a.join("base/deep/three")).expect("remove");
         start_and_wait_until_equal(&mut pair);
-        good.assert_preserved(&pair.replica_path());
+        good.assert_in_replica_or_conflict_copy(&pair.replica_path());
         let copies = list_conflict_copies(&pair.replica_path());
         assert_eq!(copies.len(), 1);
         let mut not_copied = good.find_missing_from(&copies);
@@ -129,16 +129,16 @@ fn conflict_copy_contains_only_modified_files() {
 #[test]
 fn out_of_band_modification_is_remembered_across_role_change() {
     run_scenario("oob-promoted", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let good = start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
         remove_files(&pair.dir_b);
-        let mut emptied = pair.receive_command().spawn();
+        let mut emptied = pair.secondary_engine_command().spawn();
         emptied.wait_ready();
         emptied.stop();
         pair.exchange_hosts();
         start_and_wait_until_equal(&mut pair);
-        good.assert_preserved(&pair.replica_path());
+        good.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -148,22 +148,22 @@ fn out_of_band_modification_is_remembered_across_role_change() {
 #[test]
 fn files_added_to_a_stopped_secondary_are_preserved_before_the_resync() {
     run_scenario("oob-secondary", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         let mark = pair.primary().event_count();
         pair.secondary
             .take()
             .expect("the secondary is running")
             .stop();
-        pair.wait_alone_since(mark);
-        write_labelled_files(&pair.mount_path(), "primary", &["another"]);
+        pair.wait_degraded_since(mark);
+        write_files_with_unique_content(&pair.mount_path(), "primary", &["another"]);
         wait_for_fs_clock_tick(&pair.b.dir);
         let paths: Vec<String> = (0..1500).map(|n| format!("new/{n}")).collect();
         let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
-        write_labelled_files(&pair.dir_b, "local", &paths);
+        write_files_with_unique_content(&pair.dir_b, "local", &paths);
         let edited = Versions::read_from_tree(&pair.dir_b);
         pair.restart_secondary();
-        edited.assert_preserved(&pair.dir_b);
+        edited.assert_in_replica_or_conflict_copy(&pair.dir_b);
         pair.stop_and_compare();
     });
 }
@@ -173,47 +173,55 @@ const SLOW_SCAN: (&str, &str) = ("UNDERSTUDY_TEST_SCAN_DELAY", "3s");
 
 /// Returns a stopped pair in which `top` is dirty on the primary, so that any resync sends it.
 fn create_stopped_pair_with_dirty_file(lab: &Arc<Lab>) -> Pair {
-    let mut pair = Pair::prepare(lab);
+    let mut pair = Pair::create_without_starting(lab);
     start_and_write_files(&mut pair);
     let mark = pair.primary().event_count();
     pair.secondary
         .take()
         .expect("the secondary is running")
         .stop();
-    pair.wait_alone_since(mark);
-    write_labelled_files(&pair.mount_path(), "degraded", &["top"]);
+    pair.wait_degraded_since(mark);
+    write_files_with_unique_content(&pair.mount_path(), "degraded", &["top"]);
     pair.primary.take().expect("the primary is running").stop();
     wait_for_fs_clock_tick(&pair.a.dir);
     pair
 }
 
 fn resync_with_slow_scans(pair: &mut Pair) {
-    pair.secondary = Some(pair.receive_command().env(SLOW_SCAN.0, SLOW_SCAN.1).spawn());
+    pair.secondary = Some(
+        pair.secondary_engine_command()
+            .env(SLOW_SCAN.0, SLOW_SCAN.1)
+            .spawn(),
+    );
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount_command().env(SLOW_SCAN.0, SLOW_SCAN.1).spawn());
+    pair.primary = Some(
+        pair.primary_engine_command()
+            .env(SLOW_SCAN.0, SLOW_SCAN.1)
+            .spawn(),
+    );
     pair.primary().wait_ready();
     pair.wait_in_sync();
 }
 
 #[test]
-fn a_slow_scan_protects_the_secondary_from_an_edited_dirty_file() {
+fn out_of_band_edit_of_dirty_file_is_detected_despite_slow_scan() {
     run_scenario("oob-slow-primary", LIMIT, |lab| {
         let mut pair = create_stopped_pair_with_dirty_file(lab);
         let good = Versions::read_from_tree(&pair.dir_b);
-        write_labelled_files(&pair.dir_a, "edited", &["top"]);
+        write_files_with_unique_content(&pair.dir_a, "edited", &["top"]);
         resync_with_slow_scans(&mut pair);
-        good.assert_preserved(&pair.replica_path());
+        good.assert_in_replica_or_conflict_copy(&pair.replica_path());
     });
 }
 
 #[test]
-fn a_slow_scan_preserves_an_edit_that_the_resync_reverts() {
+fn reverted_out_of_band_edit_is_saved_despite_slow_scan() {
     run_scenario("oob-slow-secondary", LIMIT, |lab| {
         let mut pair = create_stopped_pair_with_dirty_file(lab);
-        write_labelled_files(&pair.dir_b, "edited", &["top"]);
+        write_files_with_unique_content(&pair.dir_b, "edited", &["top"]);
         let edited = Versions::read_from_tree(&pair.dir_b);
         resync_with_slow_scans(&mut pair);
-        edited.assert_preserved(&pair.replica_path());
+        edited.assert_in_replica_or_conflict_copy(&pair.replica_path());
     });
 }
 
@@ -234,15 +242,15 @@ impl ScanHold {
         let engine = command.env(Self::VARIABLE, path).spawn();
         engine.wait_ready();
         let is_held = || engine.stderr().contains(Self::VARIABLE).then_some(());
-        wait_for(DEFAULT_TIMEOUT, is_held).expect("the scan is held");
+        poll_until_some(DEFAULT_TIMEOUT, is_held).expect("the scan is held");
         Some(engine)
     }
 
     /// Starts both engines. The pair gets in sync although neither scan has finished.
     fn start_pair(&self, pair: &mut Pair) {
         wait_for_fs_clock_tick(&pair.a.dir);
-        pair.secondary = self.spawn(pair.receive_command());
-        pair.primary = self.spawn(pair.mount_command());
+        pair.secondary = self.spawn(pair.secondary_engine_command());
+        pair.primary = self.spawn(pair.primary_engine_command());
         pair.wait_in_sync();
     }
 
@@ -266,7 +274,7 @@ fn write_to_one(root: &Path) {
 }
 
 fn add_entry(root: &Path) {
-    write_labelled_files(root, "edited", &["base/new"]);
+    write_files_with_unique_content(root, "edited", &["base/new"]);
     // Only the directory's ctime reveals a removal.
     fs::remove_file(root.join("base/two")).expect("remove");
 }
@@ -294,7 +302,7 @@ const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
     ("replace", edit_one, |root| rename(root, "top", "base/one")),
     ("move-dir", edit_one, |root| rename(root, "base", "moved")),
     ("create", add_entry, |root| {
-        write_labelled_files(root, "application", &["base/other"]);
+        write_files_with_unique_content(root, "application", &["base/other"]);
     }),
 ];
 
@@ -309,7 +317,7 @@ fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
             .flat_map(|copy| paths.iter().map(|path| copy.join(path)));
         files.find(|file| fs::read(file).is_ok_and(|found| found == content))
     };
-    wait_for(DEFAULT_TIMEOUT, is_preserved).expect("a conflict copy has the file");
+    poll_until_some(DEFAULT_TIMEOUT, is_preserved).expect("a conflict copy has the file");
     wait_until_equal(&pair);
     pair.stop_and_compare();
 }
@@ -318,7 +326,7 @@ fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
 fn a_change_during_the_scan_does_not_hide_an_edit_on_the_primary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-a-{name}"), LIMIT, move |lab| {
-            let mut pair = Pair::prepare(lab);
+            let mut pair = Pair::create_without_starting(lab);
             start_and_write_files(&mut pair);
             stop_both_engines(&mut pair);
             let path = if *name == "create" {
@@ -341,7 +349,7 @@ fn a_change_during_the_scan_does_not_hide_an_edit_on_the_primary() {
 fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-b-{name}"), LIMIT, move |lab| {
-            let mut pair = Pair::prepare(lab);
+            let mut pair = Pair::create_without_starting(lab);
             start_and_write_files(&mut pair);
             stop_both_engines(&mut pair);
             edit(&pair.dir_b);
@@ -364,7 +372,7 @@ fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
 #[test]
 fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
     run_scenario("oob-hide-crash", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
         let good = fs::read(pair.dir_b.join("base/one")).expect("read");
@@ -373,7 +381,7 @@ fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
         hold.start_pair(&mut pair);
         write_to_one(&pair.mount_path());
         pair.primary.take().expect("the primary is running").kill();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         hold.release();
         assert_converges_and_preserves(pair, "base/one", &good);
@@ -383,7 +391,7 @@ fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
 #[test]
 fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
     run_scenario("oob-refused-crash", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
         edit_one(&pair.dir_b);
@@ -393,7 +401,7 @@ fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
         write_to_one(&pair.mount_path());
         let mut secondary = pair.secondary.take().expect("the secondary is running");
         secondary.kill();
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         hold.release();
         assert_converges_and_preserves(pair, "base/one", &edited);
     });
@@ -403,19 +411,19 @@ fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
 #[test]
 fn a_resync_during_the_scan_preserves_an_edit_in_a_removed_directory() {
     run_scenario("oob-removed-dir", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         let mark = pair.primary().event_count();
         let mut secondary = pair.secondary.take().expect("the secondary is running");
         secondary.stop();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         fs::remove_dir_all(pair.mount_path().join("base")).expect("remove");
         wait_for_fs_clock_tick(&pair.b.dir);
         overwrite(pair.dir_b.join("base/deep/three"), 0, b"edited");
         let edited = fs::read(pair.dir_b.join("base/deep/three")).expect("read");
         wait_for_fs_clock_tick(&pair.b.dir);
         let hold = ScanHold::new(&pair);
-        pair.secondary = hold.spawn(pair.receive_command());
+        pair.secondary = hold.spawn(pair.secondary_engine_command());
         pair.secondary()
             .wait_for_event_since(0, "the refusal", DEFAULT_TIMEOUT, |event| {
                 matches!(event, OutputEvent::State { reason, .. } if reason.contains("was modified"))
@@ -430,17 +438,17 @@ fn a_resync_during_the_scan_preserves_an_edit_in_a_removed_directory() {
 fn create_pair_with_blocked_resync(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let (dir_a, dir_b) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 64));
-    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b.join("data"));
+    let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b.join("data"));
     start_and_write_files(&mut pair);
     fs::write(pair.mount_path().join("base/big"), vec![7; 24 << 20]).expect("write");
-    pair.sync();
+    pair.flush_both_nodes();
     let good = Versions::read_from_tree(&pair.replica_path());
     stop_both_engines(&mut pair);
     remove_files(&pair.dir_a);
-    pair.secondary = Some(pair.receive_command().spawn());
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
     for _ in 0..2 {
-        let mut primary = pair.mount_command().spawn();
+        let mut primary = pair.primary_engine_command().spawn();
         primary.wait_for_event_since(0, "the failed conflict copy", DEFAULT_TIMEOUT, |event| {
                 matches!(event, OutputEvent::State { reason, .. } if reason.contains("not enough free space"))
             });
@@ -464,7 +472,7 @@ fn resync_replaces_nothing_without_space_for_conflict_copy() {
         fs::remove_file(pair.replica_path().join("base/big")).expect("remove");
         let rest = Versions::read_from_tree(&pair.replica_path());
         start_and_wait_until_equal(&mut pair);
-        rest.assert_preserved(&pair.replica_path());
+        rest.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -477,7 +485,7 @@ fn conflict_copy_that_does_not_fit_can_be_waived() {
             .args(["kept", "pair", "waive"])
             .output();
         assert!(waive.expect("run nsenter").status.success());
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.wait_in_sync();
         assert!(list_conflict_copies(&pair.replica_path()).is_empty());
         pair.stop_and_compare();
@@ -490,17 +498,17 @@ fn a_primary_restored_from_an_image_does_not_destroy_the_secondary() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let mut disk = Disk::new(&a, &configured_fs_type(), 256);
         let (dir_a, dir_b) = (disk.mount_point().join("data"), b.dir.join("data"));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
-        let image = disk.snapshot(&pair.a);
+        let image = disk.take_power_cut_image(&pair.a);
         pair.start();
-        write_labelled_files(&pair.mount_path(), "newer", &["top", "later"]);
+        write_files_with_unique_content(&pair.mount_path(), "newer", &["top", "later"]);
         stop_both_engines(&mut pair);
         let newer = Versions::read_from_tree(&pair.replica_path());
         disk.restore(&pair.a, &image);
         pair.start();
-        newer.assert_preserved(&pair.replica_path());
+        newer.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -508,16 +516,16 @@ fn a_primary_restored_from_an_image_does_not_destroy_the_secondary() {
 #[test]
 fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
     run_scenario("oob-exclude", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let exclude = ["--exclude", "/logs/**"];
-        write_labelled_files(&pair.dir_a, "primary", &["top", "logs/both", "logs/a"]);
-        pair.start_with(&exclude);
+        write_files_with_unique_content(&pair.dir_a, "primary", &["top", "logs/both", "logs/a"]);
+        pair.start_with_mount_options(&exclude);
         // Written through the backing directory, as in an earlier period as the primary.
-        write_labelled_files(&pair.dir_b, "secondary", &["logs/both", "logs/b"]);
+        write_files_with_unique_content(&pair.dir_b, "secondary", &["logs/both", "logs/b"]);
         let local = Versions::read_from_tree(&pair.replica_path());
         stop_both_engines(&mut pair);
         pair.start();
-        local.assert_preserved(&pair.replica_path());
+        local.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -525,14 +533,18 @@ fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
 #[test]
 fn a_first_copy_does_not_delete_recovered_files() {
     run_scenario("oob-fsck-first", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        write_labelled_files(&pair.dir_b, "recovered", &["lost+found/#12"]);
+        let mut pair = Pair::create_without_starting(lab);
+        write_files_with_unique_content(&pair.dir_b, "recovered", &["lost+found/#12"]);
         let recovered = Versions::read_from_tree(&pair.dir_b);
-        pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
+        pair.secondary = Some(
+            pair.secondary_engine_command()
+                .args(["--discard-local"])
+                .spawn(),
+        );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.wait_in_sync();
-        recovered.assert_preserved(&pair.replica_path());
+        recovered.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }
@@ -541,14 +553,14 @@ fn a_first_copy_does_not_delete_recovered_files() {
 #[test]
 fn a_resync_does_not_delete_recovered_files() {
     run_scenario("oob-fsck-resync", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         pair.lose_secondary();
-        write_labelled_files(&pair.mount_path(), "primary", &["another"]);
-        write_labelled_files(&pair.dir_b, "recovered", &["lost+found/#12"]);
+        write_files_with_unique_content(&pair.mount_path(), "primary", &["another"]);
+        write_files_with_unique_content(&pair.dir_b, "recovered", &["lost+found/#12"]);
         let recovered = Versions::read_from_tree(&pair.dir_b);
         pair.restart_secondary();
-        recovered.assert_preserved(&pair.replica_path());
+        recovered.assert_in_replica_or_conflict_copy(&pair.replica_path());
         pair.stop_and_compare();
     });
 }

@@ -24,16 +24,16 @@ fn assert_exits_after_panic(mut engine: Engine) {
 #[test]
 fn panic_terminates_secondary() {
     run_scenario("panic-secondary", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         // Panic at the third flush, which is the `sync` below. The first two are at the end of the
         // resync and at the following checkpoint.
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .env("UNDERSTUDY_TEST_PANIC", "flushed-all:3")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let mark = pair.primary().event_count();
@@ -42,7 +42,7 @@ fn panic_terminates_secondary() {
             .output()
             .expect("run nsenter");
         assert_exits_after_panic(pair.secondary.take().expect("the engine was started"));
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         fs::write(pair.mount_path().join("file"), "alone")
             .expect("the application can still write");
         pair.restart_secondary();
@@ -53,11 +53,11 @@ fn panic_terminates_secondary() {
 #[test]
 fn panic_terminates_primary() {
     run_scenario("panic-primary", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .env("UNDERSTUDY_TEST_PANIC", "write:1")
                 .spawn(),
         );
@@ -71,7 +71,7 @@ fn panic_terminates_primary() {
             .wait_for_event_since(mark, "WAIT", DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.stop_and_compare();

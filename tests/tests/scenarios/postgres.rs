@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use testbed::sql::{AS_POSTGRES, PSQL};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -90,7 +90,7 @@ impl<'a> Database<'a> {
                 .spawn()
                 .expect("run postgres"),
         );
-        let ready = wait_for(START_TIMEOUT, || {
+        let ready = poll_until_some(START_TIMEOUT, || {
             self.postgres_command("pg_isready")
                 .arg("-q")
                 .status()

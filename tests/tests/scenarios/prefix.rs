@@ -4,7 +4,9 @@
 use crate::{THREADS, WORK};
 use std::time::Duration;
 use tests::lab::run_scenario;
-use tests::ledger::{Workload, check_changing_tree, check_final_state, read_all_registers};
+use tests::ledger::{
+    Workload, check_final_state, check_tree_read_during_writes, read_all_registers,
+};
 use tests::pair::Pair;
 use tests::rng::{Rng, choose_and_print_seed};
 
@@ -23,7 +25,7 @@ fn reader_on_secondary_sees_prefix_of_write_history() {
         for round in 1..=100 {
             workload.wait_acknowledged(round * 40, WORK);
             let seen = read_all_registers(&pair.replica_path(), 8);
-            check_changing_tree(&workload.history(), &seen).assert_no_problems();
+            check_tree_read_during_writes(&workload.history(), &seen).assert_no_problems();
         }
         workload.stop();
         pair.stop_and_compare();

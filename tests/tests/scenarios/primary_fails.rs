@@ -15,10 +15,10 @@ fn failed_backing_file_system_stops_primary() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let disk = a.create_small_disk("disk", "ext4", 96);
         let dir_b = b.dir.join("data");
-        let mut pair = Pair::on_hosts(lab, a, b, disk.join("data"), dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, disk.join("data"), dir_b);
         pair.start();
         fs::write(pair.mount_path().join("file"), "acknowledged").expect("write");
-        pair.sync();
+        pair.flush_both_nodes();
         pair.a.run([
             Path::new("mount"),
             Path::new("-o"),
@@ -72,7 +72,7 @@ fn aborted_fuse_connection_is_reported() {
                 .then_some(())
         };
         assert!(
-            tests::engine::wait_for(crate::WORK, is_reported).is_some(),
+            tests::engine::poll_until_some(crate::WORK, is_reported).is_some(),
             "{}",
             pair.primary().stderr()
         );

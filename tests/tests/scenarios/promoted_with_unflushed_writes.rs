@@ -31,9 +31,9 @@ fn received_writes_are_flushed_before_peer_clears_dirty_regions() {
         let mut b = Node::new(b, disk_b, link.second_host_socket_addr(PORT), &key);
         // Create the file before the first copy, so that it is not dirty merely because it is new.
         fs::write(a.replica_path().join("file"), "").expect("create the file");
-        b.engine = Some(b.receive_command().spawn());
+        b.engine = Some(b.secondary_engine_command().spawn());
         b.engine().wait_ready();
-        a.engine = Some(a.mount_command(b.address).spawn());
+        a.engine = Some(a.primary_engine_command(b.address).spawn());
         a.engine().wait_ready();
         wait_in_sync(&a, &b);
         a.run_sync_command();
@@ -46,10 +46,10 @@ fn received_writes_are_flushed_before_peer_clears_dirty_regions() {
         a.kill();
         b.kill();
         drop(file);
-        a.engine = Some(a.receive_command().spawn());
+        a.engine = Some(a.secondary_engine_command().spawn());
         a.engine().wait_ready();
         b.engine = Some(
-            b.mount_command(a.address)
+            b.primary_engine_command(a.address)
                 .env("UNDERSTUDY_TEST_FAIL", "in-sync-before-journal:1")
                 .spawn(),
         );
@@ -70,9 +70,9 @@ fn received_writes_are_flushed_before_peer_clears_dirty_regions() {
         b.boot_from_image(image);
         a.kill();
 
-        b.engine = Some(b.receive_command().spawn());
+        b.engine = Some(b.secondary_engine_command().spawn());
         b.engine().wait_ready();
-        a.engine = Some(a.mount_command(b.address).spawn());
+        a.engine = Some(a.primary_engine_command(b.address).spawn());
         a.engine().wait_ready();
         wait_in_sync(&a, &b);
         a.run_sync_command();

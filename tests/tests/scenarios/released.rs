@@ -33,7 +33,7 @@ fn assert_refused(output: &Output, expected: &str) {
     );
 }
 
-fn assert_released(host: &Host, arguments: &[&str], root: &Path, expected: &str) {
+fn assert_release_command_succeeds(host: &Host, arguments: &[&str], root: &Path, expected: &str) {
     let output = run_release_command(host, arguments);
     let text = String::from_utf8_lossy(&output.stdout);
     assert!(
@@ -54,7 +54,7 @@ fn release_removes_metadata_and_keeps_files() {
     run_scenario("released", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         create_varied_tree(&pair.mount_path());
-        pair.sync();
+        pair.flush_both_nodes();
         assert_refused(
             &run_release_command(&pair.a, &["--dry-run"]),
             "pair is running on this node",
@@ -66,8 +66,8 @@ fn release_removes_metadata_and_keeps_files() {
         pair.secondary.take().expect("the engine is running").stop();
         pair.primary().wait_state("ALONE", "uptodate");
         let (a, b) = (
-            pair.a.external_path(&pair.dir_a),
-            pair.b.external_path(&pair.dir_b),
+            pair.a.path_from_test_process(&pair.dir_a),
+            pair.b.path_from_test_process(&pair.dir_b),
         );
         let kept = b.join(".understudy/kept/old");
         fs::create_dir_all(&kept).expect("mkdir");
@@ -79,9 +79,9 @@ fn release_removes_metadata_and_keeps_files() {
             "`understudy release pair --accept kept`",
         );
         assert!(kept.exists());
-        assert_released(&pair.b, &["pair", "--accept", "kept"], &b, "older");
+        assert_release_command_succeeds(&pair.b, &["pair", "--accept", "kept"], &b, "older");
         pair.primary.take().expect("the engine is running").stop();
-        assert_released(&pair.a, &[], &a, "plain");
+        assert_release_command_succeeds(&pair.a, &[], &a, "plain");
         let found = list_tree_differences(&a, &b, &Ignore::default());
         assert!(found.iter().all(|line| line.contains("mtime")), "{found:?}");
     });

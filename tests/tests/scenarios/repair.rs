@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use tests::cluster::node::fill_file_system;
-use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, EngineBuilder, poll_until_some, understudy_command};
 use tests::files::{copy_tree, corrupt_silently, patterned_bytes};
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
@@ -22,11 +22,11 @@ const SIZE: usize = 200_000;
 fn expose_backing_dir(host: &Host, dir: &Path) -> PathBuf {
     let alias = host.dir.join("backing");
     let parent = dir.parent().expect("the directory has a parent");
-    if !host.external_path(&alias).exists() {
+    if !host.path_from_test_process(&alias).exists() {
         host.run([Path::new("mkdir"), &alias]);
         host.run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
     }
-    host.external_path(&alias.join(dir.file_name().expect("the directory has a name")))
+    host.path_from_test_process(&alias.join(dir.file_name().expect("the directory has a name")))
 }
 
 /// Returns the exit code and the combined output of a command.
@@ -73,26 +73,26 @@ fn assert_repaired((code, result): (Option<i32>, Value)) {
 
 /// Creates `names` on the primary and starts the pair. Returns once the activity log is empty, so
 /// that an ordinary resync compares none of the files.
-fn start_with_files(
+fn create_files_and_start_pair(
     pair: &mut Pair,
     names: &[&str],
     receive: impl Fn(EngineBuilder) -> EngineBuilder,
 ) {
     for name in names {
-        let path = pair.a.external_path(&pair.dir_a).join(name);
+        let path = pair.a.path_from_test_process(&pair.dir_a).join(name);
         fs::create_dir_all(path.parent().expect("a parent")).expect("mkdir");
         fs::write(path, patterned_bytes(SIZE)).expect("write");
     }
-    pair.secondary = Some(receive(pair.receive_command()).spawn());
+    pair.secondary = Some(receive(pair.secondary_engine_command()).spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount_command()
+        pair.primary_engine_command()
             .env("UNDERSTUDY_TEST_CHECKPOINT", "300ms")
             .spawn(),
     );
     pair.primary().wait_ready();
     pair.wait_in_sync();
-    wait_for(DEFAULT_TIMEOUT, || {
+    poll_until_some(DEFAULT_TIMEOUT, || {
         let (_, text) = run_understudy(&pair.a, &["resync", "pair", "--estimate", "--json"]);
         let estimate: Value = serde_json::from_str(&text).ok()?;
         (estimate["marks"] == 0 && estimate["files"] == 0).then_some(())
@@ -101,8 +101,8 @@ fn start_with_files(
 }
 
 fn start_pair_with_files(lab: &Arc<Lab>, names: &[&str]) -> Pair {
-    let mut pair = Pair::prepare(lab);
-    start_with_files(&mut pair, names, |receive| receive);
+    let mut pair = Pair::create_without_starting(lab);
+    create_files_and_start_pair(&mut pair, names, |receive| receive);
     pair
 }
 
@@ -158,7 +158,7 @@ fn repair_from_the_damaged_primary_keeps_the_good_version() {
         let (id, to) = (id.to_string_lossy(), exported.to_string_lossy());
         let (code, text) = run_understudy(&pair.b, &["kept", "pair", "export", &id, &to]);
         assert_eq!(code, Some(0), "{text}");
-        let good = pair.b.external_path(&exported).join("d/one");
+        let good = pair.b.path_from_test_process(&exported).join("d/one");
         fs::copy(good, pair.mount_path().join("d/one")).expect("copy it back");
         assert_content(&on_b.join("d/one"), &patterned_bytes(SIZE));
         assert_content(&on_b.join("d/two"), &patterned_bytes(SIZE));
@@ -173,7 +173,7 @@ fn assert_all_differences_preserved(name: &'static str, arguments: &'static [&'s
         let names = ["d/content", "d/attrs", "d/type", "d/deleted", "d/rewritten"];
         let pair = start_pair_with_files(lab, &names);
         symlink("content", pair.mount_path().join("d/link")).expect("symlink");
-        pair.sync();
+        pair.flush_both_nodes();
         let on_a = expose_backing_dir(&pair.a, &pair.dir_a).join("d");
         let on_b = expose_backing_dir(&pair.b, &pair.dir_b).join("d");
 
@@ -221,7 +221,7 @@ fn assert_all_differences_preserved(name: &'static str, arguments: &'static [&'s
         let lost = list_tree_differences(&before, &copy, &Ignore::default());
         assert!(lost.is_empty(), "not preserved:\n{}", lost.join("\n"));
         pair.wait_in_sync();
-        pair.sync();
+        pair.flush_both_nodes();
         let remaining = list_tree_differences(&on_a, &on_b, &Ignore::default());
         assert!(
             remaining.is_empty(),
@@ -247,16 +247,16 @@ fn full_resync_preserves_every_kind_of_difference() {
 }
 
 #[test]
-fn full_resync_of_an_outdated_secondary_preserves_only_unexplained_differences() {
+fn full_resync_saves_only_differences_outside_dirty_regions() {
     run_scenario("repair-outdated", LIMIT, |lab| {
         let mut pair = start_pair_with_files(lab, &["rotten", "written"]);
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         fs::write(pair.mount_path().join("written"), "newer").expect("write");
         let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("rotten"), 5);
         let (code, text) = run_understudy(&pair.a, &["resync", "pair", "--full", "--no-wait"]);
         assert_eq!(code, Some(0), "{text}");
         pair.restart_secondary();
-        wait_for(DEFAULT_TIMEOUT, || {
+        poll_until_some(DEFAULT_TIMEOUT, || {
             (fs::read(pair.replica_path().join("rotten")).ok()? == rotten).then_some(())
         })
         .expect("the full resync runs");
@@ -307,8 +307,8 @@ fn repair_without_free_space_overwrites_nothing() {
     run_scenario("repair-enospc", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
-        start_with_files(&mut pair, &["file"], |receive| receive);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
+        create_files_and_start_pair(&mut pair, &["file"], |receive| receive);
         let rotten = corrupt_silently(&expose_backing_dir(&pair.a, &pair.dir_a).join("file"), 0);
 
         // Make the directory of conflict copies immutable. Any file system error there must abort
@@ -321,7 +321,7 @@ fn repair_without_free_space_overwrites_nothing() {
         assert_eq!(result["reason_code"], "preserve_failed", "{result}");
         pair.b.run([Path::new("chattr"), Path::new("-i"), &kept]);
 
-        let disk = pair.b.external_path(&disk);
+        let disk = pair.b.path_from_test_process(&disk);
         fill_file_system(&disk);
         // Leave enough free space for replication, but less than twice the size of the file,
         // because a conflict copy may use only half of the free space.
@@ -351,10 +351,10 @@ fn repair_without_free_space_overwrites_nothing() {
 }
 
 #[test]
-fn repair_overwrites_nothing_if_the_secondary_crashes_while_preserving() {
+fn repair_overwrites_nothing_if_secondary_crashes_saving_conflict_copy() {
     run_scenario("repair-crash", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        start_with_files(&mut pair, &["one", "two"], |receive| {
+        let mut pair = Pair::create_without_starting(lab);
+        create_files_and_start_pair(&mut pair, &["one", "two"], |receive| {
             receive.env("UNDERSTUDY_TEST_FAIL", "preserve-object:1")
         });
         let on_a = expose_backing_dir(&pair.a, &pair.dir_a);
@@ -429,7 +429,7 @@ fn repair_from_the_secondary_of_a_stand_alone_pair() {
         assert_repaired(run_verify(&pair.b, &["--repair"]));
         assert_content(&on_a.join("file"), &patterned_bytes(SIZE));
         assert_content(
-            &pair.b.external_path(&pair.dir_b).join("file"),
+            &pair.b.path_from_test_process(&pair.dir_b).join("file"),
             &patterned_bytes(SIZE),
         );
     });

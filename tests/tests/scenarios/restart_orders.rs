@@ -39,16 +39,16 @@ fn stop_both_engines(pair: &mut Pair, primary_first: bool, kill: bool) {
 
 fn start_both_engines(pair: &mut Pair, primary_first: bool) {
     if primary_first {
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary()
             .wait_for_event_since(0, "WAIT", tests::engine::DEFAULT_TIMEOUT, |event| {
                 event.is_state("WAIT")
             });
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
     } else {
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
     }
     pair.secondary().wait_ready();
     pair.primary().wait_ready();

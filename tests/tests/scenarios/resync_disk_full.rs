@@ -16,7 +16,7 @@ fn reports_full_disk(reported: &OutputEvent) -> bool {
 fn fill_secondary_disk(pair: &Pair, disk: &Path) {
     // Fill twice, because the flush releases space that was only reserved.
     for _ in 0..2 {
-        tests::cluster::node::fill_file_system(&pair.b.external_path(disk));
+        tests::cluster::node::fill_file_system(&pair.b.path_from_test_process(disk));
         pair.b.run([Path::new("sync"), "-f".as_ref(), disk]);
     }
 }
@@ -27,16 +27,16 @@ fn resync_resumes_when_space_is_freed() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.dir.join("data");
         let dir_b = b.create_small_disk("disk", "ext4", 96).join("data");
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mount_path().join("kept"), "in sync").expect("write");
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         for n in 0..8 {
             fs::write(pair.mount_path().join(format!("big{n}")), vec![n; 16 << 20])
                 .expect("the primary has enough space");
         }
         let mark = pair.primary().event_count();
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary().wait_for_event_since(
             mark,
@@ -77,7 +77,7 @@ fn resync_frees_space_by_purging_deleted_files() {
     run_scenario("resync-makes-room", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
         pair.start();
         let root = pair.mount_path();
         ["many", "moved/below", "later"]
@@ -119,7 +119,7 @@ fn resync_deletes_extra_files_despite_failed_mkdir() {
     run_scenario("resync-room-later", LIMIT, |lab| {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let (dir_a, disk) = (a.dir.join("data"), b.create_small_disk("disk", "ext4", 96));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, disk.join("data"));
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.join("data"));
         pair.start();
         let root = pair.mount_path();
         fs::create_dir_all(root.join("far/below")).expect("create");

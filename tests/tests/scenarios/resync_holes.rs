@@ -26,7 +26,7 @@ fn resync_replaces_zeros_with_hole() {
             ((4 << 20) - 100_000, 1 << 20),
             (9 << 20, 2 << 20),
         ] {
-            pair.lose_secondary();
+            pair.kill_secondary_and_wait_degraded();
             fallocate(
                 &file,
                 FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,

@@ -33,9 +33,13 @@ const SMALL_SHAPE: Shape = Shape {
 fn start_resync_under_load(pair: &mut Pair, shape: Shape, seed: u64, options: &[&str]) -> Storm {
     generate_tree(&pair.dir_a, shape, seed);
     generate_divergent_tree(&pair.dir_b, shape, seed);
-    pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
+    pair.secondary = Some(
+        pair.secondary_engine_command()
+            .args(["--discard-local"])
+            .spawn(),
+    );
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount_command().args(options).spawn());
+    pair.primary = Some(pair.primary_engine_command().args(options).spawn());
     pair.primary().wait_ready();
     Storm::start(&pair.mount_path(), shape, THREADS, seed)
 }
@@ -77,7 +81,7 @@ fn finish_resync_and_compare_trees(pair: Pair, storm: Storm, shape: Shape) {
 #[test]
 fn resync_converges_under_random_load() {
     run_scenario("resync-live", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let storm =
             start_resync_under_load(&mut pair, SHAPE, choose_and_print_seed("resync-live"), &[]);
         finish_resync_and_compare_trees(pair, storm, SHAPE);
@@ -94,7 +98,7 @@ fn small_resyncs_converge_under_random_load() {
                 &["--ack", ["memory", "fsync", "disk"][round as usize % 3]][..],
             );
             eprintln!("round {round}: seed {seed}");
-            let mut pair = Pair::prepare(lab);
+            let mut pair = Pair::create_without_starting(lab);
             let shape = Shape {
                 allocate: round % 2 == 1,
                 ..SMALL_SHAPE
@@ -110,7 +114,7 @@ fn small_resyncs_converge_under_random_load() {
 fn resync_converges_despite_killed_secondary() {
     run_scenario("resync-killed", LIMIT, |lab| {
         let mut rng = Rng::new(choose_and_print_seed("resync-killed"));
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let storm =
             start_resync_under_load(&mut pair, Shape { files: 40, ..SHAPE }, rng.next_u64(), &[]);
         for _ in 0..4 {
@@ -119,7 +123,7 @@ fn resync_converges_despite_killed_secondary() {
             std::thread::sleep(Duration::from_millis(200 + rng.random_below(2500)));
             let mark = pair.primary().event_count();
             pair.secondary.take().expect("the engine is running").kill();
-            pair.secondary = Some(pair.receive_command().spawn());
+            pair.secondary = Some(pair.secondary_engine_command().spawn());
             pair.secondary().wait_ready();
             pair.primary().wait_for_event_since(
                 mark,

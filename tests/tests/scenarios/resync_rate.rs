@@ -18,12 +18,12 @@ const MIN_DURATION: Duration = Duration::from_secs(2);
 #[test]
 fn resync_honours_rate_limit() {
     run_scenario("resync-rate", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         fs::write(pair.dir_a.join("file"), patterned_bytes(SIZE)).expect("write");
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .args(["--resync-max-rate", "2MiB/s"])
                 .spawn(),
         );

@@ -10,7 +10,7 @@ use tests::pair::{PORT, Pair};
 #[test]
 fn second_primary_is_refused() {
     run_scenario("second-sender", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         // Listen on all addresses, so that both senders can reach the secondary.
         let listen = format!("0.0.0.0:{PORT}");
         let receive = EngineBuilder::new(&pair.b, "receive", &pair.dir_b)
@@ -21,7 +21,7 @@ fn second_primary_is_refused() {
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let marks = (pair.primary().event_count(), pair.secondary().event_count());

@@ -16,7 +16,7 @@ fn crash_between_connections_does_not_force_full_resync() {
         fs::write(pair.mount_path().join("file"), "content").expect("write");
         pair.primary.take().expect("the primary is running").kill();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .env("UNDERSTUDY_TEST_FAIL", "session-noted:1")
                 .spawn(),
         );
@@ -24,7 +24,7 @@ fn crash_between_connections_does_not_force_full_resync() {
             .as_mut()
             .expect("the primary was started")
             .wait_exit(DEFAULT_TIMEOUT);
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.primary().wait_for_event_since(
             0,

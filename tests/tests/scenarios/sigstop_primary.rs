@@ -27,9 +27,9 @@ fn paused_primary_resumes_without_loss() {
             });
         pair.primary().thaw();
         pair.wait_in_sync();
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         let history = workload.stop();
-        pair.sync();
+        pair.flush_both_nodes();
         check_final_state(&history, &read_all_registers(&pair.replica_path(), THREADS))
             .assert_no_problems();
         pair.stop_and_compare();

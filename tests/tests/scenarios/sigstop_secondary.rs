@@ -21,17 +21,17 @@ fn paused_secondary_is_detected_and_resynced() {
         workload.wait_acknowledged(500, WORK);
         let (mark, start) = (pair.primary().event_count(), Instant::now());
         pair.secondary().freeze();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         // The default peer timeout is one second. The rest is margin for a busy machine.
         assert!(
             start.elapsed() < Duration::from_secs(4),
             "detected only after {:?}",
             start.elapsed()
         );
-        workload.wait_acknowledged(workload.acknowledged() + 500, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 500, WORK);
         pair.secondary().thaw();
         pair.wait_in_sync();
-        workload.wait_acknowledged(workload.acknowledged() + 100, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 100, WORK);
         workload.stop();
         pair.stop_and_compare();
     });

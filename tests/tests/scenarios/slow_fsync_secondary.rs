@@ -12,14 +12,14 @@ use tests::pair::Pair;
 #[test]
 fn slow_fsync_does_not_disconnect_secondary() {
     run_scenario("slow-fsync", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .env("UNDERSTUDY_TEST_FSYNC_DELAY", "5s")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let mark = pair.primary().event_count();
@@ -56,14 +56,14 @@ fn slow_fsync_does_not_disconnect_secondary() {
 #[test]
 fn hung_fsync_disconnects_secondary() {
     run_scenario("hanging-fsync", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .env("UNDERSTUDY_TEST_FSYNC_DELAY", "1h:1")
                 .spawn(),
         );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         let mark = pair.primary().event_count();

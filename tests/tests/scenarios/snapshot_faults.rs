@@ -33,7 +33,7 @@ impl Fault {
     const ALL: [Fault; 3] = [Fault::Crash, Fault::NoSpace, Fault::Io];
 
     /// Injects this fault at `point`, given as `NAME:COUNT`.
-    fn inject_at_point(self, engine_builder: EngineBuilder, point: &str) -> EngineBuilder {
+    fn inject_at_fail_point(self, engine_builder: EngineBuilder, point: &str) -> EngineBuilder {
         let fault = match self {
             Fault::Crash => "crash",
             Fault::NoSpace => "enospc",
@@ -59,7 +59,7 @@ impl Rig {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = Disk::new(&a, "ext4", 256).mount_point().join("data");
         let disk = Disk::new(&b, "ext4", 256);
-        let pair = Pair::on_hosts(lab, a, b, dir_a, disk.mount_point().join("data"));
+        let pair = Pair::create_on_hosts(lab, a, b, dir_a, disk.mount_point().join("data"));
         let mut rig = Rig {
             pair,
             disk,
@@ -68,18 +68,18 @@ impl Rig {
             expected: lab.dir.join("expected"),
         };
         rig.start_secondary(rig.secondary_engine_builder());
-        rig.pair.primary = Some(rig.pair.mount_command().spawn());
+        rig.pair.primary = Some(rig.pair.primary_engine_command().spawn());
         rig.pair.primary().wait_ready();
         rig.pair.wait_in_sync();
         rig.modify_primary_files();
-        rig.pair.sync();
+        rig.pair.flush_both_nodes();
         rig
     }
 
     fn secondary_engine_builder(&self) -> EngineBuilder {
         let boot = format!("boot-{}", self.boot);
         self.pair
-            .receive_command()
+            .secondary_engine_command()
             .env("UNDERSTUDY_TEST_BOOT_ID", &boot)
     }
 
@@ -97,12 +97,12 @@ impl Rig {
     }
 
     fn start_primary(&mut self) {
-        self.pair.primary = Some(self.pair.mount_command().args(["--alone"]).spawn());
+        self.pair.primary = Some(self.pair.primary_engine_command().args(["--alone"]).spawn());
     }
 
     /// Drops everything that the secondary has not flushed.
     fn cut_secondary_power(&mut self) {
-        let image = self.disk.snapshot(&self.pair.b);
+        let image = self.disk.take_power_cut_image(&self.pair.b);
         if let Some(mut secondary) = self.pair.secondary.take() {
             secondary.kill();
         }
@@ -263,7 +263,8 @@ fn after_a_clean_reboot_the_snapshot_has_unflushed_writes() {
         fs::write(rig.pair.mount_path().join("unflushed"), "applied").expect("write");
         let arrived = rig.pair.replica_path().join("unflushed");
         let has_arrived = || (fs::read(&arrived).ok()? == b"applied").then_some(());
-        tests::engine::wait_for(DEFAULT_TIMEOUT, has_arrived).expect("the write is replicated");
+        tests::engine::poll_until_some(DEFAULT_TIMEOUT, has_arrived)
+            .expect("the write is replicated");
         // The engine itself must flush when it stops, because the snapshot is then reported as
         // fully consistent, even if the host loses power next.
         rig.stop_secondary();
@@ -370,7 +371,7 @@ fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
             if point.starts_with("snapshot-abandon") {
                 engine_builder = engine_builder.args(["--keep-budget", "64KiB"]);
             }
-            rig.resync_until_secondary_exits(fault.inject_at_point(engine_builder, point));
+            rig.resync_until_secondary_exits(fault.inject_at_fail_point(engine_builder, point));
             rig.cut_secondary_power();
             rig.start_secondary(rig.secondary_engine_builder());
             assert_eq!(
@@ -393,17 +394,17 @@ fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
 }
 
 #[test]
-fn crash_while_saving_is_handled_at_every_step() {
+fn crash_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-crash", Fault::Crash);
 }
 
 #[test]
-fn enospc_while_saving_is_handled_at_every_step() {
+fn enospc_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-enospc", Fault::NoSpace);
 }
 
 #[test]
-fn eio_while_saving_is_handled_at_every_step() {
+fn eio_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
 }
 
@@ -428,7 +429,9 @@ fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
         for point in points {
             for fault in Fault::ALL {
                 eprintln!("{fault:?} at {point}");
-                rig.start_secondary(fault.inject_at_point(rig.secondary_engine_builder(), point));
+                rig.start_secondary(
+                    fault.inject_at_fail_point(rig.secondary_engine_builder(), point),
+                );
                 let injected = rig.count_injected_faults();
                 assert_eq!(rig.query_snapshot_status()["state"], "kept");
                 assert!(!rig.run_snapshot_restore().status.success());
@@ -463,7 +466,8 @@ fn a_stale_snapshot_is_never_restored() {
                 let injected = rig.count_injected_faults();
                 rig.stop_secondary();
                 rig.make_replicas_diverge();
-                let engine_builder = fault.inject_at_point(rig.secondary_engine_builder(), point);
+                let engine_builder =
+                    fault.inject_at_fail_point(rig.secondary_engine_builder(), point);
                 if fault == Fault::Crash {
                     rig.resync_until_secondary_exits(engine_builder);
                     rig.cut_secondary_power();

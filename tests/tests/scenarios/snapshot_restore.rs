@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use tests::disk::Disk;
-use tests::engine::{DEFAULT_TIMEOUT, understudy_command, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some, understudy_command};
 use tests::files::{copy_tree, create_varied_tree, patterned_bytes};
 use tests::lab::{Lab, run_scenario};
 use tests::pair::Pair;
@@ -32,7 +32,7 @@ fn prepare_populated_pair(lab: &Arc<Lab>, fs_type: &str) -> (Pair, Disk) {
     let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let disk = Disk::new(&b, fs_type, 512);
     let (dir_a, dir_b) = (a.dir.join("data"), disk.mount_point().join("data"));
-    let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+    let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
     pair.start();
     let root = pair.mount_path();
     create_varied_tree(&root);
@@ -43,7 +43,7 @@ fn prepare_populated_pair(lab: &Arc<Lab>, fs_type: &str) -> (Pair, Disk) {
     for n in 0..20 {
         fs::write(root.join(format!("large/deep/{n}")), format!("small {n}")).expect("write");
     }
-    pair.sync();
+    pair.flush_both_nodes();
     (pair, disk)
 }
 
@@ -92,14 +92,14 @@ fn query_snapshot_status(pair: &Pair) -> Value {
 
 /// Starts a resync, waits until it has changed some data, and kills the primary.
 fn interrupt_resync(pair: &mut Pair) {
-    pair.secondary = Some(pair.receive_command().spawn());
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
     pair.primary = Some(
-        pair.mount_command()
+        pair.primary_engine_command()
             .args(["--resync-max-rate", "1MiB/s"])
             .spawn(),
     );
-    let caught = wait_for(DEFAULT_TIMEOUT, || {
+    let caught = poll_until_some(DEFAULT_TIMEOUT, || {
         query_snapshot_status(pair)["bytes"]
             .as_u64()
             .filter(|bytes| *bytes > 2 << 20)
@@ -131,7 +131,7 @@ fn check_snapshot_restore_after_primary_loss(
         let (mut pair, mut disk) = prepare_populated_pair(lab, fs_type);
         let mark = pair.primary().event_count();
         pair.secondary.take().expect("the engine is running").stop();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         make_varied_file_changes(&pair.mount_path());
         pair.primary.take().expect("the engine is running").stop();
         // Keep the reference copy on the same disk. XFS lists ACLs under additional attribute
@@ -147,15 +147,15 @@ fn check_snapshot_restore_after_primary_loss(
             SecondaryFault::Nothing => {}
             SecondaryFault::Killed => {
                 pair.secondary.take().expect("the engine is running").kill();
-                pair.secondary = Some(pair.receive_command().spawn());
+                pair.secondary = Some(pair.secondary_engine_command().spawn());
                 pair.secondary().wait_ready();
             }
             SecondaryFault::PowerCut => {
-                let image = disk.snapshot(&pair.b);
+                let image = disk.take_power_cut_image(&pair.b);
                 pair.secondary.take().expect("the engine is running").kill();
                 disk.boot_from_image(&pair.b, image);
                 pair.secondary = Some(
-                    pair.receive_command()
+                    pair.secondary_engine_command()
                         .env("UNDERSTUDY_TEST_BOOT_ID", "another")
                         .spawn(),
                 );
@@ -191,7 +191,7 @@ fn check_snapshot_restore_after_primary_loss(
             String::from_utf8_lossy(&again.stderr)
         );
 
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert!(
@@ -235,10 +235,10 @@ fn resync_completes_when_snapshot_exceeds_budget() {
         let (mut pair, _disk) = prepare_populated_pair(lab, "ext4");
         let mark = pair.primary().event_count();
         pair.secondary.take().expect("the engine is running").stop();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         make_varied_file_changes(&pair.mount_path());
         pair.secondary = Some(
-            pair.receive_command()
+            pair.secondary_engine_command()
                 .args(["--keep-budget", "1MiB"])
                 .spawn(),
         );

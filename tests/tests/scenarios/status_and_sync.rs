@@ -8,7 +8,7 @@ use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
-fn status_and_sync_reach_engine_by_name() {
+fn status_and_sync_commands_find_engine_by_name() {
     run_scenario("status", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         fs::write(pair.mount_path().join("file"), "content").expect("write");
@@ -53,7 +53,7 @@ fn status_and_sync_reach_engine_by_name() {
                 "{response}"
             );
             if nodes == 2 {
-                pair.lose_secondary();
+                pair.kill_secondary_and_wait_degraded();
             }
         }
         let output = understudy_command(&pair.a)

@@ -1,10 +1,10 @@
 //! Fails each step of a destructive procedure with a crash, ENOSPC and EIO (ADR 67).
 //!
-//! A run without faults lists the steps that each process takes (`faults::step`). Each case then
-//! repeats the procedure in new directories with one fault, restarts whatever exits, and checks
-//! that no file version was lost and that the pair converges. The default tier runs a sample, which
-//! `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` restricts a sweep to the cases that contain
-//! TEXT.
+//! A run without faults lists the steps that each process takes (`faults::inject_at_disk_step`).
+//! Each case then repeats the procedure in new directories with one fault, restarts whatever exits,
+//! and checks that no file version was lost and that the pair converges. The default tier runs a
+//! sample, which `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` restricts a sweep to the cases
+//! that contain TEXT.
 
 use crate::out_of_band::wait_for_fs_clock_tick;
 use rustix::process::Signal;
@@ -15,13 +15,13 @@ use std::path::Path;
 use std::time::Duration;
 use testbed::SlowSuite;
 use tests::engine::{
-    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, understudy_command, wait_for,
+    DEFAULT_TIMEOUT, Engine, EngineBuilder, OutputEvent, poll_until_some, understudy_command,
 };
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 use tests::pair::{PORT, Pair};
 use tests::rng::{Rng, choose_and_print_seed};
-use tests::survivors::{Versions, list_conflict_copies, write_labelled_files};
+use tests::survivors::{Versions, list_conflict_copies, write_files_with_unique_content};
 use tests::tree::{Ignore, list_tree_differences};
 
 const VARIABLE: &str = "UNDERSTUDY_TEST_STEP";
@@ -56,7 +56,7 @@ impl<'a> Supervised<'a> {
             start.env(VARIABLE, &faults[host]).spawn()
         };
         let mut secondary = spawn(1);
-        wait_for(DEFAULT_TIMEOUT, || {
+        poll_until_some(DEFAULT_TIMEOUT, || {
             (secondary.events_since(0).contains(&OutputEvent::Ready) || !secondary.is_running())
                 .then_some(())
         });
@@ -69,15 +69,15 @@ impl<'a> Supervised<'a> {
 
     fn engine_builder_for_host(pair: &Pair, host: usize) -> EngineBuilder {
         if host == 0 {
-            pair.mount_command()
+            pair.primary_engine_command()
         } else {
-            pair.receive_command()
+            pair.secondary_engine_command()
         }
     }
 
     /// Restarts engines until `is_done` returns true.
     fn restart_engines_until(&mut self, goal: &str, is_done: impl Fn(&[Engine; 2]) -> bool) {
-        let done = wait_for(RECOVERY_TIMEOUT, || {
+        let done = poll_until_some(RECOVERY_TIMEOUT, || {
             for (host, engine) in self.engines.iter_mut().enumerate() {
                 if !engine.is_running() {
                     engine.wait_exit(DEFAULT_TIMEOUT);
@@ -126,7 +126,7 @@ fn stop_both_engines(pair: &mut Pair) {
 
 /// Leaves a stopped pair that has `BASE` on both nodes.
 fn prepare_replicas(pair: &mut Pair) {
-    write_labelled_files(&pair.dir_a, "base", BASE);
+    write_files_with_unique_content(&pair.dir_a, "base", BASE);
     pair.start();
     stop_both_engines(pair);
 }
@@ -137,11 +137,11 @@ fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
     let identity = fs::read_to_string(pair.dir_a.join(".understudy/identity"));
     if identity.is_ok_and(|text| text.contains(r#""lost""#)) {
         pair.exchange_hosts();
-        pair.start_with(options);
+        pair.start_with_mount_options(options);
         stop_both_engines(pair);
         pair.exchange_hosts();
     }
-    pair.start_with(options);
+    pair.start_with_mount_options(options);
     stop_both_engines(pair);
     primary.assert_all_in_tree(&pair.dir_a);
     let mut found = list_tree_differences(&pair.dir_a, &pair.dir_b, &Ignore::default());
@@ -151,7 +151,7 @@ fn assert_converged(pair: &mut Pair, options: &[&str], primary: &Versions) {
 
 /// Makes changes that a resync replicates by overwriting, truncating, moving and deleting.
 fn modify_tree(root: &Path) {
-    write_labelled_files(root, "v2", &["changed", "new/file"]);
+    write_files_with_unique_content(root, "v2", &["changed", "new/file"]);
     fs::remove_dir_all(root.join("gone")).expect("remove");
     fs::rename(root.join("moved"), root.join("new/moved")).expect("rename");
 }
@@ -159,7 +159,7 @@ fn modify_tree(root: &Path) {
 /// An outdated secondary catches up.
 fn resync(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let mut primary = pair.mount_command().args(["--alone"]).spawn();
+    let mut primary = pair.primary_engine_command().args(["--alone"]).spawn();
     primary.wait_ready();
     modify_tree(&pair.mount_path());
     primary.stop();
@@ -194,7 +194,7 @@ fn resync_out_of_band(pair: &mut Pair, faults: &PerHost) -> PerHost {
 /// Both nodes continued degraded, and the secondary's history is discarded.
 fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
     prepare_replicas(pair);
-    let mut winner = pair.mount_command().args(["--alone"]).spawn();
+    let mut winner = pair.primary_engine_command().args(["--alone"]).spawn();
     winner.wait_ready();
     modify_tree(&pair.mount_path());
     winner.stop();
@@ -204,8 +204,8 @@ fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
         .args([&pair.key])
         .spawn();
     loser.wait_ready();
-    write_labelled_files(
-        &pair.b.external_path(&pair.dir_b),
+    write_files_with_unique_content(
+        &pair.b.path_from_test_process(&pair.dir_b),
         "lost",
         &["changed", "only/file"],
     );
@@ -217,15 +217,15 @@ fn split_brain(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let options = [&[][..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &[], &latest);
-    discarded.assert_preserved(&pair.dir_b);
+    discarded.assert_in_replica_or_conflict_copy(&pair.dir_b);
     output
 }
 
 /// The secondary has unrelated data, some of it excluded and in a directory that the primary lacks.
 fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let exclude = ["--exclude", "/**/*.log"];
-    write_labelled_files(&pair.dir_a, "primary", &["same", "dir/file"]);
-    write_labelled_files(
+    write_files_with_unique_content(&pair.dir_a, "primary", &["same", "dir/file"]);
+    write_files_with_unique_content(
         &pair.dir_b,
         "local",
         &["same", "top.log", "only/file", "only/x.log"],
@@ -237,7 +237,7 @@ fn first_start(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let options = [&exclude[..], &["--discard-local"]];
     let output = Supervised::start(pair, options, faults).synchronise_and_stop();
     assert_converged(pair, &exclude, &primary);
-    local.assert_preserved(&pair.dir_b);
+    local.assert_in_replica_or_conflict_copy(&pair.dir_b);
     assert!(pair.dir_b.join("top.log").exists());
     output
 }
@@ -248,7 +248,7 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let primary = Versions::read_from_tree(&pair.dir_a);
     let new_disk = pair.dir_b.with_extension("new");
     let old_disk = std::mem::replace(&mut pair.dir_b, new_disk);
-    write_labelled_files(&pair.dir_b, "local", &["same", "only/file"]);
+    write_files_with_unique_content(&pair.dir_b, "local", &["same", "only/file"]);
     let local = Versions::read_from_tree(&pair.dir_b);
 
     // This is the request that the daemon sends for `node replace`. It precedes the first
@@ -256,14 +256,14 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     // count.
     let change = serde_json::from_value(json!("replace_peer")).expect("a change");
     let mut engine = pair
-        .mount_command()
+        .primary_engine_command()
         .args(["--alone"])
         .env(VARIABLE, &faults[0])
         .spawn();
-    let recorded = wait_for(RECOVERY_TIMEOUT, || {
+    let recorded = poll_until_some(RECOVERY_TIMEOUT, || {
         if !engine.is_running() {
             engine.wait_exit(DEFAULT_TIMEOUT);
-            engine = pair.mount_command().args(["--alone"]).spawn();
+            engine = pair.primary_engine_command().args(["--alone"]).spawn();
         }
         engine
             .events_since(0)
@@ -279,12 +279,15 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let options = [&[][..], &["--discard-local"]];
     let [_, joining] = Supervised::start(pair, options, &faults).synchronise_and_stop();
     assert_converged(pair, &[], &primary);
-    local.assert_preserved(&pair.dir_b);
+    local.assert_in_replica_or_conflict_copy(&pair.dir_b);
 
     pair.dir_b = old_disk;
-    let returned = pair.receive_command().args(["--discard-local"]).spawn();
+    let returned = pair
+        .secondary_engine_command()
+        .args(["--discard-local"])
+        .spawn();
     returned.wait_ready();
-    pair.mount_command()
+    pair.primary_engine_command()
         .spawn()
         .assert_refuses_to_start(&["replaced"]);
     primary.assert_all_in_tree(&pair.dir_b);
@@ -293,8 +296,8 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
 
 /// Runs `understudy release` on a secondary that has a conflict copy.
 fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
-    write_labelled_files(&pair.dir_a, "base", BASE);
-    write_labelled_files(&pair.dir_b, "local", &["one", "dir/two"]);
+    write_files_with_unique_content(&pair.dir_a, "base", BASE);
+    write_files_with_unique_content(&pair.dir_b, "local", &["one", "dir/two"]);
     let (primary, local) = (
         Versions::read_from_tree(&pair.dir_a),
         Versions::read_from_tree(&pair.dir_b),
@@ -314,17 +317,17 @@ fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
     // Nothing is removed until the replica's identity file is revoked, and a listed conflict copy
     // is always complete.
     if meta_dir.join("identity").exists() || !list_conflict_copies(&pair.dir_b).is_empty() {
-        local.assert_preserved(&pair.dir_b);
+        local.assert_in_replica_or_conflict_copy(&pair.dir_b);
     }
     assert!(run("").status.success(), "the repeated release fails");
     let mut leftovers = fs::read_dir(&meta_dir).into_iter().flatten().flatten();
     assert!(leftovers.all(|entry| entry.file_name() == "released"));
 
     // Files that are written to the released directory survive if it becomes a replica again.
-    write_labelled_files(&pair.dir_b, "plain", &["changed", "later"]);
+    write_files_with_unique_content(&pair.dir_b, "plain", &["changed", "later"]);
     let plain = Versions::read_from_tree(&pair.dir_b);
     Supervised::start(pair, options, &PerHost::default()).synchronise_and_stop();
-    plain.assert_preserved(&pair.dir_b);
+    plain.assert_in_replica_or_conflict_copy(&pair.dir_b);
     assert_converged(pair, &[], &primary);
     [String::new(), output]
 }
@@ -373,10 +376,10 @@ fn build_fault_cases(trace: &PerHost) -> Vec<PerHost> {
 }
 
 /// Runs `sample` random cases of `procedure`, or all of them.
-fn sweep(name: &'static str, procedure: Procedure, sample: Option<usize>) {
+fn run_fault_cases(name: &'static str, procedure: Procedure, sample: Option<usize>) {
     let limit = Duration::from_secs(if sample.is_some() { 300 } else { 1400 });
     run_scenario(name, limit, move |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         let trace = run_fault_case(
             &mut pair,
             0,
@@ -411,14 +414,14 @@ macro_rules! sweeps {
     ($($procedure:ident),*) => {$(
         mod $procedure {
             #[test]
-            fn sample() {
-                super::sweep(stringify!($procedure), super::$procedure, Some(super::SAMPLE));
+            fn survives_faults_at_sampled_steps() {
+                super::run_fault_cases(stringify!($procedure), super::$procedure, Some(super::SAMPLE));
             }
 
             #[test]
-            fn every_step() {
+            fn survives_faults_at_every_step() {
                 if super::FULL_SWEEP.should_run() {
-                    super::sweep(stringify!($procedure), super::$procedure, None);
+                    super::run_fault_cases(stringify!($procedure), super::$procedure, None);
                 }
             }
         }

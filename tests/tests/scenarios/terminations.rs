@@ -27,23 +27,23 @@ fn assert_stops_promptly(mut engine: Engine, state: &str) {
 #[test]
 fn sigterm_exits_promptly_without_a_peer() {
     run_scenario("term-connecting", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        let refused = pair.mount_command().spawn();
+        let mut pair = Pair::create_without_starting(lab);
+        let refused = pair.primary_engine_command().spawn();
         refused.wait_for_event_since(0, "unreachable", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
         assert_stops_promptly(refused, "connection refused");
         pair.b.block_incoming(pair.link.second.0);
-        let silent = pair.mount_command().spawn();
+        let silent = pair.primary_engine_command().spawn();
         silent.wait_for_event_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
         assert_stops_promptly(silent, "packets dropped");
         pair.b.unblock_incoming(pair.link.second.0);
-        let receiver = pair.receive_command().spawn();
+        let receiver = pair.secondary_engine_command().spawn();
         receiver.wait_ready();
         receiver.freeze();
-        let in_handshake = pair.mount_command().spawn();
+        let in_handshake = pair.primary_engine_command().spawn();
         in_handshake.wait_for_event_since(0, "WAIT", DEFAULT_TIMEOUT, |reported| {
             reported.is_state("WAIT")
         });
@@ -60,23 +60,23 @@ fn start_resync(pair: &mut Pair) {
     for n in 0..2000 {
         fs::write(pair.dir_a.join(format!("file{n}")), patterned_bytes(10_000)).expect("write");
     }
-    pair.secondary = Some(pair.receive_command().spawn());
+    pair.secondary = Some(pair.secondary_engine_command().spawn());
     pair.secondary().wait_ready();
-    pair.primary = Some(pair.mount_command().spawn());
+    pair.primary = Some(pair.primary_engine_command().spawn());
     pair.primary().wait_ready();
 }
 
 #[test]
 fn sigterm_stops_primary_during_resync() {
     run_scenario("term-resync-a", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_resync(&mut pair);
         assert_stops_promptly(
             pair.primary.take().expect("the engine is running"),
             "primary in a resync",
         );
         pair.secondary().wait_state("WAIT", "inconsistent");
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.stop_and_compare();
@@ -86,14 +86,14 @@ fn sigterm_stops_primary_during_resync() {
 #[test]
 fn sigterm_stops_secondary_during_resync() {
     run_scenario("term-resync-b", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         start_resync(&mut pair);
         let mark = pair.primary().event_count();
         assert_stops_promptly(
             pair.secondary.take().expect("the engine is running"),
             "secondary in a resync",
         );
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         pair.restart_secondary();
         pair.stop_and_compare();
     });
@@ -110,7 +110,7 @@ fn sigterm_exits_promptly_while_peer_is_paused() {
             "primary, the secondary is frozen",
         );
         pair.secondary().thaw();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         pair.primary().freeze();
@@ -135,12 +135,12 @@ fn sigterm_stops_secondary_under_load() {
             true,
         );
         for _ in 0..3 {
-            workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+            workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
             assert_stops_promptly(
                 pair.secondary.take().expect("the engine is running"),
                 "secondary under load",
             );
-            workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+            workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
             pair.restart_secondary();
         }
         workload.stop();
@@ -164,10 +164,10 @@ fn pair_recovers_from_long_pauses() {
         std::thread::sleep(Duration::from_secs(5));
         pair.primary().thaw();
         pair.wait_in_sync();
-        workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
         let mark = pair.primary().event_count();
         pair.secondary().freeze();
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         std::thread::sleep(Duration::from_secs(3));
         pair.secondary().thaw();
         pair.wait_in_sync();
@@ -177,12 +177,12 @@ fn pair_recovers_from_long_pauses() {
         std::thread::sleep(Duration::from_secs(3));
         pair.primary().thaw();
         pair.secondary().thaw();
-        workload.wait_acknowledged(workload.acknowledged() + 300, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 300, WORK);
         pair.wait_in_sync();
         workload.stop();
         // A killed secondary leaves the read-only mount over its directory, which the next start
         // removes.
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         let stale = fs::write(pair.replica_path().join("new"), "").expect_err("covered");
         assert_eq!(stale.kind(), std::io::ErrorKind::ReadOnlyFilesystem);
         pair.restart_secondary();
@@ -199,7 +199,7 @@ fn repeated_resync_failure_does_not_flood_log() {
             a.dir.join("data"),
             b.create_small_disk("disk", "ext4", 32).join("data"),
         );
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mount_path().join("big"), vec![7; 64 << 20]).expect("write");
         let (mark_a, mark_b) = (pair.primary().event_count(), pair.secondary().event_count());

@@ -11,7 +11,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use tests::engine::{DEFAULT_TIMEOUT, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use tests::files::patterned_bytes;
 use tests::lab::{Lab, run_scenario};
 use tests::machines::run_scenario_in_guest;
@@ -62,7 +62,7 @@ fn prepare_pair_on_separate_disks(lab: &Arc<Lab>) -> Pair {
     let (a, b) = (lab.start_host("a"), lab.start_host("b"));
     let [dir_a, dir_b] =
         [&a, &b].map(|host| host.create_small_disk("disk", "ext4", 128).join("data"));
-    Pair::on_hosts(lab, a, b, dir_a, dir_b)
+    Pair::create_on_hosts(lab, a, b, dir_a, dir_b)
 }
 
 /// Returns the bytes in use on the file system that contains `dir`.
@@ -72,7 +72,7 @@ fn used_disk_bytes(dir: &Path) -> usize {
 }
 
 fn wait_until_space_freed(dir: &Path, used_before: usize) {
-    let freed = wait_for(WORK, || {
+    let freed = poll_until_some(WORK, || {
         (used_disk_bytes(dir) < used_before + 8 * MIB).then_some(())
     });
     assert!(
@@ -83,11 +83,11 @@ fn wait_until_space_freed(dir: &Path, used_before: usize) {
 }
 
 #[test]
-fn a_link_is_replicated_in_each_ack_mode() {
+fn linked_tmpfile_is_replicated_in_each_ack_mode() {
     for ack in ["memory", "disk", "fsync", "async"] {
         run_scenario(&format!("tmpfile-{ack}"), LIMIT, move |lab| {
-            let mut pair = Pair::prepare(lab);
-            pair.start_with(&["--ack", ack]);
+            let mut pair = Pair::create_without_starting(lab);
+            pair.start_with_mount_options(&["--ack", ack]);
             let (root, mark) = (pair.mount_path(), pair.primary().event_count());
             let content = patterned_bytes(3 * MIB + 5);
             for (name, link) in [
@@ -109,7 +109,7 @@ fn a_link_is_replicated_in_each_ack_mode() {
                     "fsync" => File::open(&root)
                         .and_then(|dir| dir.sync_all())
                         .expect("fsync"),
-                    "async" => pair.sync(),
+                    "async" => pair.flush_both_nodes(),
                     _ => {}
                 }
                 assert_replica_has(&pair, name, &content);
@@ -125,7 +125,7 @@ fn a_link_is_replicated_in_each_ack_mode() {
 }
 
 #[test]
-fn a_large_file_is_linked_without_losing_the_secondary() {
+fn linking_large_tmpfile_does_not_disconnect_secondary() {
     run_scenario("tmpfile-large", LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let (content, mark) = (
@@ -218,8 +218,8 @@ done"#;
 #[test]
 fn exclusion_depends_on_link_name() {
     run_scenario("tmpfile-excluded", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.start_with(&["--exclude", "/cache", "--exclude", "/*.tmp"]);
+        let mut pair = Pair::create_without_starting(lab);
+        pair.start_with_mount_options(&["--exclude", "/cache", "--exclude", "/*.tmp"]);
         let (root, mark) = (pair.mount_path(), pair.primary().event_count());
         fs::create_dir(root.join("cache")).expect("mkdir");
         link_by_descriptor(
@@ -243,7 +243,7 @@ fn exclusion_depends_on_link_name() {
 }
 
 #[test]
-fn a_file_is_linked_in_a_later_state_or_session() {
+fn tmpfile_can_be_linked_after_replication_state_changes() {
     run_scenario("tmpfile-sessions", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         let root = pair.mount_path();
@@ -255,8 +255,8 @@ fn a_file_is_linked_in_a_later_state_or_session() {
         };
         let [first, second, third] = create("synced");
         // A checkpoint raises the object ID high-water mark above the IDs of these unnamed files.
-        pair.sync();
-        pair.lose_secondary();
+        pair.flush_both_nodes();
+        pair.kill_secondary_and_wait_degraded();
         let [fourth, fifth, sixth] = create("alone");
         publish(first, "alone");
         publish(fourth, "alone");
@@ -265,7 +265,7 @@ fn a_file_is_linked_in_a_later_state_or_session() {
         publish(fifth, "returned");
         assert_replica_has(&pair, "synced-returned", b"synced");
         assert_replica_has(&pair, "alone-returned", b"alone");
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         pair.restart_secondary();
         publish(third, "restarted");
         publish(sixth, "restarted");
@@ -300,7 +300,7 @@ fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
                 }
             });
             for _ in 0..3 {
-                pair.lose_secondary();
+                pair.kill_secondary_and_wait_degraded();
                 pair.restart_secondary();
             }
             stop.store(true, SeqCst);
@@ -330,10 +330,10 @@ fn closing_without_a_link_frees_the_space() {
 fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
     run_scenario("tmpfile-killed", LIMIT, |lab| {
         let mut pair = prepare_pair_on_separate_disks(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         let failing = pair
-            .mount_command()
+            .primary_engine_command()
             .env("UNDERSTUDY_TEST_FAIL", "tmpfile-chunk-staged:24");
         pair.primary = Some(failing.spawn());
         pair.primary().wait_ready();
@@ -351,7 +351,7 @@ fn a_primary_that_dies_before_the_link_leaves_nothing_behind() {
         drop(files);
         pair.secondary().wait_state("WAIT", "uptodate");
         wait_until_space_freed(&replica, before.1);
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         wait_until_space_freed(&root, before.0);
@@ -370,7 +370,7 @@ fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
         let file = create_tmpfile_with_content(&root, &content);
         pair.secondary().freeze();
         link_by_descriptor(&file, &root.join("file")).expect("link");
-        pair.wait_alone_since(mark);
+        pair.wait_degraded_since(mark);
         pair.secondary().thaw();
         pair.wait_in_sync();
         assert_replica_has(&pair, "file", &content);
@@ -382,7 +382,7 @@ fn a_secondary_that_is_lost_during_the_link_gets_the_file_later() {
 #[test]
 fn unnamed_files_may_exceed_descriptor_limit() {
     run_scenario("tmpfile-many", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         pair.wrapper = ["prlimit", "--nofile=300"].map(String::from).to_vec();
         pair.start();
         let root = pair.mount_path();
@@ -450,7 +450,7 @@ fn a_link_into_an_xfs_project_quota_directory_keeps_the_pair_in_sync() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let [dir_a, dir_b] =
             [&a, &b].map(|host| host.create_small_disk("disk", "xfs", 320).join("data"));
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         let (project, mark) = (
             pair.mount_path().join("project"),

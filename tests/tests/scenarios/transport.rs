@@ -172,10 +172,10 @@ fn check_replication_with_transports(name: &'static str, primary: Node, secondar
         return testbed::skip("strace is not installed; run tests/setup");
     }
     run_scenario(name, LIMIT, move |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(secondary.spawn_engine(pair.receive_command()));
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(secondary.spawn_engine(pair.secondary_engine_command()));
         pair.secondary().wait_ready();
-        pair.primary = Some(primary.spawn_engine(pair.mount_command()));
+        pair.primary = Some(primary.spawn_engine(pair.primary_engine_command()));
         pair.primary().wait_ready();
         pair.wait_in_sync();
 
@@ -201,14 +201,14 @@ fn check_replication_with_transports(name: &'static str, primary: Node, secondar
         workload.wait_acknowledged(200, WORK);
         file.write_all_at(&vec![1; 8 << 20], 0)
             .expect("write while in sync");
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         file.write_all_at(&vec![2; 8 << 20], 4 << 20)
             .expect("write while degraded");
         drop(file);
-        pair.secondary = Some(secondary.spawn_engine(pair.receive_command()));
+        pair.secondary = Some(secondary.spawn_engine(pair.secondary_engine_command()));
         pair.secondary().wait_ready();
         pair.wait_in_sync();
-        workload.wait_acknowledged(workload.acknowledged() + 200, WORK);
+        workload.wait_acknowledged(workload.acknowledged_count() + 200, WORK);
         check_final_state(
             &workload.stop(),
             &read_all_registers(&pair.replica_path(), THREADS),
@@ -222,7 +222,7 @@ fn check_replication_with_transports(name: &'static str, primary: Node, secondar
 }
 
 #[test]
-fn io_uring_carries_the_writes_by_default() {
+fn replication_uses_io_uring_by_default() {
     check_replication_with_transports("transport-default", Node::Default, Node::Default);
 }
 
@@ -232,7 +232,7 @@ fn plain_sockets_can_be_selected() {
 }
 
 #[test]
-fn primary_falls_back_when_it_cannot_create_a_ring() {
+fn primary_uses_plain_sockets_if_io_uring_setup_fails() {
     check_replication_with_transports(
         "transport-setup",
         Node::Denied(libc::SYS_io_uring_setup),
@@ -241,7 +241,7 @@ fn primary_falls_back_when_it_cannot_create_a_ring() {
 }
 
 #[test]
-fn secondary_falls_back_when_it_cannot_enter_a_ring() {
+fn secondary_uses_plain_sockets_if_io_uring_enter_fails() {
     check_replication_with_transports(
         "transport-enter",
         Node::Default,

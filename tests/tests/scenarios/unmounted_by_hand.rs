@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
-use tests::engine::{DEFAULT_TIMEOUT, Engine, wait_for};
+use tests::engine::{DEFAULT_TIMEOUT, Engine, poll_until_some};
 use tests::hosts::Host;
 use tests::lab::run_scenario;
 use tests::pair::Pair;
@@ -34,7 +34,7 @@ fn unmount_all_layers(host: &Host, dir: &Path) {
 
 /// Waits until the engine has logged `message` this many times.
 fn wait_for_log(engine: &Engine, message: &str, times: usize) {
-    let found = wait_for(DEFAULT_TIMEOUT, || {
+    let found = poll_until_some(DEFAULT_TIMEOUT, || {
         (engine.stderr().matches(message).count() >= times).then_some(())
     });
     assert!(
@@ -75,7 +75,7 @@ fn unmounted_primary_is_remounted_without_losing_writes() {
                 open.write_all(b"still here\n")
                     .expect("an open file remains writable");
                 wait_for_log(pair.primary(), "has been mounted again", time);
-                let resumed = wait_for(DEFAULT_TIMEOUT, || {
+                let resumed = poll_until_some(DEFAULT_TIMEOUT, || {
                     (written.load(SeqCst) > before + 10).then_some(())
                 });
                 assert!(
@@ -92,7 +92,7 @@ fn unmounted_primary_is_remounted_without_losing_writes() {
             "{written} files written by path and {refused} refused during {UNMOUNTS} unmounts"
         );
         pair.primary().wait_state("PRIM", "uptodate");
-        pair.sync();
+        pair.flush_both_nodes();
         for number in 0..written {
             let on_secondary =
                 fs::read_to_string(pair.replica_path().join(format!("by-path-{number}")));
@@ -124,7 +124,7 @@ fn writes_to_exposed_backing_directory_are_replicated() {
             for _ in 0..5 {
                 unmount_all_layers(&pair.a, &pair.dir_a);
                 let before = written.load(SeqCst);
-                let resumed = wait_for(DEFAULT_TIMEOUT, || {
+                let resumed = poll_until_some(DEFAULT_TIMEOUT, || {
                     (written.load(SeqCst) > before + 10).then_some(())
                 });
                 assert!(
@@ -150,7 +150,7 @@ fn writes_to_exposed_backing_directory_are_replicated() {
                     .is_ok_and(|text| text == number.to_string())
             };
             assert!(
-                wait_for(DEFAULT_TIMEOUT, || on_secondary().then_some(())).is_some(),
+                poll_until_some(DEFAULT_TIMEOUT, || on_secondary().then_some(())).is_some(),
                 "acknowledged file {number} was not replicated: {}",
                 pair.primary().stderr()
             );
@@ -173,7 +173,7 @@ fn foreign_mount_over_primary_is_moved_away() {
         ]);
         wait_for_log(pair.primary(), "has been moved to", 1);
         fs::write(pair.mount_path().join("file"), "replicated").expect("write");
-        pair.sync();
+        pair.flush_both_nodes();
         assert_eq!(
             fs::read_to_string(pair.replica_path().join("file")).expect("read"),
             "replicated"
@@ -217,7 +217,7 @@ fn secondary_restores_its_unmounted_read_only_mount() {
             written.load(SeqCst)
         );
         let gone = |number: u32| !dir.join(format!("by-path-{number}")).exists();
-        let undone = wait_for(DEFAULT_TIMEOUT, || {
+        let undone = poll_until_some(DEFAULT_TIMEOUT, || {
             (0..=written.load(SeqCst)).all(gone).then_some(())
         });
         assert!(

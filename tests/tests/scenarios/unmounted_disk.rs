@@ -12,19 +12,19 @@ fn engines_refuse_to_start_without_their_disk() {
         let (a, b) = (lab.start_host("a"), lab.start_host("b"));
         let dir_a = a.create_small_disk("disk-a", "ext4", 64);
         let dir_b = b.create_small_disk("disk-b", "ext4", 64);
-        let mut pair = Pair::on_hosts(lab, a, b, dir_a, dir_b);
+        let mut pair = Pair::create_on_hosts(lab, a, b, dir_a, dir_b);
         pair.start();
         fs::write(pair.mount_path().join("precious"), "data").expect("write");
-        pair.sync();
+        pair.flush_both_nodes();
         pair.primary.take().expect("the engine is running").stop();
         pair.secondary.take().expect("the engine is running").stop();
 
         pair.a.run([std::path::Path::new("umount"), &pair.dir_a]);
-        pair.mount_command()
+        pair.primary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["mount"]);
         pair.b.run([std::path::Path::new("umount"), &pair.dir_b]);
-        pair.receive_command()
+        pair.secondary_engine_command()
             .spawn()
             .assert_refuses_to_start(&["mount"]);
     });

@@ -7,13 +7,13 @@ use tests::lab::run_scenario;
 use tests::pair::Pair;
 
 #[test]
-fn unrelated_data_is_refused_then_preserved() {
+fn unrelated_replica_is_refused_then_saved_as_conflict_copy() {
     run_scenario("unrelated-data", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         fs::write(pair.dir_a.join("mine"), "of the primary").expect("write");
         fs::write(pair.dir_b.join("theirs"), "not a replica").expect("write");
-        let mut secondary = pair.receive_command().spawn();
-        let mut primary = pair.mount_command().spawn();
+        let mut secondary = pair.secondary_engine_command().spawn();
+        let mut primary = pair.primary_engine_command().spawn();
         secondary.assert_explains_not_replicating(&["discard-local"]);
         assert_eq!(
             fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"),
@@ -23,9 +23,13 @@ fn unrelated_data_is_refused_then_preserved() {
         secondary.kill();
         primary.kill();
 
-        pair.secondary = Some(pair.receive_command().args(["--discard-local"]).spawn());
+        pair.secondary = Some(
+            pair.secondary_engine_command()
+                .args(["--discard-local"])
+                .spawn(),
+        );
         pair.secondary().wait_ready();
-        pair.primary = Some(pair.mount_command().spawn());
+        pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
         pair.wait_in_sync();
         assert!(!pair.replica_path().join("theirs").exists());

@@ -62,8 +62,9 @@ fn expose_secondary_backing_dir(pair: &Pair) -> PathBuf {
     pair.b.run([Path::new("mkdir"), Path::new("-p"), &alias]);
     pair.b
         .run([Path::new("mount"), Path::new("--bind"), parent, &alias]);
-    pair.b
-        .external_path(&alias.join(pair.dir_b.file_name().expect("the directory has a name")))
+    pair.b.path_from_test_process(
+        &alias.join(pair.dir_b.file_name().expect("the directory has a name")),
+    )
 }
 
 /// Flips one bit and restores the modification time, so that only the content differs.
@@ -98,11 +99,11 @@ fn with_preserved_mtime(dir: &Path, change: impl FnOnce()) {
 #[test]
 fn verify_finds_and_repairs_out_of_band_changes() {
     run_scenario("verify", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
-        pair.secondary = Some(pair.receive_command().spawn());
+        let mut pair = Pair::create_without_starting(lab);
+        pair.secondary = Some(pair.secondary_engine_command().spawn());
         pair.secondary().wait_ready();
         pair.primary = Some(
-            pair.mount_command()
+            pair.primary_engine_command()
                 .args(["--exclude", "/d/local/**"])
                 .spawn(),
         );
@@ -122,7 +123,7 @@ fn verify_finds_and_repairs_out_of_band_changes() {
             rustix::fs::XattrFlags::empty(),
         )
         .expect("setxattr");
-        pair.sync();
+        pair.flush_both_nodes();
         let (code, report) = run_verify(&pair.a, &[]);
         assert_eq!(
             (code, report["difference_count"].as_u64()),
@@ -188,7 +189,7 @@ fn verify_finds_and_repairs_out_of_band_changes() {
             (Some(0), Some(0)),
             "{report}"
         );
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         let (code, _) = run_verify(&pair.a, &[]);
         assert_eq!(code, Some(3), "verify requires a connected secondary");
         pair.restart_secondary();
@@ -201,7 +202,7 @@ fn verify_finds_and_repairs_out_of_band_changes() {
 fn verify_under_load_reports_only_real_differences() {
     run_scenario("verify-storm", 2 * LIMIT, |lab| {
         let seed = choose_and_print_seed("verify-storm");
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         generate_tree(&pair.dir_a, SHAPE, seed);
         fs::create_dir(pair.dir_a.join("calm")).expect("mkdir");
         fs::write(pair.dir_a.join("calm/victim"), patterned_bytes(300_000)).expect("write");

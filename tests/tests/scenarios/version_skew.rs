@@ -8,14 +8,14 @@ use tests::pair::Pair;
 #[test]
 fn incompatible_protocol_version_is_refused() {
     run_scenario("version-skew", LIMIT, |lab| {
-        let pair = Pair::prepare(lab);
+        let pair = Pair::create_without_starting(lab);
         fs::write(pair.dir_a.join("file"), "must not travel").expect("write");
         let secondary = pair
-            .receive_command()
+            .secondary_engine_command()
             .env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "9999")
             .spawn();
         secondary.wait_ready();
-        let mut primary = pair.mount_command().spawn();
+        let mut primary = pair.primary_engine_command().spawn();
         primary.assert_explains_not_replicating(&["version"]);
         assert!(!pair.dir_b.join("file").exists());
     });

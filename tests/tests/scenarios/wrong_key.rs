@@ -8,12 +8,12 @@ use tests::pair::{Pair, create_key};
 #[test]
 fn mismatched_keys_are_reported_on_both_nodes() {
     run_scenario("wrong-key", LIMIT, |lab| {
-        let mut pair = Pair::prepare(lab);
+        let mut pair = Pair::create_without_starting(lab);
         fs::write(pair.dir_a.join("secret"), "must not travel").expect("write");
-        let mut secondary = pair.receive_command().spawn();
+        let mut secondary = pair.secondary_engine_command().spawn();
         secondary.wait_ready();
         pair.key = create_key(&lab.dir.join("other.key"), 2);
-        let mut primary = pair.mount_command().spawn();
+        let mut primary = pair.primary_engine_command().spawn();
         primary.assert_explains_not_replicating(&["key"]);
         secondary.assert_explains_not_replicating(&["key"]);
         assert!(!pair.dir_b.join("secret").exists());
@@ -27,10 +27,10 @@ fn mismatched_keys_are_reported_on_both_nodes() {
 #[test]
 fn group_readable_key_file_is_refused() {
     run_scenario("open-key", LIMIT, |lab| {
-        let pair = Pair::prepare(lab);
+        let pair = Pair::create_without_starting(lab);
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o640);
         fs::set_permissions(&pair.key, mode).expect("chmod");
-        let mut primary = pair.mount_command().spawn();
+        let mut primary = pair.primary_engine_command().spawn();
         let status = primary.wait_exit(tests::engine::DEFAULT_TIMEOUT);
         assert!(matches!(status.code(), Some(2 | 3)), "{status}");
         assert!(

@@ -66,14 +66,14 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     let installer = concat!(env!("CARGO_MANIFEST_DIR"), "/apt");
     let target = machine.host.dir.join("root/opt").display().to_string();
     machine.host.run(["cp", "-a", installer, &target]);
-    machine.run(PREPARE);
+    machine.run_shell_command(PREPARE);
     // Negative control: without the installer, apt enables and starts a service.
-    machine.run("systemctl is-enabled memcached && systemctl is-active memcached");
-    let before = machine.run(SNAPSHOT);
+    machine.run_shell_command("systemctl is-enabled memcached && systemctl is-active memcached");
+    let before = machine.run_shell_command(SNAPSHOT);
 
     // The installer leads a process group, as it would in a terminal. Returns its output.
     let install = |packages: &str| {
-        machine.run(&format!(
+        machine.run_shell_command(&format!(
             "setsid -w sh -c 'echo $$ > /run/installer; exec /opt/apt/install {packages}' 2>&1
              echo status $?"
         ))
@@ -84,26 +84,38 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     let (new, upgraded) = output.split_once("will upgrade").expect(&output);
     assert!(new.contains("nginx-common"), "{output}");
     assert!(upgraded.contains("memcached"), "{output}");
-    assert_eq!(machine.run("dpkg --audit"), "", "SIGINT interrupted dpkg");
-    assert_eq!(machine.run("dpkg-query -Wf '${Version}' memcached"), "9:1");
-    assert_eq!(machine.run(SNAPSHOT), before);
+    assert_eq!(
+        machine.run_shell_command("dpkg --audit"),
+        "",
+        "SIGINT interrupted dpkg"
+    );
+    assert_eq!(
+        machine.run_shell_command("dpkg-query -Wf '${Version}' memcached"),
+        "9:1"
+    );
+    assert_eq!(machine.run_shell_command(SNAPSHOT), before);
 
     let output = install("anacron");
-    assert!(machine.run("dpkg --audit").contains("anacron"), "{output}");
-    assert_eq!(machine.run(SNAPSHOT), before);
+    assert!(
+        machine
+            .run_shell_command("dpkg --audit")
+            .contains("anacron"),
+        "{output}"
+    );
+    assert_eq!(machine.run_shell_command(SNAPSHOT), before);
     let output = install("");
     assert!(output.ends_with("status 0\n"), "{output}");
-    assert_eq!(machine.run("dpkg --audit"), "");
-    assert_eq!(machine.run(SNAPSHOT), before);
+    assert_eq!(machine.run_shell_command("dpkg --audit"), "");
+    assert_eq!(machine.run_shell_command(SNAPSHOT), before);
 
     // Both services exist by now: one is enabled and running, the other disabled.
     let output = install("--reinstall memcached rpcbind");
     assert!(output.ends_with("status 0\n"), "{output}");
-    assert_eq!(machine.run(SNAPSHOT), before);
+    assert_eq!(machine.run_shell_command(SNAPSHOT), before);
 
     let assert_new_units_are_off = || {
         for unit in NEW_UNITS {
-            let state = machine.run(&format!(
+            let state = machine.run_shell_command(&format!(
                 "systemctl is-enabled {unit}; systemctl is-active {unit}; :"
             ));
             assert_eq!(state, "disabled\ninactive\n", "{unit}");
@@ -113,11 +125,13 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
 
     // The new units also stay disabled after the administrator's own use of apt, and after a
     // reboot.
-    machine.run(
+    machine.run_shell_command(
         "DEBIAN_FRONTEND=noninteractive apt-get install -y --reinstall nginx-common rpcbind \
          anacron",
     );
     machine.reboot();
     assert_new_units_are_off();
-    machine.run("systemctl is-active memcached && systemctl is-active postgresql@15-main");
+    machine.run_shell_command(
+        "systemctl is-active memcached && systemctl is-active postgresql@15-main",
+    );
 }

@@ -6,7 +6,7 @@
 use super::{Machine, Pair, REACTION_TIMEOUT};
 use std::path::Path;
 use std::sync::Arc;
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::Lab;
 
 /// Installs a vendor application that records each line it receives and responds with its host name
@@ -69,11 +69,11 @@ fn run_documented_commands(nodes: &[&Machine], lines: &[&str]) {
         );
         nodes
             .iter()
-            .for_each(|node| eprint!("{}# {line}\n{}", node.name, node.run(line)));
+            .for_each(|node| eprint!("{}# {line}\n{}", node.name, node.run_shell_command(line)));
     }
 }
 
-fn send_order(pair: &Pair, address: &str, order: &str) -> String {
+fn submit_sample_order(pair: &Pair, address: &str, order: &str) -> String {
     let script = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
     String::from_utf8_lossy(
         &pair
@@ -86,14 +86,14 @@ fn send_order(pair: &Pair, address: &str, order: &str) -> String {
 
 /// Waits until a client gets the response `expected`, and then submits `order`.
 fn assert_serves(pair: &Pair, address: &str, expected: &str, order: &str) {
-    let response = || send_order(pair, address, "");
+    let response = || submit_sample_order(pair, address, "");
     assert!(
-        wait_for(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),
+        poll_until_some(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),
         "got `{}` instead of `{expected}`",
         response()
     );
     assert_eq!(
-        send_order(pair, address, order),
+        submit_sample_order(pair, address, order),
         format!("{expected} {order}").trim_end()
     );
 }
@@ -107,7 +107,7 @@ fn revert_migration(pair: &Pair, module: &str) {
         pair.nodes
             .iter()
             .take(if line.contains("# on both") { 2 } else { 1 })
-            .for_each(|node| drop(node.run(line)));
+            .for_each(|node| drop(node.run_shell_command(line)));
     }
 }
 
@@ -115,9 +115,11 @@ const VIRTUAL_IP: &str = "10.0.0.100";
 
 pub fn run_migrations(lab: &Arc<Lab>, image: &Path) {
     let pair = Pair::set_up_without_module(lab, image);
-    pair.nodes.iter().for_each(|node| drop(node.run(INSTALL)));
+    pair.nodes
+        .iter()
+        .for_each(|node| drop(node.run_shell_command(INSTALL)));
     // Start Pacemaker early, because it searches for other nodes for 20 s.
-    pair.nodes[0].run("systemctl start pacemaker");
+    pair.nodes[0].run_shell_command("systemctl start pacemaker");
     migrate_from_unit(&pair);
     migrate_from_keepalived(&pair);
     migrate_from_pacemaker(&pair);
@@ -127,7 +129,7 @@ fn migrate_from_unit(pair: &Pair) {
     let [one, two] = &pair.nodes;
     pair.nodes
         .iter()
-        .for_each(|node| drop(node.run("systemctl enable --now shop")));
+        .for_each(|node| drop(node.run_shell_command("systemctl enable --now shop")));
     assert_serves(pair, "10.0.0.1", "node1:", "tea");
     run_documented_commands(
         &[one],
@@ -143,7 +145,7 @@ fn migrate_from_unit(pair: &Pair) {
     );
     pair.wait_in_sync(0);
     assert_serves(pair, VIRTUAL_IP, "node1: tea", "milk");
-    one.run("! mountpoint /var/log/shop && understudy swap shop");
+    one.run_shell_command("! mountpoint /var/log/shop && understudy swap shop");
     assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
     pair.wait_in_sync(1);
     revert_migration(pair, "shop");
@@ -153,9 +155,9 @@ fn migrate_from_keepalived(pair: &Pair) {
     let [one, two] = &pair.nodes;
     pair.nodes
         .iter()
-        .for_each(|node| drop(node.run(KEEPALIVED)));
+        .for_each(|node| drop(node.run_shell_command(KEEPALIVED)));
     for node in [one, two] {
-        node.run("systemctl start shop; systemctl enable --now keepalived");
+        node.run_shell_command("systemctl start shop; systemctl enable --now keepalived");
         assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
     }
     run_documented_commands(&[one, two], &["mkdir -p /srv/edge"]);
@@ -174,23 +176,23 @@ fn migrate_from_keepalived(pair: &Pair) {
     run_documented_commands(&[one], &["understudy promote edge --accept first"]);
     pair.wait_in_sync(0);
     assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
-    one.run("touch /run/sick");
+    one.run_shell_command("touch /run/sick");
     assert_serves(pair, VIRTUAL_IP, "node2: tea milk", "");
-    one.run("rm /run/sick; understudy reset edge");
+    one.run_shell_command("rm /run/sick; understudy reset edge");
     pair.wait_in_sync(1);
     revert_migration(pair, "edge");
     run_documented_commands(&[one], &["systemctl enable --now keepalived"]);
     assert_serves(pair, VIRTUAL_IP, "node1: tea milk", "");
     pair.nodes
         .iter()
-        .for_each(|node| drop(node.run("systemctl stop keepalived shop")));
+        .for_each(|node| drop(node.run_shell_command("systemctl stop keepalived shop")));
 }
 
 fn migrate_from_pacemaker(pair: &Pair) {
     let [one, two] = &pair.nodes;
-    one.run(PACEMAKER);
+    one.run_shell_command(PACEMAKER);
     assert_serves(pair, VIRTUAL_IP, "node1:", "jam");
-    two.run("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
+    two.run_shell_command("mkdir /srv/plain; mount --bind /srv/plain /srv/shop");
     let change = [
         "understudy module create shop --from mirror --set directory=/srv/shop --set \
          unit=shop.service --set address=10.0.0.100/24",
@@ -217,5 +219,8 @@ fn migrate_from_pacemaker(pair: &Pair) {
         ],
     );
     assert_serves(pair, VIRTUAL_IP, "node1: jam rye figs", "");
-    assert_eq!(one.run("cat /srv/drbd0/orders"), " jam rye figs");
+    assert_eq!(
+        one.run_shell_command("cat /srv/drbd0/orders"),
+        " jam rye figs"
+    );
 }

@@ -19,7 +19,7 @@ fn assert_transcript(name: &str, title: &str, transcript: &Transcript) {
     if std::env::var_os("UNDERSTUDY_BLESS").is_some() {
         std::fs::write(&path, &actual).expect("write the transcript");
     }
-    assert!(transcript.is_valid(), "{actual}");
+    assert!(transcript.has_no_violations(), "{actual}");
     let expected = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         expected == actual,

@@ -3,7 +3,7 @@
 //! Each interface has one thread and two packet sockets. Each socket is bound to one protocol (ARP
 //! or IPv6), and sends and receives complete Ethernet frames.
 
-use super::conflict::{Claim, parse_claim};
+use super::conflict::{Claim, parse_address_claim};
 use super::{build_announcement_frames, build_probe_frame};
 use crate::interface::Interface;
 use pnet_base::MacAddr;
@@ -277,8 +277,8 @@ impl Shared {
         for _ in 0..MAX_FRAMES_PER_POLL {
             match socket.receive(&mut buffer) {
                 Ok(Some(frame)) => {
-                    if let Some(conflict) = parse_claim(frame)
-                        .and_then(|claim| self.handle_claim(claim, Instant::now()))
+                    if let Some(conflict) = parse_address_claim(frame)
+                        .and_then(|claim| self.defend_address_against_claim(claim, Instant::now()))
                     {
                         on_conflict(conflict);
                     }
@@ -297,7 +297,7 @@ impl Shared {
 
     /// Handles another host's claim to an IP address by restarting that address's announcement
     /// burst. Returns the conflict if it must be reported.
-    fn handle_claim(&self, claim: Claim, now: Instant) -> Option<AddressConflict> {
+    fn defend_address_against_claim(&self, claim: Claim, now: Instant) -> Option<AddressConflict> {
         let mut state = self.lock();
         if state.identity.local_macs.contains(&claim.mac) || state.identity.mac == claim.mac {
             return None;
@@ -305,7 +305,7 @@ impl Shared {
         let entry = state.entries.get_mut(&claim.ip)?;
         let announced = entry.schedule.is_some();
         if let Some(schedule) = &mut entry.schedule {
-            schedule.restart_burst(now);
+            schedule.restart_announcement_burst(now);
         }
         entry.last_claimant = Some(claim.mac);
         entry
@@ -544,7 +544,7 @@ impl Schedule {
 
     /// Restarts the burst after a conflict, no earlier than [`DEFENCE_GAP`] after the last
     /// announcement.
-    pub fn restart_burst(&mut self, now: Instant) {
+    pub fn restart_announcement_burst(&mut self, now: Instant) {
         self.start = self.last.map_or(now, |last| now.max(last + DEFENCE_GAP));
         self.steps_done = 0;
         self.next = self.start;
@@ -608,7 +608,7 @@ mod tests {
         let mut schedule = Schedule::new(start);
         poll_schedule(&mut schedule, start, ms(10_000));
         let seen = start + ms(10_000);
-        schedule.restart_burst(seen);
+        schedule.restart_announcement_burst(seen);
         let times: Vec<u64> = poll_schedule(&mut schedule, seen, ms(5000))
             .iter()
             .map(|(at, _)| *at)
@@ -623,7 +623,7 @@ mod tests {
         let mut sent = 0;
         for at in 0..1000 {
             let now = start + ms(at);
-            schedule.restart_burst(now);
+            schedule.restart_announcement_burst(now);
             sent += u64::from(schedule.take_due_action(now) != DueAction::Nothing);
         }
         assert_eq!(sent, 1000 / DEFENCE_GAP.as_millis() as u64);

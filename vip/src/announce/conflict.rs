@@ -34,7 +34,7 @@ pub struct Claim {
 
 /// Returns the MAC address that claims `ip` in this frame, unless it is one of `local_macs`.
 pub fn find_conflicting_mac(frame: &[u8], ip: IpAddr, local_macs: &[MacAddr]) -> Option<MacAddr> {
-    parse_claim(frame)
+    parse_address_claim(frame)
         .filter(|claim| claim.ip == ip && !local_macs.contains(&claim.mac))
         .map(|claim| claim.mac)
 }
@@ -42,7 +42,7 @@ pub fn find_conflicting_mac(frame: &[u8], ip: IpAddr, local_macs: &[MacAddr]) ->
 /// Returns the claim that a frame makes, if any. The claimed address is the sender in ARP and in
 /// solicitations, and the target in advertisements. Probes (ARP without a sender address, and
 /// duplicate address detection) are not claims.
-pub fn parse_claim(frame: &[u8]) -> Option<Claim> {
+pub fn parse_address_claim(frame: &[u8]) -> Option<Claim> {
     let ethernet = EthernetPacket::new(frame)?;
     let claim = match ethernet.get_ethertype() {
         EtherTypes::Arp => parse_arp(ethernet.payload()),
@@ -168,12 +168,15 @@ mod tests {
     }
 
     #[test]
-    fn probes_do_not_claim_their_target() {
+    fn probes_are_not_treated_as_address_claims() {
         for ip in test_addresses() {
-            assert_eq!(parse_claim(&build_probe_frame(ip, OTHER_MAC, None)), None);
+            assert_eq!(
+                parse_address_claim(&build_probe_frame(ip, OTHER_MAC, None)),
+                None
+            );
         }
         let from = "fe80::9".parse().unwrap();
-        let parsed = parse_claim(&build_probe_frame(
+        let parsed = parse_address_claim(&build_probe_frame(
             "fd00::64".parse().unwrap(),
             OTHER_MAC,
             Some(from),
@@ -207,7 +210,7 @@ mod tests {
             MacAddr(1, 0, 0x5e, 0, 0, 1),
         ] {
             assert_eq!(
-                parse_claim(&announce::build_arp_reply(
+                parse_address_claim(&announce::build_arp_reply(
                     "10.0.0.100".parse().unwrap(),
                     mac
                 )),
@@ -222,7 +225,7 @@ mod tests {
             for frame in build_announcement_frames(ip, OTHER_MAC) {
                 for length in 0..frame.len() {
                     assert_eq!(
-                        parse_claim(&frame[..length]),
+                        parse_address_claim(&frame[..length]),
                         None,
                         "truncated to {length} bytes"
                     );
@@ -233,17 +236,17 @@ mod tests {
         for index in 20..intact.len() {
             let mut broken = intact.clone();
             broken[index] ^= 0x40;
-            assert_eq!(parse_claim(&broken), None, "byte {index}");
+            assert_eq!(parse_address_claim(&broken), None, "byte {index}");
         }
         let mut zero_length = intact.clone();
         zero_length[79] = 0; // An option with length zero.
-        assert_eq!(parse_claim(&zero_length), None);
+        assert_eq!(parse_address_claim(&zero_length), None);
     }
 
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            parse_claim(&bytes);
+            parse_address_claim(&bytes);
         }
 
         #[test]
@@ -252,7 +255,7 @@ mod tests {
             if let Some(byte) = frame.get_mut(index) {
                 *byte = value;
             }
-            parse_claim(&frame[..length.min(frame.len())]);
+            parse_address_claim(&frame[..length.min(frame.len())]);
         }
 
         #[test]

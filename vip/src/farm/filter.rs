@@ -91,18 +91,18 @@ impl Filter {
 
     /// Replaces the rules atomically. After an error, the previous rules remain in effect.
     pub fn load_ruleset(&mut self, rules: Ruleset) -> Result<(), FilterError> {
-        self.apply_script(&rules.text)?;
+        self.run_nft_script(&rules.text)?;
         self.chains = rules.chains;
         Ok(())
     }
 
     /// Runs an `nft` script that updates or probes set elements, such as
-    /// [`rules::build_arp_lease_script`].
-    pub fn run_set_script(&mut self, text: &str) -> Result<(), FilterError> {
-        self.apply_script(text)
+    /// [`rules::build_arp_lease_renewal_script`].
+    pub fn run_nft_set_element_script(&mut self, text: &str) -> Result<(), FilterError> {
+        self.run_nft_script(text)
     }
 
-    fn apply_script(&mut self, text: &str) -> Result<(), FilterError> {
+    fn run_nft_script(&mut self, text: &str) -> Result<(), FilterError> {
         let recent_pids = &mut self.recent_pids;
         run_nft_with_spawn_hook(
             &self.nft,
@@ -354,14 +354,14 @@ impl Loader {
     }
 
     /// Starts loading the rules of `plan`. Does nothing while another load is in progress.
-    pub fn start_loading_plan(&mut self, plan: Plan) {
+    pub fn start_loading_filter_plan(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
         }
     }
 
     /// Renews the lease for responding to ARP.
-    pub fn renew_arp_lease(&mut self) {
+    pub fn renew_arp_responder_lease(&mut self) {
         if !self.renewing {
             self.renewing = self.jobs.send(Job::Renew).is_ok();
         }
@@ -412,11 +412,11 @@ fn run_worker(
             None => inbox.recv().map_err(|_| RecvTimeoutError::Disconnected),
         };
         let done = match job {
-            Ok(Job::Load(plan)) => Some(worker.load_plan(plan)),
+            Ok(Job::Load(plan)) => Some(worker.load_filter_plan(plan)),
             Ok(Job::Renew) => {
                 let repaired = worker
                     .filter
-                    .run_set_script(&rules::build_arp_lease_script(settings))
+                    .run_nft_set_element_script(&rules::build_arp_lease_renewal_script(settings))
                     .err()
                     .and_then(|_| worker.restore_rules_and_addresses());
                 if outbox.send(JobResult::Renewed).is_err() {
@@ -453,7 +453,7 @@ struct FilterWorker<'a> {
 }
 
 impl FilterWorker<'_> {
-    fn load_plan(&mut self, plan: Plan) -> JobResult {
+    fn load_filter_plan(&mut self, plan: Plan) -> JobResult {
         let other_run = |(member, joined): (&Member, &u64)| {
             (self.tracked_runs.get(member) != Some(joined)).then_some(*member)
         };
@@ -501,7 +501,7 @@ impl FilterWorker<'_> {
         self.plan.as_ref().is_none_or(|plan| plan.answers_arp)
             || self
                 .filter
-                .run_set_script(&rules::build_rules_check_script(self.settings))
+                .run_nft_set_element_script(&rules::build_rules_check_script(self.settings))
                 .is_ok()
     }
 

@@ -147,7 +147,7 @@ pub fn is_assigned(local: &LocalAddress) -> bool {
 
 /// Adds the address to its interface.
 pub fn add_address(local: &LocalAddress) -> Result<(), HostError> {
-    block_on_thread(add_via_netlink(local))?.map_err(|cause| HostError::Kernel {
+    block_on_in_separate_thread(add_via_netlink(local))?.map_err(|cause| HostError::Kernel {
         operation: format!("failed to add {} to {}", local.ip, local.interface),
         reason: cause,
     })
@@ -164,8 +164,10 @@ pub fn remove_address(local: &LocalAddress) -> Result<(), HostError> {
         operation: format!("failed to remove {} from {}", local.ip, local.interface),
         reason: cause,
     };
-    block_on_thread(async move { address.remove().await.map_err(|cause| cause.to_string()) })?
-        .map_err(failed)
+    block_on_in_separate_thread(async move {
+        address.remove().await.map_err(|cause| cause.to_string())
+    })?
+    .map_err(failed)
 }
 
 fn host_prefix_len(ip: IpAddr) -> u8 {
@@ -210,7 +212,9 @@ async fn add_via_netlink(local: &LocalAddress) -> Result<(), String> {
 
 /// Runs a future to completion on a separate thread, so that it can also be called from within an
 /// async runtime.
-fn block_on_thread<T: Send>(work: impl Future<Output = T> + Send) -> Result<T, HostError> {
+fn block_on_in_separate_thread<T: Send>(
+    work: impl Future<Output = T> + Send,
+) -> Result<T, HostError> {
     let failed = |cause: String| HostError::Kernel {
         operation: "failed to run the netlink request".to_owned(),
         reason: cause,
@@ -367,7 +371,7 @@ pub fn watch_host_changes(table: &str, mut on_event: impl FnMut(HostEvent) -> bo
         }
         let (mut changed_by, mut addresses_changed) = (BTreeSet::new(), false);
         drain_messages(rules.as_ref(), &mut buffer, |message| {
-            changed_by.extend(parse_table_change_sender(message, table))
+            changed_by.extend(parse_sender_of_nft_table_change(message, table))
         });
         drain_messages(addresses.as_ref(), &mut buffer, |message| {
             addresses_changed |= LINK_ADDRESS_EVENTS.contains(&message.kind)
@@ -439,7 +443,7 @@ fn parse_messages(mut bytes: &[u8]) -> impl Iterator<Item = Message<'_>> {
 }
 
 /// Returns the netlink port ID of the sender if the message reports a change to `table`.
-fn parse_table_change_sender(message: Message<'_>, table: &str) -> Option<u32> {
+fn parse_sender_of_nft_table_change(message: Message<'_>, table: &str) -> Option<u32> {
     if message.kind >> 8 != NFTABLES_SUBSYSTEM
         || SET_ELEMENT_EVENTS.contains(&(message.kind & 0xff))
     {
@@ -534,7 +538,7 @@ mod tests {
     fn reports_senders_of_changes_to_farm_table_only() {
         let modifiers = |bytes: &[u8]| {
             parse_messages(bytes)
-                .filter_map(|message| parse_table_change_sender(message, "ours"))
+                .filter_map(|message| parse_sender_of_nft_table_change(message, "ours"))
                 .collect::<Vec<_>>()
         };
         let (delete, element) = (NFTABLES_SUBSYSTEM << 8 | 2, NFTABLES_SUBSYSTEM << 8 | 14);
@@ -550,7 +554,7 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = parse_messages(&bytes).filter_map(|message| parse_table_change_sender(message, "ours")).count();
+            let _ = parse_messages(&bytes).filter_map(|message| parse_sender_of_nft_table_change(message, "ours")).count();
         }
     }
 }

@@ -17,7 +17,7 @@ use super::heartbeat::{
     PastDistribution, VERSION,
 };
 use super::limits;
-use super::plan::{PeerKnowledge, Plan, record_distributions};
+use super::plan::{PeerKnowledge, Plan, record_past_bucket_distributions};
 use super::settings::Settings;
 use super::share::Shares;
 use super::share::{Member, Members};
@@ -30,7 +30,7 @@ use std::time::Duration;
 /// An action for the I/O layer to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Load the rules of this plan, then call [`Membership::record_loaded_plan`].
+    /// Load the rules of this plan, then call [`Membership::record_loaded_filter_plan`].
     Load(Plan),
     /// Send this heartbeat to all other servers.
     Send(FarmHeartbeat),
@@ -136,7 +136,7 @@ impl Membership {
             .map(|member| (member, Peer::default()))
             .collect();
         Membership {
-            shares: settings.build_share_table(),
+            shares: settings.build_bucket_assignment_table(),
             settings,
             me,
             run,
@@ -194,7 +194,7 @@ impl Membership {
         }
         if let Some(map) = heartbeat.map.filter(|_| connected) {
             if !was_connected {
-                self.presume_alive(&map, now);
+                self.presume_map_members_alive(&map, now);
             }
             self.adopt_membership_map(map, now);
         }
@@ -213,7 +213,7 @@ impl Membership {
             self.update_membership_map(now);
         }
         let mut actions = Vec::new();
-        if let Some(plan) = self.compute_current_plan(now).cloned()
+        if let Some(plan) = self.compute_current_filter_plan(now).cloned()
             && self.loaded.as_ref() != Some(&plan)
         {
             actions.push(Action::Load(plan));
@@ -226,7 +226,7 @@ impl Membership {
     }
 
     /// Records that the rules of `plan` are in effect.
-    pub fn record_loaded_plan(&mut self, plan: Plan, now: Duration) {
+    pub fn record_loaded_filter_plan(&mut self, plan: Plan, now: Duration) {
         if self
             .loaded
             .as_ref()
@@ -259,13 +259,13 @@ impl Membership {
     }
 
     /// Marks this server as stopping, and returns the heartbeat that announces it.
-    pub fn begin_leaving(&mut self, now: Duration) -> FarmHeartbeat {
+    pub fn begin_leaving_farm(&mut self, now: Duration) -> FarmHeartbeat {
         self.leaving = true;
         self.build_heartbeat(now)
     }
 
     /// Returns the adopted map, if any.
-    pub fn map(&self) -> Option<&MembershipMap> {
+    pub fn membership_map(&self) -> Option<&MembershipMap> {
         self.map.as_ref()
     }
 
@@ -353,7 +353,7 @@ impl Membership {
 
     /// Presumes the servers in `map` alive for `lost_after`. When a partition heals, heartbeats do
     /// not arrive from all servers at once, and none may be dropped from the map meanwhile.
-    fn presume_alive(&mut self, map: &MembershipMap, now: Duration) {
+    fn presume_map_members_alive(&mut self, map: &MembershipMap, now: Duration) {
         let until = now + self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let serving = map.serving.contains(entry.member);
@@ -391,12 +391,12 @@ impl Membership {
         };
         let mut new = map.clone();
         new.seats.retain(|entry| !known(entry));
-        self.presume_alive(&new, now);
+        self.presume_map_members_alive(&new, now);
     }
 
     /// Returns the record that `member` is presumed alive, unless it has expired or a heartbeat
     /// contradicts it.
-    fn find_liveness_presumption(&self, member: Member, now: Duration) -> Option<&PresumedMember> {
+    fn find_presumed_alive_member(&self, member: Member, now: Duration) -> Option<&PresumedMember> {
         let peer = self
             .peers
             .get(&member)
@@ -492,10 +492,10 @@ impl Membership {
             .presumed
             .keys()
             .copied()
-            .filter(|member| self.find_liveness_presumption(*member, now).is_some());
+            .filter(|member| self.find_presumed_alive_member(*member, now).is_some());
         let live: Members = connected.iter().chain(presumed).collect();
         let find_liveness_presumption = |member: Member| {
-            self.find_liveness_presumption(member, now)
+            self.find_presumed_alive_member(member, now)
                 .filter(|_| !connected.contains(member))
         };
         let serves = |member: &Member| {
@@ -556,7 +556,7 @@ impl Membership {
     /// Merges what `map` records about past traffic distributions and about the epoch in which each
     /// server joined. Adopts the map if it is newer than the current one.
     fn adopt_membership_map(&mut self, map: MembershipMap, now: Duration) {
-        record_distributions(
+        record_past_bucket_distributions(
             &mut self.past_distributions,
             &map,
             limits::MAX_PAST_DISTRIBUTIONS,
@@ -580,7 +580,7 @@ impl Membership {
                     .is_some_and(|entry| entry.run == *run_id)
         });
         if self.map.as_ref().is_none_or(|old| map.stamp > old.stamp)
-            && !self.should_defer_map(&map, now)
+            && !self.should_defer_adopting_map(&map, now)
         {
             self.presume_new_members_alive(&map, now);
             self.map = Some(map);
@@ -594,7 +594,7 @@ impl Membership {
     /// other half omits this server and assigns its connections to others. The server that creates
     /// the maps can now reach this one, so it is given the `lost_after` timeout to create a
     /// corrected map.
-    fn should_defer_map(&mut self, map: &MembershipMap, now: Duration) -> bool {
+    fn should_defer_adopting_map(&mut self, map: &MembershipMap, now: Duration) -> bool {
         if self.is_in_map(map)
             || !self.map.as_ref().is_some_and(|map| self.is_in_map(map))
             || self.is_coordinator(now)
@@ -605,9 +605,9 @@ impl Membership {
         now.saturating_sub(since) < self.settings.lost_after
     }
 
-    fn compute_current_plan(&mut self, now: Duration) -> Option<&Plan> {
+    fn compute_current_filter_plan(&mut self, now: Duration) -> Option<&Plan> {
         let map = self.map.as_ref()?;
-        let known = self.collect_plan_inputs(map, now);
+        let known = self.collect_filter_plan_inputs(map, now);
         let has_same_inputs =
             |cached_plan: &&(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)| {
                 cached_plan.0 == *map
@@ -627,7 +627,7 @@ impl Membership {
         self.cached_plan.as_ref().map(|(.., plan)| plan)
     }
 
-    fn collect_plan_inputs(&self, map: &MembershipMap, now: Duration) -> PeerKnowledge {
+    fn collect_filter_plan_inputs(&self, map: &MembershipMap, now: Duration) -> PeerKnowledge {
         let mut known = PeerKnowledge {
             is_in_map: self.is_in_map(map),
             macs: BTreeMap::new(),

@@ -123,7 +123,7 @@ fn compute_bucket_ranges(
     map: &MembershipMap,
     previous: &[PastDistribution],
 ) -> Vec<BucketRange> {
-    let owners = shares.owners(map.serving);
+    let owners = shares.compute_bucket_owners(map.serving);
     let mut previous_owners = vec![Members::NONE; BUCKETS as usize];
     for old in previous {
         // Of the servers in that earlier distribution, only those that have not restarted since
@@ -133,8 +133,9 @@ fn compute_bucket_ranges(
                 .is_some_and(|seat| seat.joined <= old.epoch)
         };
         if old.serving.iter().any(is_same_incarnation) {
-            for (previous_owners, owner) in
-                previous_owners.iter_mut().zip(shares.owners(old.serving))
+            for (previous_owners, owner) in previous_owners
+                .iter_mut()
+                .zip(shares.compute_bucket_owners(old.serving))
             {
                 if let Some(member) = owner.filter(|member| is_same_incarnation(*member)) {
                     *previous_owners = previous_owners.with(member);
@@ -185,7 +186,7 @@ fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
 
 /// Adds the current and earlier distributions of `map` to `previous`. For each set of servers, the
 /// latest epoch is retained, and only the `max_entries` most recent sets are kept.
-pub fn record_distributions(
+pub fn record_past_bucket_distributions(
     previous: &mut Vec<PastDistribution>,
     map: &MembershipMap,
     max_entries: usize,
@@ -279,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_accept_their_shares_without_history() {
+    fn servers_accept_own_buckets_when_no_previous_owners_exist() {
         let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let plans: Vec<Plan> = (0..3)
             .map(|local_member| make_filter_plan(&map, &[], local_member, &[]))
@@ -379,11 +380,11 @@ mod tests {
     }
 
     #[test]
-    fn history_is_bounded_and_keeps_latest_entries() {
+    fn distribution_history_is_bounded_and_keeps_latest_entries() {
         let mut previous = Vec::new();
         for epoch in 1..100 {
             let serving = make_member_set(&[(epoch % 20) as Member]);
-            record_distributions(
+            record_past_bucket_distributions(
                 &mut previous,
                 &MembershipMap {
                     serving,

@@ -87,7 +87,7 @@ pub fn build_removal_script(table: &str) -> String {
 /// The kernel responds to ARP only while the daemon keeps renewing the lease, so a host whose
 /// daemon has died cannot respond alongside its successor. The lease expires before a silent server
 /// is declared lost.
-pub fn build_arp_lease_script(settings: &Settings) -> String {
+pub fn build_arp_lease_renewal_script(settings: &Settings) -> String {
     let (table, timeout_ms) = (
         table_name(&settings.module),
         (settings.lost_after * 2 / 3).as_millis(),
@@ -180,7 +180,7 @@ impl<'a> RulesetBuilder<'a> {
                 "  set {ARP_LEASE_SET} {{ type ether_type; flags timeout; }}"
             );
             self.add_flow_tracking_sets();
-            self.add_tracking_chains();
+            self.add_flow_tracking_chains();
         }
         for address_index in 0..self.locals.len() {
             self.add_address_chains(address_index);
@@ -205,7 +205,7 @@ impl<'a> RulesetBuilder<'a> {
         }
         text.push_str(&self.build_source_rewrite_rules(&table));
         if self.plan.is_some_and(|plan| plan.answers_arp) {
-            text.push_str(&build_arp_lease_script(self.settings));
+            text.push_str(&build_arp_lease_renewal_script(self.settings));
         }
         Ruleset {
             text,
@@ -332,7 +332,7 @@ impl RulesetBuilder<'_> {
                 }
                 if protocol == Protocol::Tcp {
                     self.add_set(
-                        &closing_set_name(family),
+                        &closing_flows_set_name(family),
                         &format!(
                             "{set}; timeout {}; size {}",
                             limits::TCP_CLOSING_TIMEOUT,
@@ -377,17 +377,17 @@ impl RulesetBuilder<'_> {
     }
 
     /// Appends the chains that record which server has a connection and then return.
-    fn add_tracking_chains(&mut self) {
+    fn add_flow_tracking_chains(&mut self) {
         for family in self.used_address_families() {
             for protocol in self.used_protocols() {
                 for member in self.list_forwarding_targets() {
-                    self.add_tracking_chain(family, protocol, member);
+                    self.add_flow_tracking_chain(family, protocol, member);
                 }
             }
         }
     }
 
-    fn add_tracking_chain(&mut self, family: Family, protocol: Protocol, member: Member) {
+    fn add_flow_tracking_chain(&mut self, family: Family, protocol: Protocol, member: Member) {
         let (set, key) = (
             flow_set_name(family, protocol, member),
             flow_key_expression(family, protocol),
@@ -396,7 +396,7 @@ impl RulesetBuilder<'_> {
         if protocol == Protocol::Tcp {
             // SYN, FIN and RST packets get a short timeout, so that short connections do not fill
             // the set. The last packets of a closing connection do not restore the long timeout.
-            let closing = closing_set_name(family);
+            let closing = closing_flows_set_name(family);
             let edge = format!("{}_edge", tracking_chain_name(family, protocol, member));
             self.add_chain(
                 &edge,
@@ -426,7 +426,7 @@ fn tracking_chain_name(family: Family, protocol: Protocol, member: Member) -> St
     format!("note_{}", flow_set_name(family, protocol, member))
 }
 
-fn closing_set_name(family: Family) -> String {
+fn closing_flows_set_name(family: Family) -> String {
     format!("closing{}", family.nft_set_suffix())
 }
 
@@ -469,7 +469,7 @@ impl RulesetBuilder<'_> {
             }
             lines.push(format!(
                 "{} goto a{address_index}_later",
-                match_later_fragment(family)
+                later_fragment_match_expression(family)
             ));
             lines.extend(self.add_icmp_error_chain(address_index, &local, plan));
         }
@@ -496,7 +496,7 @@ impl RulesetBuilder<'_> {
             "type filter hook ingress device \"{}\" priority -500; policy accept;",
             local.interface
         )];
-        let [request, announcement] = match_address_resolution(local.ip);
+        let [request, announcement] = address_resolution_match_expressions(local.ip);
         if self.plan.is_some_and(|plan| plan.answers_arp) {
             lines.push(format!("{request} meta protocol != @{ARP_LEASE_SET} drop"));
         } else {
@@ -521,7 +521,7 @@ impl RulesetBuilder<'_> {
             };
             let first = format!(
                 "{} update @{} {{ {} }}",
-                match_first_fragment(family),
+                first_fragment_match_expression(family),
                 fragment_set_name(family, *member),
                 fragment_key_expression(family)
             );
@@ -533,7 +533,7 @@ impl RulesetBuilder<'_> {
             );
             self.add_chain(&format!("a{address_index}_to{member}"), &[first, send]);
         }
-        let mut lines: Vec<String> = match_forwarded_frames(address_index, plan)
+        let mut lines: Vec<String> = forwarded_frames_match_expression(address_index, plan)
             .map(|from| format!("{from} accept"))
             .into_iter()
             .collect();
@@ -557,7 +557,7 @@ impl RulesetBuilder<'_> {
         local: &LocalAddress,
         plan: &Plan,
     ) -> Option<String> {
-        let from = match_forwarded_frames(address_index, plan)?;
+        let from = forwarded_frames_match_expression(address_index, plan)?;
         let mut lines = vec![
             format!("{from} accept"),
             "limit rate over 1000/second burst 1000 packets accept".to_owned(),
@@ -588,7 +588,7 @@ impl RulesetBuilder<'_> {
         let family = Family::from_ip(local.ip);
         let name = format!("a{address_index}r{rule_index}");
         let hash = build_hash_expression(family, rule, self.settings.hash_seed());
-        self.add_local_chains(&name, family, rule, plan, &hash);
+        self.add_local_delivery_chains(&name, family, rule, plan, &hash);
         let me = plan.local_member;
         for member in plan.others.keys() {
             let lines = [
@@ -623,7 +623,7 @@ impl RulesetBuilder<'_> {
             branches.push((range.from, range.to, verdict));
         }
         for ((owner, previous), chain) in &contested_chains {
-            let lines = build_contested_bucket_rules(
+            let lines = build_rules_for_reassigned_buckets(
                 address_index,
                 rule.protocol,
                 family,
@@ -635,7 +635,7 @@ impl RulesetBuilder<'_> {
             );
             self.add_chain(chain, &lines);
         }
-        let mut lines: Vec<String> = match_forwarded_frames(address_index, plan)
+        let mut lines: Vec<String> = forwarded_frames_match_expression(address_index, plan)
             .map(|from| format!("{from} goto {name}_here"))
             .into_iter()
             .collect();
@@ -645,7 +645,7 @@ impl RulesetBuilder<'_> {
     }
 
     /// Appends the chains for packets that were assigned to this server.
-    fn add_local_chains(
+    fn add_local_delivery_chains(
         &mut self,
         name: &str,
         family: Family,
@@ -724,7 +724,7 @@ fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     clippy::too_many_arguments,
     reason = "the arguments together identify one chain"
 )]
-fn build_contested_bucket_rules(
+fn build_rules_for_reassigned_buckets(
     address_index: usize,
     protocol: Protocol,
     family: Family,
@@ -800,7 +800,7 @@ fn build_frame_copy_rule(
 
 /// Returns a match for frames forwarded by another live server, or `None` if there is no other
 /// server.
-fn match_forwarded_frames(address_index: usize, plan: &Plan) -> Option<String> {
+fn forwarded_frames_match_expression(address_index: usize, plan: &Plan) -> Option<String> {
     let macs: Vec<String> = plan
         .others
         .values()
@@ -847,7 +847,7 @@ fn build_hash_expression(family: Family, rule: &Rule, seed: u32) -> String {
 
 /// Returns matches for address resolution requests for `ip` and for announcements of it by other
 /// hosts. Only the server that responds to ARP may receive them.
-fn match_address_resolution(ip: IpAddr) -> [String; 2] {
+fn address_resolution_match_expressions(ip: IpAddr) -> [String; 2] {
     match ip {
         IpAddr::V4(ip) => [
             format!("arp operation request arp daddr ip {ip}"),
@@ -864,14 +864,14 @@ fn match_address_resolution(ip: IpAddr) -> [String; 2] {
     }
 }
 
-fn match_first_fragment(family: Family) -> &'static str {
+fn first_fragment_match_expression(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x3fff == 0x2000",
         Family::V6 => "frag more-fragments 1 frag frag-off 0",
     }
 }
 
-fn match_later_fragment(family: Family) -> &'static str {
+fn later_fragment_match_expression(family: Family) -> &'static str {
     match family {
         Family::V4 => "ip frag-off & 0x1fff != 0",
         Family::V6 => "frag frag-off != 0",

@@ -211,32 +211,32 @@ impl Farm {
         for _ in 0..2 {
             for action in self.membership.tick(now) {
                 match action {
-                    Action::Load(plan) => self.load_plan(plan, now),
+                    Action::Load(plan) => self.load_filter_plan(plan, now),
                     Action::Send(heartbeat) => heartbeats.push(heartbeat.encode()),
                 }
             }
-            self.poll_loader(now);
+            self.process_rule_loader_results(now);
         }
-        self.renew_arp_lease(now);
+        self.renew_arp_responder_lease(now);
         if self.schedule.take_due_announcement(now) {
             self.announce_addresses();
         }
         heartbeats
     }
 
-    fn load_plan(&mut self, plan: Plan, now: Duration) {
+    fn load_filter_plan(&mut self, plan: Plan, now: Duration) {
         match &mut self.loader {
-            Some(loader) if now >= self.retry_at => loader.start_loading_plan(plan),
+            Some(loader) if now >= self.retry_at => loader.start_loading_filter_plan(plan),
             Some(_) => {}
-            None => self.activate_plan(plan, now),
+            None => self.on_filter_plan_loaded(plan, now),
         }
     }
 
     /// Processes the results of the loader thread.
-    fn poll_loader(&mut self, now: Duration) {
+    fn process_rule_loader_results(&mut self, now: Duration) {
         while let Some(event) = self.loader.as_mut().and_then(Loader::next_result) {
             match event {
-                JobResult::Loaded(plan, Ok(())) => self.activate_plan(plan, now),
+                JobResult::Loaded(plan, Ok(())) => self.on_filter_plan_loaded(plan, now),
                 JobResult::Loaded(_, Err(err)) => {
                     warn!(
                         module = self.settings.module,
@@ -273,14 +273,14 @@ impl Farm {
         }
     }
 
-    fn activate_plan(&mut self, plan: Plan, now: Duration) {
+    fn on_filter_plan_loaded(&mut self, plan: Plan, now: Duration) {
         self.last_error = None;
         self.renew_at = now + self.settings.lost_after / 4;
         self.update_announcements(&plan, now);
-        self.membership.record_loaded_plan(plan, now);
+        self.membership.record_loaded_filter_plan(plan, now);
     }
 
-    fn renew_arp_lease(&mut self, now: Duration) {
+    fn renew_arp_responder_lease(&mut self, now: Duration) {
         let answers_arp = self
             .membership
             .loaded_plan()
@@ -291,7 +291,7 @@ impl Farm {
             .filter(|_| answers_arp && now >= self.renew_at)
         {
             self.renew_at = now + self.settings.lost_after / 4;
-            loader.renew_arp_lease();
+            loader.renew_arp_responder_lease();
         }
     }
 
@@ -383,7 +383,7 @@ impl Farm {
     }
 
     /// Returns and clears the pending messages for the operator.
-    pub fn take_notices(&mut self) -> Vec<String> {
+    pub fn take_operator_messages(&mut self) -> Vec<String> {
         std::mem::take(&mut self.notices)
     }
 
@@ -397,7 +397,10 @@ impl Farm {
             .collect();
         FarmStatus {
             module: self.settings.module.clone(),
-            epoch: self.membership.map().map_or(0, |map| map.stamp.epoch),
+            epoch: self
+                .membership
+                .membership_map()
+                .map_or(0, |map| map.stamp.epoch),
             serving: self.is_serving(),
             servers,
             trouble: self.last_error.clone(),
@@ -407,14 +410,14 @@ impl Farm {
     /// Returns true if this node receives new connections.
     pub fn is_serving(&self) -> bool {
         self.membership
-            .map()
+            .membership_map()
             .is_some_and(|map| map.serving.contains(self.local_member))
             && self.membership.loaded_plan().is_some()
     }
 
     /// Returns true if this node accepts new connections in its whole share. This is false while
     /// another server might still accept some of them.
-    pub fn accepts_full_share(&self) -> bool {
+    pub fn accepts_all_assigned_buckets(&self) -> bool {
         let Some(plan) = self.membership.loaded_plan() else {
             return false;
         };
@@ -430,13 +433,13 @@ impl Farm {
             .map(|(from, to)| to - from + 1)
             .sum::<u32>();
         self.membership
-            .map()
+            .membership_map()
             .is_some_and(|map| map.stamp == plan.stamp)
             && owned_buckets == accepted_buckets
     }
 
     fn server_status(&self, member: Member, now: Duration) -> ServerStatus {
-        let map = self.membership.map();
+        let map = self.membership.membership_map();
         let (view, reason) = self.membership.member_state(member, now);
         let buckets = self.membership.loaded_plan().map_or(0, |plan| {
             plan.ranges
@@ -465,7 +468,7 @@ impl Farm {
     /// one or more times, before [`Farm::stop`]. They take over its share immediately, so stop the
     /// application first.
     pub fn build_leave_heartbeat(&mut self, now: Duration) -> Vec<u8> {
-        self.membership.begin_leaving(now).encode()
+        self.membership.begin_leaving_farm(now).encode()
     }
 
     /// Stops the farm on this node. On success, its addresses and rules have been removed.

@@ -282,7 +282,7 @@ impl Settings {
     }
 
     /// Returns the table that assigns buckets to servers.
-    pub fn build_share_table(&self) -> Shares {
+    pub fn build_bucket_assignment_table(&self) -> Shares {
         let value = |server: &Server| {
             if self.mode == Mode::Spread {
                 server.weight

@@ -44,7 +44,7 @@ impl Shares {
     }
 
     /// Returns the owner of every bucket when the servers in `serving` are serving.
-    pub fn owners(&self, serving: Members) -> Vec<Option<Member>> {
+    pub fn compute_bucket_owners(&self, serving: Members) -> Vec<Option<Member>> {
         let mut owners = vec![None; BUCKETS as usize];
         match self.mode {
             Mode::Chain => owners.fill(self.highest_priority_server(serving)),
@@ -288,7 +288,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn spread(weights: &[u32]) -> Shares {
+    fn make_weighted_shares(weights: &[u32]) -> Shares {
         Shares::new(Mode::Spread, weights.to_vec())
     }
 
@@ -300,8 +300,8 @@ mod tests {
     }
 
     /// Returns the largest relative deviation of a server's share from its ideal share.
-    fn max_deviation(weights: &[u32], serving: Members) -> f64 {
-        let owners = spread(weights).owners(serving);
+    fn max_deviation_from_ideal_share(weights: &[u32], serving: Members) -> f64 {
+        let owners = make_weighted_shares(weights).compute_bucket_owners(serving);
         let total: u32 = serving.iter().map(|m| weights[usize::from(m)]).sum();
         let ideal_share =
             |m: Member| f64::from(BUCKETS) * f64::from(weights[usize::from(m)]) / f64::from(total);
@@ -317,10 +317,13 @@ mod tests {
         for servers in 2..=32 {
             let weights = vec![1; servers];
             let all = Members::first_n(servers);
-            assert!(max_deviation(&weights, all) < 0.005, "{servers} servers");
+            assert!(
+                max_deviation_from_ideal_share(&weights, all) < 0.005,
+                "{servers} servers"
+            );
             let one_less = all.without((servers / 2) as Member);
             assert!(
-                max_deviation(&weights, one_less) < 0.01,
+                max_deviation_from_ideal_share(&weights, one_less) < 0.01,
                 "{servers} servers, one dead"
             );
         }
@@ -330,7 +333,8 @@ mod tests {
     /// farm must agree on it.
     #[test]
     fn bucket_table_is_stable() {
-        let owners = spread(&[1, 2, 3, 0, 5]).owners(Members::first_n(5).without(2));
+        let owners = make_weighted_shares(&[1, 2, 3, 0, 5])
+            .compute_bucket_owners(Members::first_n(5).without(2));
         let sum = owners.iter().fold(0_u64, |sum, owner| {
             scramble_bits(sum ^ u64::from(owner.expect("every bucket has an owner")))
         });
@@ -342,7 +346,8 @@ mod tests {
     #[test]
     fn chain_mode_picks_highest_priority() {
         let chain = Shares::new(Mode::Chain, vec![5, 9, 9]);
-        let first = |serving: &[Member]| chain.owners(serving.iter().copied().collect())[17];
+        let first =
+            |serving: &[Member]| chain.compute_bucket_owners(serving.iter().copied().collect())[17];
         assert_eq!(first(&[0, 1, 2]), Some(1));
         assert_eq!(first(&[0, 2]), Some(2));
         assert_eq!(first(&[0]), Some(0));
@@ -352,14 +357,14 @@ mod tests {
     #[test]
     fn zero_weight_servers_own_no_buckets() {
         assert!(
-            spread(&[0, 0])
-                .owners(Members::first_n(2))
+            make_weighted_shares(&[0, 0])
+                .compute_bucket_owners(Members::first_n(2))
                 .iter()
                 .all(Option::is_none)
         );
         assert!(
-            spread(&[1, 0])
-                .owners(Members::NONE.with(1))
+            make_weighted_shares(&[1, 0])
+                .compute_bucket_owners(Members::NONE.with(1))
                 .iter()
                 .all(Option::is_none)
         );
@@ -373,25 +378,25 @@ mod tests {
             weights in prop::collection::vec(0_u32..=100, 2..=32), alive in any::<u32>(), dead in 0_u8..32,
         ) {
             let serving: Members = (0..weights.len() as Member).filter(|m| alive & (1 << m) != 0).collect();
-            let before = spread(&weights).owners(serving);
-            let after = spread(&weights).owners(serving.without(dead));
+            let before = make_weighted_shares(&weights).compute_bucket_owners(serving);
+            let after = make_weighted_shares(&weights).compute_bucket_owners(serving.without(dead));
             for (old, new) in before.iter().zip(&after) {
                 prop_assert!(*old == Some(dead) || old == new);
             }
         }
 
         #[test]
-        fn any_set_of_equal_servers_is_even(servers in 2_usize..=32, alive in any::<u32>()) {
+        fn any_subset_of_equal_weight_servers_gets_even_shares(servers in 2_usize..=32, alive in any::<u32>()) {
             let serving: Members = (0..servers as Member).filter(|m| alive & (1 << m) != 0).collect();
             prop_assume!(!serving.is_empty());
-            prop_assert!(max_deviation(&vec![1; servers], serving) < 0.05, "{:?}", serving);
+            prop_assert!(max_deviation_from_ideal_share(&vec![1; servers], serving) < 0.05, "{:?}", serving);
         }
 
         #[test]
         fn shares_follow_weights(weights in prop::collection::vec(10_u32..=100, 2..=8)) {
             let all = Members::first_n(weights.len());
-            prop_assert!(max_deviation(&weights, all) < 0.02);
-            prop_assert!(max_deviation(&weights, all.without(1)) < 0.02);
+            prop_assert!(max_deviation_from_ideal_share(&weights, all) < 0.02);
+            prop_assert!(max_deviation_from_ideal_share(&weights, all.without(1)) < 0.02);
         }
     }
 

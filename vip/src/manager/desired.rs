@@ -228,7 +228,7 @@ impl RecordedAddress {
 }
 
 /// Returns the addresses recorded since this node booted.
-pub fn read_address_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
+pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, VipError> {
     let failed = |err: &dyn std::fmt::Display| VipError::Record {
         path: path.to_owned(),
         reason: err.to_string(),
@@ -271,17 +271,17 @@ pub fn read_address_record(path: &Path) -> Result<Vec<RecordedAddress>, VipError
 }
 
 /// Replaces the record file atomically, or removes it if there are no addresses.
-pub(super) fn write_address_record(
+pub(super) fn write_held_addresses_file(
     path: &Path,
     addresses: Vec<RecordedAddress>,
 ) -> Result<(), VipError> {
-    replace_record_file(path, addresses).map_err(|err| VipError::Record {
+    replace_held_addresses_file(path, addresses).map_err(|err| VipError::Record {
         path: path.to_owned(),
         reason: err.to_string(),
     })
 }
 
-fn replace_record_file(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
+fn replace_held_addresses_file(path: &Path, addresses: Vec<RecordedAddress>) -> io::Result<()> {
     if addresses.is_empty() {
         return match fs::remove_file(path) {
             Err(err) if err.kind() != io::ErrorKind::NotFound => Err(err),
@@ -375,27 +375,27 @@ mod tests {
     }
 
     #[test]
-    fn record_round_trips_and_is_removed_when_empty() {
+    fn address_record_round_trips_and_is_removed_when_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
-        assert_eq!(read_address_record(&path).unwrap(), []);
-        write_address_record(&path, vec![sample_record()]).unwrap();
-        assert_eq!(read_address_record(&path).unwrap(), [sample_record()]);
-        write_address_record(&path, Vec::new()).unwrap();
+        assert_eq!(read_held_addresses_file(&path).unwrap(), []);
+        write_held_addresses_file(&path, vec![sample_record()]).unwrap();
+        assert_eq!(read_held_addresses_file(&path).unwrap(), [sample_record()]);
+        write_held_addresses_file(&path, Vec::new()).unwrap();
         assert!(!path.exists());
-        write_address_record(&path, Vec::new()).unwrap();
+        write_held_addresses_file(&path, Vec::new()).unwrap();
     }
 
     #[test]
     fn record_from_another_boot_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
-        write_address_record(&path, vec![sample_record()]).unwrap();
+        write_held_addresses_file(&path, vec![sample_record()]).unwrap();
         let text = fs::read_to_string(&path)
             .unwrap()
             .replace(&read_boot_id().unwrap(), "another");
         fs::write(&path, text).unwrap();
-        assert_eq!(read_address_record(&path).unwrap(), []);
+        assert_eq!(read_held_addresses_file(&path).unwrap(), []);
     }
 
     #[test]
@@ -405,7 +405,7 @@ mod tests {
         for text in ["", "\0\0\0"] {
             fs::write(&path, text).unwrap();
             assert_eq!(
-                read_address_record(&path).unwrap(),
+                read_held_addresses_file(&path).unwrap(),
                 [],
                 "a file left by a power failure counts as empty"
             );
@@ -416,14 +416,14 @@ mod tests {
             ("{\"version\":1}", "boot_id"),
         ] {
             fs::write(&path, text).unwrap();
-            let message = read_address_record(&path).unwrap_err().to_string();
+            let message = read_held_addresses_file(&path).unwrap_err().to_string();
             assert!(
                 message.contains(expected) && message.contains("addresses.json"),
                 "{message}"
             );
         }
         assert!(
-            write_address_record(Path::new("/nowhere/addresses.json"), vec![sample_record()])
+            write_held_addresses_file(Path::new("/nowhere/addresses.json"), vec![sample_record()])
                 .is_err()
         );
     }

@@ -10,7 +10,7 @@ mod reset;
 mod worker;
 
 #[doc(hidden)] // Public only for the fuzz targets.
-pub use desired::read_address_record;
+pub use desired::read_held_addresses_file;
 pub use desired::{AddressStatus, DesiredAddress, LossPolicy, LossReason};
 
 use crate::AddressError;
@@ -294,7 +294,7 @@ async fn remove_stale_addresses(
     path: &Path,
     running_modules: &BTreeSet<String>,
 ) -> Result<Vec<Address>, VipError> {
-    let recorded = desired::read_address_record(path)?;
+    let recorded = desired::read_held_addresses_file(path)?;
     let (mut removed, mut retained, mut failure) = (Vec::new(), Vec::new(), None);
     if !recorded.is_empty() {
         let netlink = Netlink::open().map_err(VipError::ListInterfaces)?;
@@ -330,7 +330,7 @@ async fn remove_stale_addresses(
             }
         }
     }
-    if let Err(err) = desired::write_address_record(path, retained) {
+    if let Err(err) = desired::write_held_addresses_file(path, retained) {
         // Outdated entries in the record file are harmless: the next cleanup does not find those
         // addresses on any interface.
         tracing::warn!("{err}");

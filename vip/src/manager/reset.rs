@@ -122,7 +122,7 @@ impl DiagSocket {
         let mut buffer = vec![0; BUFFER_SIZE];
         loop {
             let (_, length) = recv(&self.fd, &mut buffer[..], RecvFlags::empty())?;
-            for (kind, body) in messages(&buffer[..length.min(BUFFER_SIZE)]) {
+            for (kind, body) in parse_netlink_messages(&buffer[..length.min(BUFFER_SIZE)]) {
                 match kind {
                     NLMSG_DONE => return Ok(found),
                     NLMSG_ERROR => return Err(parse_errno(body).err().unwrap_or(Errno::IO)),
@@ -139,7 +139,7 @@ impl DiagSocket {
         self.send_request(SOCK_DESTROY, NLM_F_REQUEST | NLM_F_ACK, family, id)?;
         let mut buffer = [0; 1024];
         let (_, length) = recv(&self.fd, &mut buffer[..], RecvFlags::empty())?;
-        match messages(&buffer[..length.min(1024)]).next() {
+        match parse_netlink_messages(&buffer[..length.min(1024)]).next() {
             Some((NLMSG_ERROR, body)) => parse_errno(body),
             _ => Err(Errno::IO),
         }
@@ -160,7 +160,7 @@ fn encode_request(kind: u16, flags: u16, family: u8, id: &SocketId) -> Vec<u8> {
 }
 
 /// Iterates over the type and body of each netlink message, and stops at a truncated one.
-fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
+fn parse_netlink_messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = u32::from_ne_bytes(bytes.get(..4)?.try_into().ok()?) as usize;
         let kind = u16::from_ne_bytes(bytes.get(4..6)?.try_into().ok()?);
@@ -205,7 +205,7 @@ mod tests {
         assert_eq!(bytes.len(), 72);
         assert_eq!(bytes[..4], 72_u32.to_ne_bytes());
         assert_eq!(
-            messages(&bytes).collect::<Vec<_>>(),
+            parse_netlink_messages(&bytes).collect::<Vec<_>>(),
             [(SOCK_DESTROY, &bytes[HEADER_LEN..])]
         );
         assert_eq!(
@@ -217,7 +217,7 @@ mod tests {
     proptest! {
         #[test]
         fn parsers_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            for (_, body) in messages(&bytes) {
+            for (_, body) in parse_netlink_messages(&bytes) {
                 let _ = (parse_errno(body), parse_socket_id(body).map(|id| source_address(INET6, &id)));
             }
         }

@@ -127,7 +127,7 @@ impl Worker {
                 // Polled before the notifications, so that a burst of them cannot postpone the
                 // check.
                 () = tokio::time::sleep_until(next_check.into()) => {}
-                () = notifications.next() => {
+                () = notifications.wait_for_notification() => {
                     next_check = next_check.min((last_check + MIN_CHECK_GAP).max(Instant::now()));
                     continue;
                 }
@@ -147,15 +147,17 @@ impl Worker {
                 module,
                 desired,
                 reply,
-            } => drop(reply.send(self.acquire(&module, desired).await)),
-            Command::Release { module, reply } => drop(reply.send(self.release(&module).await)),
+            } => drop(reply.send(self.acquire_addresses(&module, desired).await)),
+            Command::Release { module, reply } => {
+                drop(reply.send(self.release_addresses(&module).await))
+            }
             Command::List { reply } => {
                 drop(reply.send(self.entries.iter().map(HeldAddress::status).collect()))
             }
         }
     }
 
-    async fn acquire(
+    async fn acquire_addresses(
         &mut self,
         module: &str,
         desired: Vec<DesiredAddress>,
@@ -180,7 +182,7 @@ impl Worker {
             Err(err) => Err(err),
         };
         if let Err(err) = outcome {
-            self.roll_back(&new_ips).await;
+            self.roll_back_acquisition(&new_ips).await;
             return Err(err);
         }
         let is_requested = |entry: &&HeldAddress| {
@@ -290,7 +292,7 @@ impl Worker {
                 announcer.probe_address(placement.desired.ip);
             }
         }
-        self.save_address_record();
+        self.save_held_addresses();
         let deadline = Instant::now() + PROBE_TIMEOUT;
         for (index, announcer) in &self.announcers {
             let probed = placements.iter().filter(|placement| {
@@ -331,7 +333,7 @@ impl Worker {
 
     /// Removes the addresses that a failed acquisition has added. Any that cannot be removed stay
     /// in the record.
-    async fn roll_back(&mut self, new_ips: &[IpAddr]) {
+    async fn roll_back_acquisition(&mut self, new_ips: &[IpAddr]) {
         for ip in new_ips {
             let Some(position) = self
                 .entries
@@ -346,10 +348,10 @@ impl Worker {
             }
         }
         self.drop_idle_announcers();
-        self.save_address_record();
+        self.save_held_addresses();
     }
 
-    async fn release(&mut self, module: &str) -> Result<(), VipError> {
+    async fn release_addresses(&mut self, module: &str) -> Result<(), VipError> {
         let mut failure = None;
         let addresses: Vec<IpAddr> = self
             .entries
@@ -376,7 +378,7 @@ impl Worker {
             }
         }
         self.drop_idle_announcers();
-        self.save_address_record();
+        self.save_held_addresses();
         failure.map_or(Ok(()), Err)
     }
 
@@ -426,8 +428,8 @@ impl Worker {
 
     /// Writes the list of held addresses to disk, so that a restarted daemon can remove them. A
     /// failure is only logged, because a full disk must not prevent a takeover.
-    fn save_address_record(&self) {
-        if let Err(err) = desired::write_address_record(
+    fn save_held_addresses(&self) {
+        if let Err(err) = desired::write_held_addresses_file(
             &self.record,
             self.entries.iter().map(HeldAddress::to_record).collect(),
         ) {
@@ -524,7 +526,8 @@ impl Worker {
     async fn check_address(&mut self, position: usize, snapshot: &Snapshot) -> Option<Instant> {
         let now = Instant::now();
         let entry = &mut self.entries[position];
-        let observed = find_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
+        let observed =
+            find_address_loss_reason(snapshot, entry.address.ip, &entry.address.interface);
         let decision = decide_address_action(&entry.watched, observed, now);
         if let Some(reason) = decision.lost {
             entry.watched.lost = Some(reason);
@@ -628,7 +631,7 @@ impl Notifications {
     }
 
     /// Waits for the next notification. Reopens the subscription if it has ended.
-    async fn next(&mut self) {
+    async fn wait_for_notification(&mut self) {
         if let Some(source) = &mut self.source
             && source.messages.next().await.is_some()
         {
@@ -672,7 +675,11 @@ pub(super) struct Decision {
 }
 
 /// Returns the reason why `ip` is not usable on interface `name`, or `None` if it is.
-pub(super) fn find_loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> Option<LossReason> {
+pub(super) fn find_address_loss_reason(
+    snapshot: &Snapshot,
+    ip: IpAddr,
+    name: &str,
+) -> Option<LossReason> {
     match snapshot.interface_by_name(name) {
         None => Some(LossReason::InterfaceGone),
         // Checked before the address itself, because the kernel removes the IPv6 addresses of an
@@ -685,7 +692,7 @@ pub(super) fn find_loss_reason(snapshot: &Snapshot, ip: IpAddr, name: &str) -> O
 }
 
 /// Decides how to handle a watched address. `observed` is the current result of
-/// [`find_loss_reason`].
+/// [`find_address_loss_reason`].
 pub(super) fn decide_address_action(
     watched: &WatchState,
     observed: Option<LossReason>,
@@ -858,25 +865,25 @@ mod tests {
             interfaces: vec![eth0],
             addresses: vec![assigned],
         };
-        assert_eq!(find_loss_reason(&node, ip, "eth0"), None);
+        assert_eq!(find_address_loss_reason(&node, ip, "eth0"), None);
         assert_eq!(
-            find_loss_reason(&node, ip, "eth1"),
+            find_address_loss_reason(&node, ip, "eth1"),
             Some(LossReason::InterfaceGone)
         );
         node.addresses[0].index = 3;
         assert_eq!(
-            find_loss_reason(&node, ip, "eth0"),
+            find_address_loss_reason(&node, ip, "eth0"),
             Some(LossReason::Deleted),
             "an address on another interface counts as deleted"
         );
         node.interfaces[0].carrier = false;
         assert_eq!(
-            find_loss_reason(&node, ip, "eth0"),
+            find_address_loss_reason(&node, ip, "eth0"),
             Some(LossReason::NoCarrier)
         );
         node.interfaces[0].up = false;
         assert_eq!(
-            find_loss_reason(&node, ip, "eth0"),
+            find_address_loss_reason(&node, ip, "eth0"),
             Some(LossReason::InterfaceDown)
         );
     }

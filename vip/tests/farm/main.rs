@@ -18,7 +18,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 /// Runs one farm at a time, because each has enough threads to occupy a small machine.
 fn acquire_test_lock() -> File {
     testbed::require_root();
-    testbed::serialize_tests()
+    testbed::acquire_serial_test_lock()
 }
 
 fn socket_address(ip: &str, port: u16) -> SocketAddr {
@@ -358,7 +358,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
     let wait_for_notice = |number: usize| {
         wait_until("the restoration is reported", || {
             servers
-                .with_farm(number, |farm, _| farm.take_notices())
+                .with_farm(number, |farm, _| farm.take_operator_messages())
                 .iter()
                 .any(|notice| notice.contains("they were restored"))
         });
@@ -386,7 +386,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
     // The farm's own changes must not produce a notice.
     assert!(
         servers
-            .with_farm(3, |farm, _| farm.take_notices())
+            .with_farm(3, |farm, _| farm.take_operator_messages())
             .is_empty()
     );
     let stats = connections.stop();

@@ -166,7 +166,7 @@ impl Servers {
     /// Simulates a power failure. The link goes down first, so that nothing the host does
     /// afterwards is visible.
     pub fn power_off(&mut self, number: usize) {
-        self.lan.set_plugged(number, false).unwrap();
+        self.lan.set_cable_connected(number, false).unwrap();
         self.kill_daemon(number);
         self.stop_app(number);
     }
@@ -174,7 +174,7 @@ impl Servers {
     /// Restarts a server with no state in memory. The addresses and rules of its previous daemon
     /// are still present, which is a harder case than a real reboot.
     pub fn power_on(&mut self, number: usize) {
-        self.lan.set_plugged(number, true).unwrap();
+        self.lan.set_cable_connected(number, true).unwrap();
         self.boot_server(number);
     }
 
@@ -277,13 +277,13 @@ impl Servers {
                     && share > 0.999
             }) && numbers
                 .iter()
-                .all(|number| self.accepts_full_share(*number))
+                .all(|number| self.accepts_all_assigned_buckets(*number))
         });
     }
 
     /// Returns true if the server already accepts its full share of the farm's clients.
-    fn accepts_full_share(&self, number: usize) -> bool {
-        self.with_farm(number, |farm, _| farm.accepts_full_share())
+    fn accepts_all_assigned_buckets(&self, number: usize) -> bool {
+        self.with_farm(number, |farm, _| farm.accepts_all_assigned_buckets())
     }
 }
 

@@ -155,13 +155,13 @@ impl Host {
             .any(|address| address.ip == ip)
     }
 
-    pub fn record_path(&self) -> PathBuf {
+    pub fn held_addresses_file_path(&self) -> PathBuf {
         self.dir.path().join("addresses.json")
     }
 
     pub fn start_manager(&self) -> Node {
         let (sender, events) = channel();
-        let record = self.record_path();
+        let record = self.held_addresses_file_path();
         let manager = self.run_in_namespace(|| {
             Manager::new(&record, move |event| drop(sender.send(event))).unwrap()
         });
@@ -183,7 +183,7 @@ impl Host {
     }
 
     /// Responds to every datagram with the host's name until the returned guard is dropped.
-    pub fn start_responder(&self) -> Responder {
+    pub fn start_udp_responder(&self) -> Responder {
         let stop = Arc::new(AtomicBool::new(false));
         for bind_address in ["0.0.0.0", "::"] {
             let socket = self.run_in_namespace(|| {

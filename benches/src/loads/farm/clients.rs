@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
 /// Opens a connection and sends one request. Returns the client's address and the server's name.
-pub fn request_once(to: SocketAddr) -> Result<(SocketAddr, String)> {
+pub fn connect_and_request_once(to: SocketAddr) -> Result<(SocketAddr, String)> {
     let mut stream = TcpStream::connect_timeout(&to, Duration::from_secs(10))?;
     // Close with a reset to avoid TIME_WAIT. Otherwise the search for a free port would dominate
     // the measurement.
@@ -99,7 +99,7 @@ impl Connection {
     }
 
     /// Sends one request and waits for the response.
-    pub fn exchange_request(&mut self) -> Result<()> {
+    pub fn send_request_and_await_response(&mut self) -> Result<()> {
         send_request(&mut self.0).map(drop)
     }
 }

@@ -10,8 +10,8 @@ use crate::rig::{Needs, Rig};
 use crate::stats::{Bound, Metric, Readings, Reference, Target};
 use anyhow::{Context, Result, ensure};
 use clients::{
-    Connection, ConnectionStats, LongConnections, measure_rate, measure_rate_with_state,
-    request_from_port, request_once,
+    Connection, ConnectionStats, LongConnections, connect_and_request_once, measure_rate,
+    measure_rate_with_state, request_from_port,
 };
 use servers::{PORT, Servers, VIP, server_name};
 use std::collections::BTreeMap;
@@ -162,7 +162,7 @@ impl Load for FarmLoad {
         let mut readings = Readings::new();
         readings.insert(
             CONNECTIONS,
-            measure_rate(&client, time, || request_once(to).map(drop))?,
+            measure_rate(&client, time, || connect_and_request_once(to).map(drop))?,
         );
         readings.insert(
             REQUESTS,
@@ -170,7 +170,7 @@ impl Load for FarmLoad {
                 &client,
                 time,
                 || Connection::new(to),
-                Connection::exchange_request,
+                Connection::send_request_and_await_response,
             )?,
         );
         if column == BenchConfig::Ours {
@@ -197,8 +197,11 @@ fn measure_connection_distribution(
     count: usize,
 ) -> Result<Vec<(&'static str, f64)>> {
     let (host, to) = (servers.lan.hosts[CLIENT].clone(), virtual_socket_address()?);
-    let responses: Vec<(SocketAddr, String)> =
-        host.run_in_namespace(|| (0..count).map(|_| request_once(to)).collect::<Result<_>>())??;
+    let responses: Vec<(SocketAddr, String)> = host.run_in_namespace(|| {
+        (0..count)
+            .map(|_| connect_and_request_once(to))
+            .collect::<Result<_>>()
+    })??;
     let mut counts: BTreeMap<&str, usize> = (1..=SERVERS)
         .map(|number| (["n1", "n2", "n3"][number - 1], 0))
         .collect();
@@ -245,28 +248,28 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
     let start = Instant::now();
     servers.power_off(other)?;
     let taken = measure_time_until_response(&client, ports, start)?;
-    servers.wait_serving(arp, SERVERS - 1)?;
+    servers.wait_until_servers_share_traffic(arp, SERVERS - 1)?;
     let killed = count_disrupted_connections(&long.take_stats(), &server_name(other));
     let newer = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
     rejoin_server(servers, other, arp)?;
-    wait_for_connections_to_settle();
+    wait_for_connections_to_recover_or_break();
     let returned = count_disrupted_connections(&long.take_stats(), &server_name(other)) - killed
         + count_disrupted_connections(&newer.take_stats(), "");
 
-    servers.with_farm(arp, {
+    servers.query_farm_on_server(arp, {
         let name = server_name(third);
         move |farm, now| farm.set_server_drained(&name, true, now)
     })??;
-    servers.wait_serving(arp, SERVERS - 1)?;
-    wait_for_connections_to_settle();
+    servers.wait_until_servers_share_traffic(arp, SERVERS - 1)?;
+    wait_for_connections_to_recover_or_break();
     let drained = count_disrupted_connections(&newer.take_stats(), "")
         + count_disrupted_connections(&long.take_stats(), &server_name(other))
         - killed;
 
     servers.power_off(arp)?;
-    servers.wait_serving(other, SERVERS - 2)?;
-    wait_for_connections_to_settle();
+    servers.wait_until_servers_share_traffic(other, SERVERS - 2)?;
+    wait_for_connections_to_recover_or_break();
     let stats = newer.take_stats();
     let lost = server_name(arp);
     let stall = stats
@@ -277,7 +280,7 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
         .unwrap_or_default();
     let arp_killed = count_disrupted_connections(&stats, &lost);
 
-    servers.with_farm(other, {
+    servers.query_farm_on_server(other, {
         let name = server_name(third);
         move |farm, now| farm.set_server_drained(&name, false, now)
     })??;
@@ -295,18 +298,18 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
 }
 
 fn rejoin_server(servers: &mut Servers, number: usize, queried_server: usize) -> Result<()> {
-    servers.lan.set_plugged(number, true)?;
+    servers.lan.set_cable_connected(number, true)?;
     servers.boot_server(number)?;
-    servers.wait_serving(queried_server, SERVERS)
+    servers.wait_until_servers_share_traffic(queried_server, SERVERS)
 }
 
 /// Waits long enough for every long-lived connection to get a response again or to break.
-fn wait_for_connections_to_settle() {
+fn wait_for_connections_to_recover_or_break() {
     std::thread::sleep(Duration::from_millis(1_500));
 }
 
 fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize> {
-    let status = servers.with_farm(queried_server, |farm, now| farm.status(now))?;
+    let status = servers.query_farm_on_server(queried_server, |farm, now| farm.status(now))?;
     let index = status
         .servers
         .iter()

@@ -79,7 +79,7 @@ impl Servers {
             all.start_application(number)?;
             all.boot_server(number)?;
         }
-        all.wait_serving(1, servers)?;
+        all.wait_until_servers_share_traffic(1, servers)?;
         Ok(all)
     }
 
@@ -115,7 +115,7 @@ impl Servers {
 
     /// Simulates a dead machine by unplugging it and stopping its farm without cleanup.
     pub fn power_off(&mut self, number: usize) -> Result<()> {
-        self.lan.set_plugged(number, false)?;
+        self.lan.set_cable_connected(number, false)?;
         self.stop_daemon(number, Event::Kill)
     }
 
@@ -133,7 +133,7 @@ impl Servers {
     }
 
     /// Runs `query` on the farm of server `number` and returns its result.
-    pub fn with_farm<T: Send + 'static>(
+    pub fn query_farm_on_server<T: Send + 'static>(
         &self,
         number: usize,
         query: impl FnOnce(&mut Farm, Duration) -> T + Send + 'static,
@@ -150,10 +150,10 @@ impl Servers {
 
     /// Waits until server `number` reports that `count` servers share all traffic, and every
     /// running server accepts its full share.
-    pub fn wait_serving(&self, number: usize, count: usize) -> Result<()> {
+    pub fn wait_until_servers_share_traffic(&self, number: usize, count: usize) -> Result<()> {
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
-            let status = self.with_farm(number, |farm, now| farm.status(now))?;
+            let status = self.query_farm_on_server(number, |farm, now| farm.status(now))?;
             let serving = status
                 .servers
                 .iter()
@@ -163,7 +163,7 @@ impl Servers {
                 (1..=self.nodes.len()).filter(|number| self.nodes[number - 1].is_some());
             if serving == count
                 && running.all(|number| {
-                    self.with_farm(number, |farm, _| farm.accepts_full_share())
+                    self.query_farm_on_server(number, |farm, _| farm.accepts_all_assigned_buckets())
                         .unwrap_or(false)
                 })
             {
@@ -182,7 +182,7 @@ impl Servers {
         number: usize,
         client: SocketAddr,
     ) -> Result<Option<String>> {
-        let assignments = self.with_farm(number, move |farm, _| {
+        let assignments = self.query_farm_on_server(number, move |farm, _| {
             farm.find_client_assignments(client.ip(), Some(client.port()))
         })?;
         Ok(assignments

@@ -60,7 +60,7 @@ impl CommandKind {
     }
 
     /// Returns the name of the subcommand.
-    pub fn verb(self) -> &'static str {
+    pub fn subcommand_name(self) -> &'static str {
         match self {
             CommandKind::Start => "start",
             CommandKind::Stop => "stop",
@@ -107,7 +107,9 @@ impl Goal {
                 .state_on_node(name)
                 .filter(|node_status| node_status.reachable)
             {
-                Some(node_status) => self.evaluate_node(node_status, status, events, waited),
+                Some(node_status) => {
+                    self.evaluate_node_progress(node_status, status, events, waited)
+                }
                 None => Progress::Pending,
             }
         });
@@ -137,7 +139,7 @@ impl Goal {
         }
     }
 
-    fn evaluate_node(
+    fn evaluate_node_progress(
         &self,
         node_status: &ModuleOnNode,
         status: &ModuleStatus,
@@ -149,24 +151,28 @@ impl Goal {
                 Progress::Completed
             }
             CommandKind::Promote if node_status.is_serving() => Progress::Completed,
-            CommandKind::Start | CommandKind::Promote => self.evaluate_startup(node_status),
-            CommandKind::Stop => self.evaluate_stop(node_status, status, waited),
+            CommandKind::Start | CommandKind::Promote => {
+                self.evaluate_startup_progress(node_status)
+            }
+            CommandKind::Stop => self.evaluate_stop_progress(node_status, status, waited),
             CommandKind::Restart
                 if node_status.is_serving() && self.has_changed_state(node_status) =>
             {
                 Progress::Completed
             }
             CommandKind::Restart => match status
-                .primary()
+                .primary_node()
                 .filter(|primary| status.is_mirror() && primary.node != node_status.node)
             {
                 Some(primary) => Progress::Failed(format!(
                     "the restart failed on {}, and {} took over",
                     node_status.node, primary.node
                 )),
-                None => self.evaluate_startup(node_status),
+                None => self.evaluate_startup_progress(node_status),
             },
-            CommandKind::Swap => self.evaluate_switchover(node_status, status, events, waited),
+            CommandKind::Swap => {
+                self.evaluate_switchover_progress(node_status, status, events, waited)
+            }
         }
     }
 
@@ -177,7 +183,7 @@ impl Goal {
             .is_none_or(|before| before.since != node_status.since)
     }
 
-    fn evaluate_startup(&self, node_status: &ModuleOnNode) -> Progress {
+    fn evaluate_startup_progress(&self, node_status: &ModuleOnNode) -> Progress {
         let reason = || {
             format!(
                 "{} on {}: {}",
@@ -196,7 +202,7 @@ impl Goal {
         }
     }
 
-    fn evaluate_stop(
+    fn evaluate_stop_progress(
         &self,
         node_status: &ModuleOnNode,
         status: &ModuleStatus,
@@ -224,7 +230,7 @@ impl Goal {
     }
 
     /// Evaluates a switchover. `node_status` is the old primary.
-    fn evaluate_switchover(
+    fn evaluate_switchover_progress(
         &self,
         node_status: &ModuleOnNode,
         status: &ModuleStatus,

@@ -139,8 +139,8 @@ impl<'a> Invocation<'a> {
         let mut loss = None;
         match self.accept {
             // If replicas already exist, the daemon rejects `--accept first`.
-            Some(Accept::First) if before.is_mirror_without_replica() => {
-                print_first_start_report(&before, self.node, self.replace, global)?
+            Some(Accept::First) if before.is_mirror_before_first_sync() => {
+                print_initial_sync_report(&before, self.node, self.replace, global)?
             }
             Some(accept) => loss = Some(self.describe_promotion_data_loss(accept, &before, global)),
             None => {}
@@ -148,7 +148,7 @@ impl<'a> Invocation<'a> {
         if self.wait_options.dry_run {
             let response = self.send_to_daemon(global)?;
             self.print_data_loss(loss.as_deref(), LOSS_PENDING, global);
-            print_dry_run(self.module, self.kind.verb(), &response, global);
+            print_dry_run(self.module, self.kind.subcommand_name(), &response, global);
             return Ok(());
         }
         let started = Instant::now();
@@ -182,11 +182,11 @@ impl<'a> Invocation<'a> {
                         }
                     })?;
                 self.print_data_loss(loss, LOSS_ACCEPTED, global);
-                self.print_completed(&status, started, global);
+                self.print_command_completed(&status, started, global);
             }
             None => {
                 self.print_data_loss(loss, LOSS_PENDING, global);
-                self.print_requested(&response, global);
+                self.print_command_requested(&response, global);
             }
         }
         check_all_nodes_accepted(self.module, &response)
@@ -235,16 +235,16 @@ impl<'a> Invocation<'a> {
         }
     }
 
-    fn print_requested(&self, response: &CommandResponse, global: &Global) {
+    fn print_command_requested(&self, response: &CommandResponse, global: &Global) {
         let nodes = accepting_nodes(response);
         output::print_line(&if global.json {
-            json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.verb(), "nodes": nodes })
+            json!({ "schema": output::SCHEMA, "event": "ordered", "module": self.module, "verb": self.kind.subcommand_name(), "nodes": nodes })
                 .to_string()
         } else {
             format!(
                 "{}: {} requested on {}",
                 self.module,
-                self.kind.verb(),
+                self.kind.subcommand_name(),
                 nodes.join(", ")
             )
         });
@@ -336,14 +336,18 @@ impl<'a> Invocation<'a> {
         };
         Failure::new(
             kind,
-            format!("{} {}: {summary}", self.kind.verb(), self.module),
+            format!("{} {}: {summary}", self.kind.subcommand_name(), self.module),
             reason,
             hint,
         )
     }
 
     fn timeout_error(&self, log_follower: &LogFollower) -> Failure {
-        let summary = format!("{} {} has not completed", self.kind.verb(), self.module);
+        let summary = format!(
+            "{} {} has not completed",
+            self.kind.subcommand_name(),
+            self.module
+        );
         let last = log_follower
             .last_state_change()
             .map(|entry| format!("; last state change on {}: {}", entry.node, entry.reason))
@@ -364,7 +368,7 @@ impl<'a> Invocation<'a> {
         )
     }
 
-    fn print_completed(&self, status: &ModuleStatus, started: Instant, global: &Global) {
+    fn print_command_completed(&self, status: &ModuleStatus, started: Instant, global: &Global) {
         let seconds = started.elapsed().as_secs_f64();
         if global.json {
             let nodes: Vec<Value> = status
@@ -375,7 +379,7 @@ impl<'a> Invocation<'a> {
                             "reason_code": node_status.reason_code, "data": node_status.data })
                 })
                 .collect();
-            let verb = self.kind.verb();
+            let verb = self.kind.subcommand_name();
             output::print_line(
                 &json!({ "schema": output::SCHEMA, "event": "done", "module": self.module, "verb": verb, "nodes": nodes, "seconds": seconds })
                     .to_string(),
@@ -454,7 +458,7 @@ pub fn print_dry_run(module: &str, verb: &str, response: &CommandResponse, globa
 
 /// Prints the data of both nodes and, if the daemon will accept `target` (default: this node) as
 /// the sync source, the data that is replaced.
-fn print_first_start_report(
+fn print_initial_sync_report(
     module: &ModuleStatus,
     target: Option<&str>,
     replace: Option<&str>,

@@ -117,7 +117,7 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
 }
 
 /// Returns the steps that repair a stand-alone pair from its secondary.
-pub fn describe_manual_swap(subject: &Subject) -> String {
+pub fn describe_manual_switchover_steps(subject: &Subject) -> String {
     format!(
         "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
          `understudy receive`; (3) start `understudy receive` on the previous primary and \
@@ -167,7 +167,11 @@ pub fn build_incomplete_error(operation: String, status: &VerifyStatus) -> Failu
 }
 
 /// Returns the result of the command.
-pub fn evaluate_outcome(subject: &Subject, source: Side, status: &VerifyStatus) -> EngineResult {
+pub fn verify_status_to_result(
+    subject: &Subject,
+    source: Side,
+    status: &VerifyStatus,
+) -> EngineResult {
     let (name, count) = (&subject.name, status.difference_count);
     if status.phase != VerifyPhase::Done {
         let action = if status.repair { "repair" } else { "verify" };

@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SWAP_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns the exit code, which is non-zero after a successful repair, because the copies differed.
-pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
+pub fn run_verify_command(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
     let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let name = replica.name();
     if args.stop {
@@ -47,7 +47,7 @@ pub fn run(args: &VerifyArgs, global: &Global) -> Result<ExitCode, Failure> {
         }
         return Ok(ExitCode::SUCCESS);
     }
-    let subject = look_up_subject(name, args.directory.as_deref(), global)?;
+    let subject = look_up_replica_roles(name, args.directory.as_deref(), global)?;
     let source = resolve_repair_source(args, &subject)?;
     let command = Verification {
         args,
@@ -68,7 +68,7 @@ pub fn run_full_resync(
     args: &ResyncArgs,
     global: &Global,
 ) -> Result<Vec<ConflictCopy>, Failure> {
-    let subject = look_up_subject(replica.name(), args.directory.as_deref(), global)?;
+    let subject = look_up_replica_roles(replica.name(), args.directory.as_deref(), global)?;
     let primary = Primary::new(replica, &subject, Side::Primary, global);
     let mut request = VerifyRequest::full_resync();
     if args.no_preserve {
@@ -104,7 +104,7 @@ pub fn run_full_resync(
 }
 
 /// Looks up the current roles. A replica without a cluster has no node names.
-fn look_up_subject(
+fn look_up_replica_roles(
     name: &str,
     directory: Option<&str>,
     global: &Global,
@@ -116,7 +116,7 @@ fn look_up_subject(
     };
     let module = cluster.as_ref().and_then(|cluster| cluster.module(name));
     let nodes = |module: &ModuleStatus| {
-        let primary = &module.primary()?.node;
+        let primary = &module.primary_node()?.node;
         Some([primary.clone(), module.other_node(primary)?.node.clone()])
     };
     Ok(Subject {
@@ -154,7 +154,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
         fail(
             FailureKind::Refused,
             cause,
-            &messages::describe_manual_swap(subject),
+            &messages::describe_manual_switchover_steps(subject),
         )
     } else if args.no_wait {
         let cause = "this command has to wait for the swap before it can repair";
@@ -270,7 +270,7 @@ impl Verification<'_> {
         let needs_swap = self.source == Side::Secondary;
         if needs_swap {
             // Fail before the comparison if a swap would be refused.
-            self.request_swap(true)?;
+            self.request_switchover(true)?;
         }
         if args.repair {
             self.print_text(&messages::describe_repair_plan(
@@ -291,13 +291,13 @@ impl Verification<'_> {
             self.print_text(&messages::describe_next_steps(&self.subject, &status));
         }
         if has_differences && needs_swap && !args.dry_run {
-            self.swap_and_wait_for_sync()?;
+            self.switch_over_and_wait_for_sync()?;
             let repaired = self.run_verify_on(Side::Secondary, self.build_repair_request())?;
             self.print_text(&messages::format_conflict_copies(&self.subject, &repaired));
-            status = merge_statuses(status, repaired);
+            status = merge_verify_and_repair_status(status, repaired);
         }
         self.print_json(&status);
-        match messages::evaluate_outcome(&self.subject, self.source, &status) {
+        match messages::verify_status_to_result(&self.subject, self.source, &status) {
             Ok(()) => Ok(ExitCode::SUCCESS),
             Err(found) if found.kind == FailureKind::Differs && status.left_count == Some(0) => {
                 self.print_text(&format!("{}\nNext, {}.\n", found.reason, found.hint));
@@ -352,13 +352,13 @@ impl Verification<'_> {
         }
         let mut is_stopping = false;
         let mut status = primary.wait_for_verify(|| {
-            if !is_stopping && (self.interrupted.load(SeqCst) || self.is_overdue()) {
+            if !is_stopping && (self.interrupted.load(SeqCst) || self.has_timed_out()) {
                 is_stopping = true;
                 primary.send_request::<VerifyStopped>(Request::VerifyStop {})?;
             }
             Ok(())
         })?;
-        if is_stopping && self.is_overdue() {
+        if is_stopping && self.has_timed_out() {
             let timeout = humantime::format_duration(self.args.timeout);
             return Err(Failure::new(
                 FailureKind::TimedOut,
@@ -371,12 +371,12 @@ impl Verification<'_> {
         Ok(status)
     }
 
-    fn is_overdue(&self) -> bool {
+    fn has_timed_out(&self) -> bool {
         self.started.elapsed() > self.args.timeout
     }
 
     /// Requests a swap from the node that was the primary, which refuses if it no longer is.
-    fn request_swap(&self, dry_run: bool) -> EngineResult {
+    fn request_switchover(&self, dry_run: bool) -> EngineResult {
         let request = api::Request::Swap(api::ModuleCommand {
             module: self.subject.name.clone(),
             node: self.subject.node_name(Side::Primary).map(str::to_owned),
@@ -387,7 +387,7 @@ impl Verification<'_> {
     }
 
     /// Makes the source the primary and waits until the pair is in sync.
-    fn swap_and_wait_for_sync(&self) -> EngineResult {
+    fn switch_over_and_wait_for_sync(&self) -> EngineResult {
         let (name, source) = (
             &self.subject.name,
             self.subject.source_argument(Side::Secondary),
@@ -403,13 +403,13 @@ impl Verification<'_> {
         self.print_text(&format!(
             "swapping the roles, so that {source} becomes the primary\n"
         ));
-        self.request_swap(false)?;
+        self.request_switchover(false)?;
         let deadline = Instant::now() + SWAP_TIMEOUT;
         let mut was_primary = false;
         loop {
             // The daemon may be restarted meanwhile; the swap continues.
             let module = node::fetch_module_status(self.global, name).ok();
-            match module.as_ref().and_then(ModuleStatus::primary) {
+            match module.as_ref().and_then(ModuleStatus::primary_node) {
                 Some(primary) if primary.node != source && was_primary => {
                     let cause = "the module returned to the previous primary, because of \
                                  `failback` or because the application failed";
@@ -423,7 +423,7 @@ impl Verification<'_> {
             if self.interrupted.load(SeqCst) {
                 return fail(FailureKind::Failed, "interrupted during the swap");
             }
-            if self.is_overdue() || Instant::now() > deadline {
+            if self.has_timed_out() || Instant::now() > deadline {
                 return fail(FailureKind::TimedOut, "the swap did not complete in time");
             }
             std::thread::sleep(POLL_INTERVAL);
@@ -451,7 +451,7 @@ impl Verification<'_> {
         value["swap"] = json!(self.source == Side::Secondary && status.difference_count > 0);
         if status.difference_count > 0 {
             value["correct_copy"] = json!("unknown");
-            let outcome = messages::evaluate_outcome(&self.subject, self.source, status);
+            let outcome = messages::verify_status_to_result(&self.subject, self.source, status);
             value["hint"] = json!(outcome.err().map(|failure| failure.hint));
         }
         output::print_json(&value);
@@ -460,7 +460,7 @@ impl Verification<'_> {
 
 /// Combines the comparison before a swap with the repair after it. The resync in between may have
 /// repaired some of the differences already, so only `before` has the complete list of differences.
-fn merge_statuses(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
+fn merge_verify_and_repair_status(mut before: VerifyStatus, after: VerifyStatus) -> VerifyStatus {
     before.conflict_copies.extend(after.conflict_copies);
     let is_done = after.phase == VerifyPhase::Done;
     VerifyStatus {

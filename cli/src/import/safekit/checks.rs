@@ -30,7 +30,9 @@ fn read_failure_policy(
                 "action=\"{other}\" calls a custom script, which is not supported, so a failure \
                  is only logged. Set `on_failure`"
             );
-            reader.notes.add_action_required(attrs.line, element, text);
+            reader
+                .notes
+                .add_action_required_note(attrs.line, element, text);
             "log"
         }
     }
@@ -38,7 +40,7 @@ fn read_failure_policy(
 
 /// Returns true if SafeKit ran the check on the node that runs the application, or before the
 /// application's start, according to its `when` attribute. Otherwise adds an import note.
-fn applies_to_serving_node(
+fn is_check_for_serving_node(
     reader: &mut Reader<'_>,
     when: Option<String>,
     line: u32,
@@ -51,7 +53,7 @@ fn applies_to_serving_node(
                 "this check had when=\"{other}\" and was not imported, because checks run only \
                  on the serving node"
             );
-            reader.notes.add_action_required(line, element, text);
+            reader.notes.add_action_required_note(line, element, text);
             false
         }
     }
@@ -64,17 +66,17 @@ pub(super) fn read_process_checks<'a>(
 ) {
     let mut attrs = reader.read_attributes(node);
     let poll = reader.take_duration(&mut attrs, "polltimer", "s");
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         if child.tag_name().name() == "proc" {
-            read_process(reader, child, draft, poll);
+            read_process_check(reader, child, draft, poll);
         } else {
-            reader.note_unknown_element(child);
+            reader.report_unknown_element(child);
         }
     }
 }
 
-fn read_process<'a>(
+fn read_process_check<'a>(
     reader: &mut Reader<'a>,
     node: Node<'a, 'a>,
     draft: &mut Draft,
@@ -83,7 +85,10 @@ fn read_process<'a>(
     let element = "<proc>";
     let mut attrs = reader.read_attributes(node);
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
-    let (class, service) = (attrs.take("class"), attrs.take_equals("service", "yes"));
+    let (class, service) = (
+        attrs.take("class"),
+        attrs.take_and_compare("service", "yes"),
+    );
     let on_failure = read_failure_policy(reader, &mut attrs, "stopstart", element);
     let min_count = reader
         .take_number::<i32>(&mut attrs, "atleast")
@@ -96,17 +101,17 @@ fn read_process<'a>(
         .filter_map(|name| attrs.take(name))
         .collect();
     let max_count = reader.take_number::<i32>(&mut attrs, "atmax").unwrap_or(-1);
-    reader.note_replaced_attributes(
+    reader.report_replaced_attributes(
         &mut attrs,
         &["restart_services"],
         "a restart always applies to the whole application",
     );
-    reader.note_unused_attributes(attrs);
-    if !applies_to_serving_node(reader, class, line, element) {
+    reader.report_unused_attributes(attrs);
+    if !is_check_for_serving_node(reader, class, line, element) {
         return;
     }
     if max_count >= 0 {
-        reader.notes.add_action_required(
+        reader.notes.add_action_required_note(
             line,
             element,
             format!("{name}: the maximum of {max_count} processes is not checked"),
@@ -121,7 +126,7 @@ fn read_process<'a>(
              does this",
             selectors.join("` and `")
         );
-        return reader.notes.add_action_required(line, element, text);
+        return reader.notes.add_action_required_note(line, element, text);
     }
     let grace = poll
         .unwrap_or(Duration::from_secs(30))
@@ -156,16 +161,16 @@ pub(super) fn read_checks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft
         let line = reader.line_number(child);
         match name {
             "tcp" | "ping" => read_network_check(reader, child, draft),
-            "custom" => note_custom_check(reader, child),
-            "intf" | "ip" => note_local_check(reader, child, draft),
-            "module" => note_module_check(reader, child),
+            "custom" => add_note_for_custom_check(reader, child),
+            "intf" | "ip" => add_notes_for_local_address_check(reader, child, draft),
+            "module" => add_note_for_module_check(reader, child),
             "splitbrain" => {
                 let text = "the quorum is configured for the whole cluster: `understudy invite \
                      --witness` adds a witness, which records which node it allowed to continue. \
                      To only ping a router, set [quorum] kind = \"tiebreaker\" in cluster.toml";
-                reader.notes.add_action_required(line, element, text);
+                reader.notes.add_action_required_note(line, element, text);
             }
-            _ => reader.note_unknown_element(child),
+            _ => reader.report_unknown_element(child),
         }
     }
 }
@@ -190,13 +195,13 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
         "restart"
     };
     let on_failure = read_failure_policy(reader, &mut attrs, fallback, &element);
-    reader.note_unused_attributes(attrs);
-    if !applies_to_serving_node(reader, when, line, &element) {
+    reader.report_unused_attributes(attrs);
+    if !is_check_for_serving_node(reader, when, line, &element) {
         return;
     }
     for to in child_elements(node) {
         if to.tag_name().name() != "to" {
-            reader.note_unknown_element(to);
+            reader.report_unknown_element(to);
             continue;
         }
         let mut attrs = reader.read_attributes(to);
@@ -210,7 +215,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
             reader.take_duration(&mut attrs, "interval", "s"),
             reader.take_duration(&mut attrs, "timeout", "s"),
         );
-        reader.note_unused_attributes(attrs);
+        reader.report_unused_attributes(attrs);
         let host = if given == "localhost" {
             Some(IpAddr::V4(Ipv4Addr::LOCALHOST))
         } else {
@@ -226,7 +231,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
                 );
                 reader
                     .notes
-                    .add_action_required(line, element.as_str(), text);
+                    .add_action_required_note(line, element.as_str(), text);
                 continue;
             }
         };
@@ -251,7 +256,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
 
 /// Adds a note for `<custom>`. It names a long-running program that reports to SafeKit, whereas a
 /// check script is called for each run.
-fn note_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
+fn add_note_for_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let mut attrs = reader.read_attributes(node);
     let (line, program) = (attrs.line, attrs.take("exec").unwrap_or_default());
     let arguments = attrs
@@ -260,22 +265,28 @@ fn note_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
         .unwrap_or_default();
     attrs.ignore_attributes(&["ident", "when"]);
     let on_failure = read_failure_policy(reader, &mut attrs, "noaction", "<custom>");
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     let text = format!(
         "bin/{program} runs continuously and reports to SafeKit. A check script instead runs \
          once and exits with 0 on success: write one{arguments}, then add [[check]] with kind = \
          \"script\", script = \"…\", on_failure = \"{on_failure}\""
     );
-    reader.notes.add_action_required(line, "<custom>", text);
+    reader
+        .notes
+        .add_action_required_note(line, "<custom>", text);
 }
 
 /// Adds notes for `<intf>` and `<ip>`, which check a local address and its interface.
-fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Draft) {
+fn add_notes_for_local_address_check<'a>(
+    reader: &mut Reader<'a>,
+    node: Node<'a, 'a>,
+    draft: &Draft,
+) {
     let name = node.tag_name().name();
     let mut attrs = reader.read_attributes(node);
     attrs.ignore_attributes(&["ident", "when"]);
     let line = attrs.line;
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for to in child_elements(node) {
         let mut attrs = reader.read_attributes(to);
         let address = attrs
@@ -283,7 +294,7 @@ fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Dra
             .or_else(|| attrs.take("local_addr"))
             .unwrap_or_default();
         attrs.ignore_attributes(&["interval"]);
-        reader.note_unused_attributes(attrs);
+        reader.report_unused_attributes(attrs);
         // The module's own virtual addresses are always monitored.
         if draft
             .virtual_ip
@@ -298,16 +309,16 @@ fn note_local_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &Dra
         );
         reader
             .notes
-            .add_action_required(line, format!("<{name}>"), text);
+            .add_action_required_note(line, format!("<{name}>"), text);
     }
 }
 
 /// Adds a note for `<module>`, which checks a module on this or another server.
-fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
+fn add_note_for_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let mut attrs = reader.read_attributes(node);
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
     attrs.ignore_attributes(&["ident"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     let remote_addresses: Vec<&str> = child_elements(node)
         .filter_map(|to| to.attribute("addr"))
         .filter(|address| *address != "127.0.0.1")
@@ -323,5 +334,7 @@ fn note_module_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
              on_failure = \"wait\""
         ),
     };
-    reader.notes.add_action_required(line, "<module>", text);
+    reader
+        .notes
+        .add_action_required_note(line, "<module>", text);
 }

@@ -40,7 +40,7 @@ pub fn import_module(
         match child.tag_name().name() {
             "macro" => reader.define_macro(child),
             "service" => services.push(child),
-            _ => reader.note_unknown_element(child),
+            _ => reader.report_unknown_element(child),
         }
     }
     let &[service] = services.as_slice() else {
@@ -63,7 +63,9 @@ pub fn import_module(
     if draft.kind == ModuleKind::Mirror && draft.replicate.is_empty() {
         let note = "it replicates nothing, but a mirror needs at least one directory: import it \
              again with `--directory DIR`. An empty directory is enough";
-        reader.notes.add_action_required(line, "<service>", note);
+        reader
+            .notes
+            .add_action_required_note(line, "<service>", note);
     }
     draft.adapt_failure_actions();
     let files = match draft.application {
@@ -95,34 +97,34 @@ fn read_service<'a>(
     let mut draft = Draft::new(kind, context.select_nodes(kind)?);
     if context.nodes.is_empty() {
         let names = draft.nodes.join(", ");
-        reader.notes.add_action_required(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
+        reader.notes.add_action_required_note(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
              with `understudy init`"));
     }
-    if attrs.take_equals("boot", "off") {
+    if attrs.take_and_compare("boot", "off") {
         draft.boot = "off";
     }
-    reader.note_replaced_attributes(
+    reader.report_replaced_attributes(
         &mut attrs,
         &["boot_delay"],
         "there is no start delay; use `depends_on` to wait for another module",
     );
-    reader.note_replaced_attributes(
+    reader.report_replaced_attributes(
         &mut attrs,
         &["automatic_reboot"],
         "understudy never reboots the machine",
     );
-    read_primary_settings(reader, &mut attrs, &mut draft);
+    read_primary_selection_settings(reader, &mut attrs, &mut draft);
     let (max_restarts, restart_window) = (
         reader.take_number(&mut attrs, "maxloop"),
         reader
             .take_duration(&mut attrs, "loop_interval", "h")
             .map(format_duration),
     );
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
-            "heart" => read_networks(reader, child, "heartbeat"),
-            "farm" => read_networks(reader, child, "lan"),
+            "heart" => read_heartbeat_networks(reader, child, "heartbeat"),
+            "farm" => read_heartbeat_networks(reader, child, "lan"),
             "vip" => vip::read_virtual_ips(reader, child, &mut draft, context),
             "rfs" => read_replication_settings(reader, child, &mut draft),
             "user" => read_user_scripts(reader, child, &mut draft),
@@ -131,18 +133,20 @@ fn read_service<'a>(
             "failover" => {
                 let text = "its rules were not imported: express them with the `on_failure` \
                      setting of each check";
-                reader
-                    .notes
-                    .add_action_required(reader.line_number(child), "<failover>", text);
+                reader.notes.add_action_required_note(
+                    reader.line_number(child),
+                    "<failover>",
+                    text,
+                );
             }
             "vhost" => {
                 let text = "virtual host names are not supported: if the application writes the \
                      host name into its files, set it in `start`";
                 reader
                     .notes
-                    .add_action_required(reader.line_number(child), "<vhost>", text);
+                    .add_action_required_note(reader.line_number(child), "<vhost>", text);
             }
-            _ => reader.note_unknown_element(child),
+            _ => reader.report_unknown_element(child),
         }
     }
     if let Some(application) = &mut draft.application {
@@ -152,10 +156,14 @@ fn read_service<'a>(
 }
 
 /// Reads the settings that select the primary.
-fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft: &mut Draft) {
+fn read_primary_selection_settings(
+    reader: &mut Reader<'_>,
+    attrs: &mut Attributes,
+    draft: &mut Draft,
+) {
     let (line, element) = (attrs.line, "<service>");
-    if attrs.take_equals("failover", "off") {
-        reader.notes.add_action_required(
+    if attrs.take_and_compare("failover", "off") {
+        reader.notes.add_action_required_note(
             line,
             element,
             "failover=\"off\" corresponds to a command: run `understudy failover off MODULE` \
@@ -178,18 +186,18 @@ fn read_primary_settings(reader: &mut Reader<'_>, attrs: &mut Attributes, draft:
                 "defaultprim=\"{node}\" is not a node of this module: set preferred_node, and \
                  failback = true"
             );
-            reader.notes.add_action_required(line, element, text);
+            reader.notes.add_action_required_note(line, element, text);
         }
     }
 }
 
 /// Reads `<heart>` or `<farm>`, which list SafeKit's heartbeat networks. They yield only import
 /// notes, because understudy uses the networks in cluster.toml.
-fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
+fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str) {
     let mut attrs = reader.read_attributes(node);
     let timing_note =
         "failure detection timings are set for the whole cluster, with `profile` in cluster.toml";
-    reader.note_replaced_attributes(
+    reader.report_replaced_attributes(
         &mut attrs,
         &[
             "port",
@@ -201,27 +209,27 @@ fn read_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, network: &str)
         ],
         timing_note,
     );
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         if child.tag_name().name() != network {
-            reader.note_unknown_element(child);
+            reader.report_unknown_element(child);
             continue;
         }
         let mut attrs = reader.read_attributes(child);
         let name = attrs.take("name").unwrap_or_default();
-        if attrs.take_equals("ident", "flow") {
+        if attrs.take_and_compare("ident", "flow") {
             let text = format!(
                 "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the \
                  addresses of the other networks in cluster.toml"
             );
             reader
                 .notes
-                .add_action_required(attrs.line, format!("<{network}>"), text);
+                .add_action_required_note(attrs.line, format!("<{network}>"), text);
         }
-        reader.note_replaced_attributes(&mut attrs, &["pulse", "timeout"], timing_note);
-        reader.note_unused_attributes(attrs);
+        reader.report_replaced_attributes(&mut attrs, &["pulse", "timeout"], timing_note);
+        reader.report_unused_attributes(attrs);
         // Before version 7.2, the addresses were listed here.
-        reader.note_children_unknown(child);
+        reader.report_children_as_unknown(child);
     }
 }
 
@@ -231,13 +239,13 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
     let stop = reader
         .take_duration(&mut attrs, "nicestoptimeout", "s")
         .unwrap_or(SCRIPT_TIMEOUT);
-    reader.note_replaced_attributes(
+    reader.report_replaced_attributes(
         &mut attrs,
         &["forcestoptimeout"],
         "processes that survive a forced stop are killed shortly afterwards",
     );
     attrs.ignore_attributes(&["logging", "userlogsize"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     draft.application = Some(Application {
         start: "start",
         stop: "stop",
@@ -247,7 +255,7 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
     });
     for child in child_elements(node) {
         if child.tag_name().name() != "var" {
-            reader.note_unknown_element(child);
+            reader.report_unknown_element(child);
             continue;
         }
         let mut attrs = reader.read_attributes(child);
@@ -258,7 +266,7 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
         let plain = name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
             && !name.starts_with(|c: char| c.is_ascii_digit());
         if name.is_empty() || !plain || name.starts_with("UNDERSTUDY_") {
-            reader.notes.add_action_required(
+            reader.notes.add_action_required_note(
                 attrs.line,
                 "<var>",
                 format!("`{name}` is not a valid variable name: rename it, also in the scripts"),
@@ -266,7 +274,7 @@ fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mu
         } else {
             draft.variables.insert(name, value);
         }
-        reader.note_unused_attributes(attrs);
+        reader.report_unused_attributes(attrs);
     }
 }
 
@@ -293,9 +301,11 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                         "{name} has different local and public addresses: see `bind` and \
                          `advertise` in docs/configuration.md"
                     );
-                    reader.notes.add_action_required(attrs.line, "<node>", text);
+                    reader
+                        .notes
+                        .add_action_required_note(attrs.line, "<node>", text);
                 }
-                reader.note_unused_attributes(attrs);
+                reader.report_unused_attributes(attrs);
                 let address = match parse_ip(&address) {
                     Some(address) => address.to_string(),
                     None => {
@@ -303,9 +313,11 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
                             "host names are not resolved: put the IP address of `{address}` into \
                              cluster.toml"
                         );
-                        reader
-                            .notes
-                            .add_action_required(reader.line_number(node), "<node>", text);
+                        reader.notes.add_action_required_note(
+                            reader.line_number(node),
+                            "<node>",
+                            text,
+                        );
                         continue;
                     }
                 };
@@ -337,7 +349,7 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
 fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
     let line = attrs.line;
-    draft.ack = Some(if attrs.take_equals("async", "none") {
+    draft.ack = Some(if attrs.take_and_compare("async", "none") {
         "disk"
     } else {
         "memory"
@@ -346,8 +358,8 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         .take_number::<u32>(&mut attrs, "reiallowedbw")
         .filter(|rate| *rate > 0)
         .map(|rate| format!("{rate}kB/s"));
-    if attrs.take_equals("scripts", "on") {
-        reader.notes.add_action_required(
+    if attrs.take_and_compare("scripts", "on") {
+        reader.notes.add_action_required_note(
             line,
             "<rfs>",
             "scripts=\"on\": the _rfs_ scripts are not called",
@@ -362,7 +374,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     }
     let outdated = "an outdated copy never takes over automatically; use `understudy promote \
          MODULE --accept outdated` to promote it";
-    reader.note_replaced_attributes(&mut attrs, &["syncdelta"], outdated);
+    reader.report_replaced_attributes(&mut attrs, &["syncdelta"], outdated);
     // ACLs are always replicated. The other attributes tune SafeKit's own replication.
     attrs.ignore_attributes(&[
         "acl",
@@ -385,7 +397,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         "nbremconn",
     ]);
     attrs.ignore_attributes(&["checktime", "checkintv", "nfsbox_options"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
             "replicated" => read_replicated_directory(reader, child, draft),
@@ -394,9 +406,9 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
                      the nodes' addresses";
                 reader
                     .notes
-                    .add_action_required(reader.line_number(child), "<flow>", text);
+                    .add_action_required_note(reader.line_number(child), "<flow>", text);
             }
-            _ => reader.note_unknown_element(child),
+            _ => reader.report_unknown_element(child),
         }
     }
 }
@@ -406,13 +418,15 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     let (line, directory) = (attrs.line, attrs.take("dir").unwrap_or_default());
     // The secondary's copy is always readable and never writable.
     attrs.ignore_attributes(&["mode"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     if !directory.starts_with('/') {
         let text = format!(
             "`{directory}` is not a Linux directory: add [[replicate]] with the application's \
              data directory (for Windows, see docs/windows.md)"
         );
-        return reader.notes.add_action_required(line, "<replicated>", text);
+        return reader
+            .notes
+            .add_action_required_note(line, "<replicated>", text);
     }
     let mut replicate = Replicate {
         directory: directory.trim_end_matches('/').to_owned(),
@@ -439,15 +453,15 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
                     );
                     reader
                         .notes
-                        .add_action_required(line, "<notreplicated>", text);
+                        .add_action_required_note(line, "<notreplicated>", text);
                 }
             },
             _ => {
-                reader.note_unknown_element(child);
+                reader.report_unknown_element(child);
                 continue;
             }
         }
-        reader.note_unused_attributes(attrs);
+        reader.report_unused_attributes(attrs);
     }
     draft.add_directory(replicate);
 }
@@ -558,7 +572,7 @@ fn convert_scripts(
     if scripts.is_none() {
         let text = "SafeKit's scripts were not found with userconfig.xml: copy them from \
              modules/NAME/bin into bin/ of this module";
-        new_notes.add_action_required(0, "scripts", text);
+        new_notes.add_action_required_note(0, "scripts", text);
     }
     let mut scripts = scripts.unwrap_or_default();
     let exists = |name: &str| scripts.iter().any(|script| script.path == name);
@@ -569,7 +583,7 @@ fn convert_scripts(
     };
     for start in ["start", "stop"].map(|word| format!("{word}_{suffix}")) {
         if !exists(&start) && !scripts.is_empty() {
-            new_notes.add_action_required(
+            new_notes.add_action_required_note(
                 0,
                 &*start,
                 "this script is missing (Windows scripts cannot run on Linux): create it, or put \
@@ -581,7 +595,7 @@ fn convert_scripts(
         new_notes.add_info(0, *name, format!("it is never called: {replacement}"));
     }
     if suffix == "prim" && exists("start_both") {
-        new_notes.add_action_required(
+        new_notes.add_action_required_note(
             0,
             "start_both",
             "it ran on both nodes: create a module of kind `farm` for anything that must keep \
@@ -591,7 +605,7 @@ fn convert_scripts(
     notes.append(&mut new_notes.notes);
     for script in &mut scripts {
         if !UNUSED_SCRIPTS.iter().any(|(name, _)| *name == script.path) {
-            note_safekit_calls(script, notes);
+            add_notes_for_safekit_calls(script, notes);
         }
         // Archives may lose the executable bit.
         script.executable |= script.bytes.starts_with(b"#!");
@@ -615,7 +629,7 @@ fn convert_scripts(
 }
 
 /// Adds one note for each SafeKit command or variable that a script uses, listing all its lines.
-fn note_safekit_calls(script: &RenderedFile, notes: &mut Vec<Note>) {
+fn add_notes_for_safekit_calls(script: &RenderedFile, notes: &mut Vec<Note>) {
     let text = String::from_utf8_lossy(&script.bytes);
     let mut found: BTreeMap<String, Vec<u32>> = BTreeMap::new();
     for (line, number) in text
@@ -712,7 +726,7 @@ mod tests {
     /// An excluded file is not replicated and is lost if its node fails, so a regular expression is
     /// not converted if the resulting pattern might exclude more files.
     #[test]
-    fn only_equivalent_expressions_are_converted() {
+    fn regex_is_converted_only_to_equivalent_pattern() {
         let of = |expression| regex_to_pattern(expression);
         assert_eq!(of(r".*\.tmp$").as_deref(), Some("/**/*.tmp"));
         assert_eq!(of(r"^.*\.bak$").as_deref(), Some("/**/*.bak"));

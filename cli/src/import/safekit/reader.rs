@@ -77,7 +77,7 @@ impl Attributes {
             .filter(|value| !value.is_empty())
     }
 
-    pub(super) fn take_equals(&mut self, name: &str, word: &str) -> bool {
+    pub(super) fn take_and_compare(&mut self, name: &str, word: &str) -> bool {
         self.take(name).is_some_and(|value| value == word)
     }
 
@@ -127,7 +127,7 @@ impl<'a> Reader<'a> {
             };
             match self.macros.get(name) {
                 Some(text) => full_text += text,
-                None => self.notes.add_action_required(
+                None => self.notes.add_action_required_note(
                     line,
                     element,
                     format!("%{name}% is not a macro of this file: replace it with its value"),
@@ -140,7 +140,7 @@ impl<'a> Reader<'a> {
         }
         full_text += rest;
         if full_text.len() > MAX_VALUE_BYTES {
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 line,
                 element,
                 format!("a value of more than {MAX_VALUE_BYTES} bytes was omitted"),
@@ -172,7 +172,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports the attributes that were not consumed. Call this after taking all known ones.
-    pub(super) fn note_unused_attributes(&mut self, attributes: Attributes) {
+    pub(super) fn report_unused_attributes(&mut self, attributes: Attributes) {
         let Attributes {
             line,
             element,
@@ -180,7 +180,7 @@ impl<'a> Reader<'a> {
         } = attributes;
         if !remaining.is_empty() {
             let names: Vec<String> = remaining.into_keys().collect();
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 line,
                 element,
                 format!(
@@ -193,7 +193,7 @@ impl<'a> Reader<'a> {
 
     /// Consumes the attributes in `names` that are set, and adds a note that lists them with
     /// `replacement`, a description of what to use instead.
-    pub(super) fn note_replaced_attributes(
+    pub(super) fn report_replaced_attributes(
         &mut self,
         attrs: &mut Attributes,
         names: &[&str],
@@ -214,9 +214,9 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports an element that is unknown at this position.
-    pub(super) fn note_unknown_element(&mut self, node: Node<'a, 'a>) {
+    pub(super) fn report_unknown_element(&mut self, node: Node<'a, 'a>) {
         let element = format!("<{}>", node.tag_name().name());
-        self.notes.add_action_required(
+        self.notes.add_action_required_note(
             self.line_number(node),
             element,
             "it is unknown and was not imported. Check what it does and whether you need it",
@@ -224,8 +224,8 @@ impl<'a> Reader<'a> {
     }
 
     /// Reports all children of `node` as unknown.
-    pub(super) fn note_children_unknown(&mut self, node: Node<'a, 'a>) {
-        child_elements(node).for_each(|child| self.note_unknown_element(child));
+    pub(super) fn report_children_as_unknown(&mut self, node: Node<'a, 'a>) {
+        child_elements(node).for_each(|child| self.report_unknown_element(child));
     }
 
     /// Consumes a duration. `unit` applies to a plain number. Returns `None` if it is absent, and
@@ -267,7 +267,7 @@ impl<'a> Reader<'a> {
             .ok()
             .and_then(|number| T::try_from(number).ok());
         if number.is_none() {
-            self.notes.add_action_required(
+            self.notes.add_action_required_note(
                 attrs.line,
                 &*attrs.element,
                 format!("{name} = \"{value}\" is not a usable number"),

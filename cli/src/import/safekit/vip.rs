@@ -14,20 +14,22 @@ pub(super) fn read_virtual_ips<'a>(
     context: &ImportContext,
 ) {
     let mut attrs = reader.read_attributes(node);
-    let reset = attrs.take_equals("tcpreset", "off").then_some(false);
-    if attrs.take_equals("scriptcontrol", "on") {
+    let reset = attrs.take_and_compare("tcpreset", "off").then_some(false);
+    if attrs.take_and_compare("scriptcontrol", "on") {
         let text = "scripts enabled and disabled the address: use `understudy undrain` and \
              `understudy drain` instead; see docs/farm.md";
-        reader.notes.add_action_required(attrs.line, "<vip>", text);
+        reader
+            .notes
+            .add_action_required_note(attrs.line, "<vip>", text);
     }
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for list in child_elements(node) {
         match list.tag_name().name() {
             "interface_list" => child_elements(list)
                 .for_each(|child| read_interface(reader, child, draft, (reset, context))),
             "loadbalancing_list" => child_elements(list)
                 .for_each(|child| read_load_balancing_group(reader, child, draft)),
-            _ => reader.note_unknown_element(list),
+            _ => reader.report_unknown_element(list),
         }
     }
     if draft.kind == ModuleKind::Farm
@@ -38,7 +40,7 @@ pub(super) fn read_virtual_ips<'a>(
             "no port rule could be imported: add [[load_balancing]] with the port that clients use";
         reader
             .notes
-            .add_action_required(reader.line_number(node), "<vip>", text);
+            .add_action_required_note(reader.line_number(node), "<vip>", text);
     }
 }
 
@@ -49,13 +51,13 @@ fn read_interface<'a>(
     shared: (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "interface" {
-        return reader.note_unknown_element(node);
+        return reader.report_unknown_element(node);
     }
     let mut attrs = reader.read_attributes(node);
-    let (name, checked) = (attrs.take("name"), !attrs.take_equals("check", "off"));
+    let (name, checked) = (attrs.take("name"), !attrs.take_and_compare("check", "off"));
     // These ARP settings are not needed, because understudy always announces an address repeatedly.
     attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         let mut attrs = reader.read_attributes(child);
         match child.tag_name().name() {
@@ -63,11 +65,11 @@ fn read_interface<'a>(
             // The servers share no virtual MAC address, so switches need no configuration for one.
             "virtual_interface" => attrs.ignore_attributes(&["type", "addr"]),
             _ => {
-                reader.note_unknown_element(child);
+                reader.report_unknown_element(child);
                 continue;
             }
         }
-        reader.note_unused_attributes(attrs);
+        reader.report_unused_attributes(attrs);
         child_elements(child)
             .for_each(|one| read_address(reader, one, draft, (name.as_deref(), checked), shared));
     }
@@ -81,17 +83,17 @@ fn read_address<'a>(
     (reset_connections, context): (Option<bool>, &ImportContext),
 ) {
     if node.tag_name().name() != "virtual_addr" {
-        return reader.note_unknown_element(node);
+        return reader.report_unknown_element(node);
     }
     let mut attrs = reader.read_attributes(node);
     let (line, element) = (attrs.line, "<virtual_addr>");
     attrs.ignore_attributes(&["where", "connections"]);
-    let checked = !attrs.take_equals("check", "off") || checked;
+    let checked = !attrs.take_and_compare("check", "off") || checked;
     let (given, mask) = (
         attrs.take("addr").unwrap_or_default(),
         attrs.take("netmask"),
     );
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     let Some(ip) = parse_ip(&given) else {
         let found = if given.is_empty() {
             "empty".to_owned()
@@ -100,7 +102,7 @@ fn read_address<'a>(
         };
         let text =
             format!("its address is {found}: add [[virtual_ip]] with address = \"ADDRESS/PREFIX\"");
-        return reader.notes.add_action_required(line, element, text);
+        return reader.notes.add_action_required_note(line, element, text);
     };
     let known = mask
         .and_then(|mask| parse_prefix(&mask))
@@ -111,7 +113,7 @@ fn read_address<'a>(
             "this machine is not in the network of {ip}, so /{prefix} is a guess: check it in \
              module.toml"
         );
-        reader.notes.add_action_required(line, element, text);
+        reader.notes.add_action_required_note(line, element, text);
     }
     // SafeKit fails over when the primary loses its address or interface, unless that check is
     // disabled.
@@ -150,25 +152,25 @@ fn parse_prefix(mask: &str) -> Option<u8> {
 
 fn read_load_balancing_group<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "group" {
-        return reader.note_unknown_element(node);
+        return reader.report_unknown_element(node);
     }
     let mut attrs = reader.read_attributes(node);
     attrs.ignore_attributes(&["name"]);
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     for child in child_elements(node) {
         match child.tag_name().name() {
             "cluster" => {
                 child_elements(child).for_each(|host| read_host_weight(reader, host, draft))
             }
             "rule" => read_load_balancing_rule(reader, child, draft),
-            _ => reader.note_unknown_element(child),
+            _ => reader.report_unknown_element(child),
         }
     }
 }
 
 fn read_host_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     if node.tag_name().name() != "host" {
-        return reader.note_unknown_element(node);
+        return reader.report_unknown_element(node);
     }
     let mut attrs = reader.read_attributes(node);
     let (line, name, power) = (
@@ -176,14 +178,14 @@ fn read_host_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut
         attrs.take("name").unwrap_or_default(),
         reader.take_number::<u32>(&mut attrs, "power"),
     );
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     let Some(power) = power else { return };
     if !draft.nodes.contains(&name) {
         let text = format!(
             "{name} is not a node of this module: set each node's weight in [farm], with weights \
              = {{ NODE = {power} }}"
         );
-        return reader.notes.add_action_required(line, "<host>", text);
+        return reader.notes.add_action_required_note(line, "<host>", text);
     }
     let farm = draft.farm.get_or_insert_with(|| Farm {
         weights: Default::default(),
@@ -194,7 +196,7 @@ fn read_host_weight<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut
             "{name} had a different weight in each group, but a farm has one weight per node for \
              all ports. It is now {power}"
         );
-        reader.notes.add_action_required(line, "<host>", text);
+        reader.notes.add_action_required_note(line, "<host>", text);
     }
 }
 
@@ -216,7 +218,7 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
             "it applied to one address, but a rule now applies to all addresses of the module",
         );
     }
-    reader.note_unused_attributes(attrs);
+    reader.report_unused_attributes(attrs);
     // An ARP rule needs no conversion, because one server automatically replies to ARP for the
     // whole farm.
     if protocol == "arp" {
@@ -238,7 +240,7 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
         Ok(port) if port > 0 && matches!(protocol.as_str(), "tcp" | "udp") => {
             let same = |other: &Balance| other.port == port && other.protocol == protocol;
             if draft.load_balancing.iter().any(same) {
-                reader.notes.add_action_required(
+                reader.notes.add_action_required_note(
                     line,
                     element,
                     format!("{protocol} port {port} already has a rule: the first one is used"),
@@ -256,7 +258,7 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
                 "{protocol} port {port}: each port needs its own rule. Add [[load_balancing]] \
                  with protocol and port for those that clients use"
             );
-            reader.notes.add_action_required(line, element, text);
+            reader.notes.add_action_required_note(line, element, text);
         }
     }
 }

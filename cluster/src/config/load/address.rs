@@ -40,19 +40,19 @@ fn read_virtual_ip(
                 .any(|network| network.advertise == address || network.bind == address)
         });
         for node in owners {
-            value.report_expected(format!(
+            value.report_unexpected_value(format!(
                 "an unused address: this one belongs to node {}",
                 node.name
             ));
         }
         if earlier.iter().any(|other| other.address == address) {
-            value.report_expected("no duplicate addresses");
+            value.report_unexpected_value("no duplicate addresses");
         }
         Some((address, prefix))
     });
     let script = section.get("script").map(|value| {
         if context.kind != ModuleKind::Mirror {
-            value.report_expected(
+            value.report_unexpected_value(
                 "this key to be omitted: only a mirror's address can be managed by a script",
             );
         }
@@ -63,7 +63,7 @@ fn read_virtual_ip(
             .get("script_timeout")
             .map_or(Some(limits::ADDRESS_SCRIPT_TIMEOUT), |value| {
                 if script.is_none() {
-                    value.report_expected(
+                    value.report_unexpected_value(
                         "this key to be omitted: it is valid only together with `script`",
                     );
                 }
@@ -71,7 +71,7 @@ fn read_virtual_ip(
             });
     let reject_with_script = |value: &Value<'_>| {
         if script.is_some() {
-            value.report_expected(
+            value.report_unexpected_value(
                 "this key to be omitted when `script` is set: the script manages the address",
             );
         }
@@ -89,7 +89,7 @@ fn read_virtual_ip(
         |value| {
             let on_loss = value.parse_keyword(&choices);
             if on_loss == Some(AddressLossPolicy::Failover) && context.kind != ModuleKind::Mirror {
-                value.report_expected("\"restore\", because only a mirror can fail over");
+                value.report_unexpected_value("\"restore\", because only a mirror can fail over");
             }
             on_loss
         },
@@ -149,7 +149,7 @@ pub(super) fn read_farm(
         Some(value) => value.parse_duration(false).filter(|time| {
             let is_valid = *time >= context.cluster.profile.heartbeat_interval * 4;
             if !is_valid {
-                value.report_expected(
+                value.report_unexpected_value(
                     "at least four heartbeat intervals (`pulse`) of the cluster's profile: one \
                      lost heartbeat is not a failure",
                 );
@@ -261,7 +261,7 @@ fn read_balance_rule(section: &Section<'_>, earlier: &[BalanceRule]) -> Option<B
                 .iter()
                 .any(|rule| rule.port == port && Some(rule.protocol) == protocol)
             {
-                value.report_expected("each port at most once per protocol");
+                value.report_unexpected_value("each port at most once per protocol");
             }
             Some(port)
         });

@@ -104,7 +104,7 @@ fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Opt
 pub(super) fn read_script_path(value: &Value<'_>, module_dir: &Path) -> Option<PathBuf> {
     let path = module_dir.join(value.read_validated_text(
         "the name of an executable in the module's directory",
-        load::is_contained_path,
+        load::is_non_escaping_relative_path,
     )?);
     match std::fs::metadata(&path) {
         Ok(metadata) if !metadata.is_file() => value.report_error(
@@ -241,7 +241,7 @@ fn read_check(
             .read_validated_text(parse::LABEL, parse::is_valid_label)
             .filter(|name| {
                 load::check_unique(name, earlier, || {
-                    value.report_expected("a name that no other check of this module has")
+                    value.report_unexpected_value("a name that no other check of this module has")
                 })
             }),
         None => kind_name
@@ -260,7 +260,7 @@ fn read_check(
     let kind = match kind_name {
         Some((kind_name, kind)) => {
             for (key, _) in KIND_KEYS.iter().filter(|(_, kinds)| !kinds.contains(&kind)) {
-                section.reject_keys(
+                section.reject_keys_if_present(
                     &[key],
                     &format!("this key to be omitted in a check of kind {kind_name}"),
                 );
@@ -296,13 +296,15 @@ fn read_check_kind(
         CheckKindName::Tcp => {
             let expected = "an IP address and a port, such as \"10.0.0.100:5432\"";
             if let Some(port) = section.get("port") {
-                section.reject_keys(
+                section.reject_keys_if_present(
                     &["address"],
                     "this key to be omitted when `port` is set, because `port` selects the \
                      module's virtual addresses",
                 );
                 if ips.is_empty() {
-                    port.report_expected("an `address` instead: the module has no [[virtual_ip]]");
+                    port.report_unexpected_value(
+                        "an `address` instead: the module has no [[virtual_ip]]",
+                    );
                 }
                 let port = port.parse_integer(1, u16::MAX)?;
                 return Some(CheckKind::Tcp {
@@ -402,7 +404,7 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
         time("interval", DEFAULT_CHECK_INTERVAL, false),
         time(
             "timeout",
-            DEFAULT_CHECK_TIMEOUT.min(peek_check_interval(section)),
+            DEFAULT_CHECK_TIMEOUT.min(read_check_interval_silently(section)),
             false,
         ),
     );
@@ -412,7 +414,9 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
         && timeout > interval
         && let Some(value) = section.get("timeout")
     {
-        value.report_expected("at most the interval: a check must finish before its next run");
+        value.report_unexpected_value(
+            "at most the interval: a check must finish before its next run",
+        );
     }
     Some(CheckTiming {
         interval: interval?,
@@ -425,7 +429,7 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
 
 /// Returns the check's interval without reporting errors. The default timeout is capped at this
 /// value.
-fn peek_check_interval(section: &Section<'_>) -> Duration {
+fn read_check_interval_silently(section: &Section<'_>) -> Duration {
     let set = section
         .get("interval")
         .and_then(|value| value.parse_silently(parse::parse_duration));
@@ -457,13 +461,14 @@ fn read_failure_policy(
     };
     let action = value.parse_keyword(&choices)?;
     match (action, context.kind) {
-        (FailurePolicy::Restart, _) if !has_application => value
-            .report_expected("failover, stop, wait or log: there is no [application] to restart"),
+        (FailurePolicy::Restart, _) if !has_application => value.report_unexpected_value(
+            "failover, stop, wait or log: there is no [application] to restart",
+        ),
         (FailurePolicy::Failover, ModuleKind::Service) => {
-            value.report_expected("restart, stop, wait or log: a service has no other node")
+            value.report_unexpected_value("restart, stop, wait or log: a service has no other node")
         }
         (FailurePolicy::Failover, ModuleKind::Farm) => {
-            value.report_expected(
+            value.report_unexpected_value(
                 "restart, stop, wait or log: in a farm, the other servers take over automatically",
             );
         }

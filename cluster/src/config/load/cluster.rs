@@ -1,6 +1,6 @@
 //! Parses `cluster.toml`.
 
-use super::{read_command, read_host_address, read_path, validate_optional_setting};
+use super::{read_command, read_host_address, read_path, transpose_optional_setting};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
@@ -58,10 +58,10 @@ pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Op
         key_file: key_file?,
         profile: profile?,
         nodes: nodes?,
-        quorum: validate_optional_setting(quorum)?,
+        quorum: transpose_optional_setting(quorum)?,
         ports: ports?,
         http: http?,
-        fence: validate_optional_setting(fence)?,
+        fence: transpose_optional_setting(fence)?,
         notify: notify?,
         digest,
     })
@@ -137,7 +137,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
                 let name = value.read_validated_text(parse::NAME, parse::is_valid_name)?;
                 let names: Vec<String> = nodes.iter().map(|node| node.name.clone()).collect();
                 load::check_unique(&name, &names, || {
-                    value.report_expected("a name that no other node has")
+                    value.report_unexpected_value("a name that no other node has")
                 })
                 .then_some(name)
             });
@@ -181,7 +181,9 @@ fn read_networks(value: &Value<'_>, taken: &mut Vec<IpAddr>) -> Option<Vec<Netwo
         };
         let Some(network) = network else { continue };
         if load::check_unique(&network.advertise, taken, || {
-            item.report_expected("a unique address: each node needs its own on each network")
+            item.report_unexpected_value(
+                "a unique address: each node needs its own on each network",
+            )
         }) {
             taken.push(network.advertise);
             networks.push(network);
@@ -317,18 +319,18 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
             None
         }
         Some(QuorumKindName::Etcd) => {
-            section.reject_keys(
+            section.reject_keys_if_present(
                 &["address"],
                 "`endpoints` instead, with the addresses of all etcd members",
             );
-            section.reject_keys(
+            section.reject_keys_if_present(
                 &["key_file"],
                 "etcd credentials instead: ca, certificate and key, or user and password_file",
             );
             read_etcd(section, dir).map(Quorum::Etcd)
         }
         Some(QuorumKindName::NoQuorum) => {
-            section.reject_keys(
+            section.reject_keys_if_present(
                 &["address", "key_file"],
                 "this key to be omitted with kind = \"none\"",
             );
@@ -338,7 +340,7 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
             let address = section
                 .require("address", "the address to ping, usually the router's")
                 .and_then(|value| read_host_address(&value));
-            section.reject_keys(
+            section.reject_keys_if_present(
                 &["key_file"],
                 "this key to be omitted: a tiebreaker is only pinged",
             );
@@ -412,7 +414,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     }
     Some(Etcd {
         endpoints: endpoints?,
-        ca: validate_optional_setting(ca)?,
+        ca: transpose_optional_setting(ca)?,
         identity: identity?,
         login: login?,
     })
@@ -451,7 +453,7 @@ fn read_server_address(value: &Value<'_>, port: u16) -> Option<SocketAddr> {
         },
     )?;
     if address.ip().is_unspecified() || address.ip().is_multicast() || address.port() == 0 {
-        value.report_expected("the address and port of a single host");
+        value.report_unexpected_value("the address and port of a single host");
         return None;
     }
     Some(address)
@@ -498,7 +500,7 @@ fn read_http(section: &Section<'_>, dir: &Path, ports: Option<Ports>) -> Option<
     let port = port.and_then(|value| {
         let port = value.parse_integer(1, u16::MAX)?;
         if ports.is_some_and(|ports| [ports.http, ports.control, ports.console].contains(&port)) {
-            value.report_expected("a port that is not already configured");
+            value.report_unexpected_value("a port that is not already configured");
         }
         Some(port)
     });
@@ -563,10 +565,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .then(|| read_mail(section));
     section.report_unknown_keys();
     Some(Notify {
-        command: validate_optional_setting(program)?,
-        webhook: validate_optional_setting(webhook)?,
-        webhook_body: validate_optional_setting(body)?,
-        mail: validate_optional_setting(mail)?,
+        command: transpose_optional_setting(program)?,
+        webhook: transpose_optional_setting(webhook)?,
+        webhook_body: transpose_optional_setting(body)?,
+        mail: transpose_optional_setting(mail)?,
     })
 }
 

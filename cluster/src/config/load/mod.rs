@@ -133,7 +133,7 @@ pub fn load_cluster_and_modules(
 /// # Errors
 /// Returns the new module's errors, its conflicts with the existing modules, and the errors of
 /// those modules. No module is added while another is invalid.
-pub fn load_additional_module(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
+pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Vec<Problem>> {
     let (cluster, mut modules) = load_cluster_and_modules(dir)?;
     let new = load_module_file(file, &cluster)?;
     modules.push((new.name.clone(), Ok(new.clone())));
@@ -250,7 +250,7 @@ fn read_host_address(value: &Value<'_>) -> Option<IpAddr> {
         "an IP address, such as \"10.0.0.1\" or \"fd00::1\" (host names are not resolved)",
     )?;
     if address.is_unspecified() || address.is_multicast() {
-        value.report_expected("the address of one host");
+        value.report_unexpected_value("the address of one host");
         return None;
     }
     Some(address)
@@ -270,7 +270,7 @@ fn read_url(value: &Value<'_>, schemes: &[&str], expected: &str) -> Option<Strin
 }
 
 /// Returns true if `text` is a relative path that cannot escape its base directory.
-fn is_contained_path(text: &str) -> bool {
+fn is_non_escaping_relative_path(text: &str) -> bool {
     let path = Path::new(text);
     path.components().next().is_some()
         && path
@@ -297,7 +297,7 @@ fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -
 
 /// Combines an optional setting with its validation result. Returns `None` only if the setting is
 /// present and invalid.
-fn validate_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
+fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }
 

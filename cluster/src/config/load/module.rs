@@ -77,7 +77,7 @@ pub(super) fn read_module(
         kind,
         nodes: &nodes,
     };
-    let mirror = read_mirror_keys(root, &context);
+    let mirror = read_mirror_settings(root, &context);
     let boot = root.get("boot").map_or(Some(Boot::Last), |value| {
         value.parse_keyword(&[("on", Boot::On), ("off", Boot::Off), ("last", Boot::Last)])
     });
@@ -95,7 +95,7 @@ pub(super) fn read_module(
     let farm = match kind {
         ModuleKind::Farm => address::read_farm(root, &context, !virtual_ips.is_empty()),
         _ => {
-            root.reject_keys(
+            root.reject_keys_if_present(
                 &FARM_KEYS,
                 "this key to be omitted: it is valid only for a module of kind farm",
             );
@@ -121,9 +121,9 @@ pub(super) fn read_module(
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
-        application: load::validate_optional_setting(application)?,
+        application: load::transpose_optional_setting(application)?,
         checks,
-        drift_check: load::validate_optional_setting(alike)?,
+        drift_check: load::transpose_optional_setting(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -157,7 +157,9 @@ fn read_nodes(root: &Section<'_>, kind: ModuleKind, cluster: &Cluster) -> Option
         let Some(id) = read_node(item, cluster) else {
             continue;
         };
-        if load::check_unique(&id, &nodes, || item.report_expected("no duplicate nodes")) {
+        if load::check_unique(&id, &nodes, || {
+            item.report_unexpected_value("no duplicate nodes")
+        }) {
             nodes.push(id);
         }
     }
@@ -191,9 +193,9 @@ struct MirrorKeys {
     start_after_power_cut: bool,
 }
 
-fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
+fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<MirrorKeys> {
     if context.kind != ModuleKind::Mirror {
-        root.reject_keys(
+        root.reject_keys_if_present(
             &MIRROR_KEYS,
             "this key to be omitted: it is valid only for a module of kind mirror",
         );
@@ -222,7 +224,7 @@ fn read_mirror_keys(root: &Section<'_>, context: &ModuleContext<'_>) -> Option<M
             "the node to fail back to, because failback = true",
         );
     }
-    let ack = read_ack(root);
+    let ack = read_ack_mode(root);
     let transport = root
         .get("transport")
         .map_or(Some(Transport::default()), |value| {
@@ -260,13 +262,13 @@ fn read_preferred_node(root: &Section<'_>, context: &ModuleContext<'_>) -> Optio
     };
     let id = read_node(&value, context.cluster)?;
     if !context.nodes.is_empty() && !context.nodes.contains(&id) {
-        value.report_expected("one of the module's nodes");
+        value.report_unexpected_value("one of the module's nodes");
         return None;
     }
     Some(Some(id))
 }
 
-fn read_ack(root: &Section<'_>) -> Option<Ack> {
+fn read_ack_mode(root: &Section<'_>) -> Option<Ack> {
     let Some(value) = root.get("ack") else {
         return Some(Ack::default());
     };
@@ -286,7 +288,7 @@ fn read_depends_on(root: &Section<'_>, name: &str, module_dir: &Path) -> Vec<Str
     for item in value.read_list().unwrap_or_default() {
         if let Some(other) = super::read_other_module_name(&item, name, module_dir)
             && load::check_unique(&other, &names, || {
-                item.report_expected("no duplicate modules")
+                item.report_unexpected_value("no duplicate modules")
             })
         {
             names.push(other);
@@ -332,7 +334,7 @@ pub(super) fn find_cross_module_problems(modules: &[(String, Loaded)]) -> Vec<(S
         }
     }
     check_dependency_cycles(&valid, &mut problems);
-    check_dependency_nodes(&valid, &mut problems);
+    check_dependencies_run_on_same_nodes(&valid, &mut problems);
     problems
 }
 
@@ -457,7 +459,7 @@ fn find_dependency_path(
 }
 
 /// Reports dependencies that cannot run on all nodes of the module that needs them.
-fn check_dependency_nodes(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
+fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(String, Problem)>) {
     for module in valid {
         let checked = module.checks.iter().filter_map(|check| match &check.kind {
             CheckKind::Module { module } => Some(("check.module", module)),
@@ -584,7 +586,7 @@ fn read_replicate_table(
     let below = "a path relative to the directory, such as \"PG_VERSION\"";
     let require = section
         .get("require")
-        .and_then(|value| value.read_text_list(below, load::is_contained_path))
+        .and_then(|value| value.read_text_list(below, load::is_non_escaping_relative_path))
         .unwrap_or_default();
     section.report_unknown_keys();
     let directory = directory?;
@@ -612,7 +614,7 @@ fn check_outside_config_dir(value: &Value<'_>, directory: &Path, context: &Modul
         return;
     };
     if configuration.starts_with(directory) || directory.starts_with(configuration) {
-        value.report_expected(format!(
+        value.report_unexpected_value(format!(
             "a directory that does not overlap the configuration directory {}",
             configuration.display()
         ));
@@ -626,9 +628,11 @@ fn read_exclude_patterns(value: &Value<'_>) -> Vec<String> {
             continue;
         };
         match Exclude::new(&[text.to_owned()]) {
-            Err(err) => item.report_expected(format!("a pattern such as \"/cache/**\" ({err})")),
+            Err(err) => {
+                item.report_unexpected_value(format!("a pattern such as \"/cache/**\" ({err})"))
+            }
             Ok(_) if text == "/" => {
-                item.report_expected("a pattern that leaves something to replicate")
+                item.report_unexpected_value("a pattern that leaves something to replicate")
             }
             Ok(_) => patterns.push(text.to_owned()),
         }

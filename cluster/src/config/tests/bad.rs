@@ -5,7 +5,7 @@ use super::*;
 /// Returns the problems reported for a `cluster.toml`.
 fn collect_cluster_problems(text: &str) -> Vec<String> {
     let dir = TempConfigDir::new();
-    dir.write("cluster.toml", text);
+    dir.write_file("cluster.toml", text);
     dir.format_problem_lines(load_cluster(dir.path()))
 }
 
@@ -84,7 +84,7 @@ fn unreadable_files_are_rejected() {
     std::fs::remove_dir(dir.path().join("cluster.toml")).unwrap();
     std::fs::write(dir.path().join("cluster.toml"), b"name = \"\xff\"").unwrap();
     assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("invalid UTF-8"));
-    dir.write(
+    dir.write_file(
         "cluster.toml",
         &"#".repeat(limits::MAX_FILE_BYTES as usize + 1),
     );
@@ -449,7 +449,7 @@ fn script_with_crlf_line_endings_is_rejected() {
          start = \"start\"\n\
          stop = \"stop\"\n",
     );
-    dir.write("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
+    dir.write_file("modules/m/start", "#!/bin/sh\r\nexit 0\r\n");
     let problems = load_module(dir.path(), "m", &dir.load_cluster_config()).unwrap_err();
     assert!(
         problems.len() == 1 && problems[0].found.contains("has Windows line endings"),

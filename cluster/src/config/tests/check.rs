@@ -42,7 +42,7 @@ fn write_valid_config(dir: &TempConfigDir, host: u8) -> PathBuf {
         control.local_addr().unwrap().port(),
         http.local_addr().unwrap().port(),
     );
-    dir.write("cluster.toml", &render_cluster_toml(host, ports));
+    dir.write_file("cluster.toml", &render_cluster_toml(host, ports));
     KeyRing::generate_file(&dir.path().join("c.key")).unwrap();
     let data = dir.path().with_extension("data");
     std::fs::create_dir(&data).unwrap();
@@ -90,7 +90,7 @@ fn unsuitable_fence_times_are_reported() {
     let base = std::fs::read_to_string(dir.path().join("cluster.toml")).unwrap();
     let findings = |keys: &str| {
         let text = format!("{base}[fence]\ncommand = [\"/bin/true\"]\n{keys}");
-        dir.write("cluster.toml", &text);
+        dir.write_file("cluster.toml", &text);
         run_local_checks(&dir).join("\n")
     };
     assert_eq!(findings(""), "");
@@ -101,7 +101,7 @@ fn unsuitable_fence_times_are_reported() {
 #[test]
 fn local_nodes_are_identified_by_address() {
     let dir = TempConfigDir::new();
-    dir.write("cluster.toml", &render_cluster_toml(2, (1, 2, 3)));
+    dir.write_file("cluster.toml", &render_cluster_toml(2, (1, 2, 3)));
     let cluster = load_cluster(dir.path()).unwrap();
     let names: Vec<&str> = find_local_nodes(&cluster)
         .iter()
@@ -141,7 +141,7 @@ fn witness_key_must_differ_from_cluster_key() {
     let dir = TempConfigDir::new();
     let _data = RemoveOnDrop(write_valid_config(&dir, 4));
     let text = std::fs::read_to_string(dir.path().join("cluster.toml")).unwrap();
-    dir.write(
+    dir.write_file(
         "cluster.toml",
         &format!(
             "{text}[quorum]\nkind = \"witness\"\naddress = \"203.0.113.9\"\nkey_file = \"c.key\"\n"
@@ -202,7 +202,7 @@ fn missing_interfaces_users_programs_and_systemd_are_reported() {
          [[virtual_ip]]\n\
          address = \"198.51.100.8/24\"\n\
          interface = \"nowhere0\"\n";
-    dir.write(
+    dir.write_file(
         "modules/db/module.toml",
         &format!(
             "{top}{addresses}[application]\n\

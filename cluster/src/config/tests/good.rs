@@ -143,7 +143,7 @@ fn reference_module_loads() {
 }
 
 #[test]
-fn check_port_expands_to_virtual_addresses() {
+fn health_check_port_expands_to_virtual_addresses() {
     let dir = TempConfigDir::new();
     dir.write_module(
         "db",
@@ -161,7 +161,7 @@ fn check_port_expands_to_virtual_addresses() {
 #[test]
 fn cluster_with_all_options_loads() {
     let dir = TempConfigDir::new();
-    dir.write(
+    dir.write_file(
         "cluster.toml",
         r#"
 schema = 1
@@ -261,7 +261,7 @@ addresses = ["10.0.0.3"]
 #[test]
 fn farm_with_weights_and_rules_loads() {
     let dir = TempConfigDir::new();
-    dir.write("cluster.toml", THREE_NODES);
+    dir.write_file("cluster.toml", THREE_NODES);
     dir.write_module(
         "web",
         r#"
@@ -311,7 +311,7 @@ run = ["/usr/sbin/nginx", "-g", "daemon off;"]
 #[test]
 fn farms_without_address_or_with_priorities_load() {
     let dir = TempConfigDir::new();
-    dir.write("cluster.toml", THREE_NODES);
+    dir.write_file("cluster.toml", THREE_NODES);
     dir.write_module(
         "plain",
         "schema = 1\nkind = \"farm\"\nnodes = [\"n1\", \"n2\"]\n",
@@ -495,8 +495,8 @@ fn load_all_reports_each_module_separately() {
     let dir = TempConfigDir::new();
     dir.write_module("b", MODULE);
     dir.write_module("a", "schema = 2\n");
-    dir.write("modules/.git/x", "");
-    dir.write("modules/README", "");
+    dir.write_file("modules/.git/x", "");
+    dir.write_file("modules/README", "");
     let (cluster, modules) = load_cluster_and_modules(dir.path()).unwrap();
     assert_eq!(cluster.name, "demo");
     let names: Vec<(&str, bool)> = modules
@@ -520,8 +520,8 @@ fn directory_digest_covers_names_content_and_executable_bit() {
         |dir: &TempConfigDir| load::compute_module_digest(&dir.path().join("modules/db")).unwrap();
     let before = digest(&dir);
     assert_eq!(before, digest(&other));
-    other.write("modules/db/.start.swp", "");
-    other.write("modules/db/start~", "");
+    other.write_file("modules/db/.start.swp", "");
+    other.write_file("modules/db/start~", "");
     assert_eq!(
         before,
         digest(&other),
@@ -537,7 +537,7 @@ fn directory_digest_covers_names_content_and_executable_bit() {
         digest(&other),
         "a changed file name must change the digest"
     );
-    dir.write("modules/db/lib/part", "#!/bin/bash\n");
+    dir.write_file("modules/db/lib/part", "#!/bin/bash\n");
     assert_ne!(before, digest(&dir), "content");
     dir.write_script("modules/db/lib/part");
     assert_eq!(before, digest(&dir));

@@ -79,7 +79,7 @@ impl TempConfigDir {
     /// Creates a directory that contains the reference `cluster.toml`.
     pub(super) fn new() -> TempConfigDir {
         let dir = TempConfigDir(tempfile::tempdir().unwrap());
-        dir.write("cluster.toml", CLUSTER);
+        dir.write_file("cluster.toml", CLUSTER);
         dir
     }
 
@@ -87,7 +87,7 @@ impl TempConfigDir {
         self.0.path()
     }
 
-    pub(super) fn write(&self, path: &str, text: &str) -> PathBuf {
+    pub(super) fn write_file(&self, path: &str, text: &str) -> PathBuf {
         let path = self.path().join(path);
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, text).unwrap();
@@ -95,7 +95,7 @@ impl TempConfigDir {
     }
 
     pub(super) fn write_script(&self, path: &str) {
-        let path = self.write(path, "#!/bin/sh\n");
+        let path = self.write_file(path, "#!/bin/sh\n");
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
 
@@ -105,7 +105,7 @@ impl TempConfigDir {
     }
 
     pub(super) fn write_module_at(&self, dir: &str, text: &str) {
-        self.write(&format!("{dir}/module.toml"), text);
+        self.write_file(&format!("{dir}/module.toml"), text);
         self.write_script(&format!("{dir}/start"));
         self.write_script(&format!("{dir}/stop"));
     }
@@ -146,7 +146,7 @@ fn documented_examples_load() {
         .into_iter()
         .partition(|text| text.contains("kind = \"mirror\""));
     assert_eq!((clusters.len(), modules.len()), (1, 1));
-    dir.write("cluster.toml", clusters[0]);
+    dir.write_file("cluster.toml", clusters[0]);
     dir.write_module("db", modules[0]);
     load_module(dir.path(), "db", &dir.load_cluster_config())
         .unwrap_or_else(|problems| panic!("{problems:?}"));
@@ -157,7 +157,7 @@ fn every_key_is_documented() {
     let dir = TempConfigDir::new();
     let nodes = "kind = \"farm\"\nnodes = [\"node1\", \"node2\"]\n";
     // The error for an unknown key lists every valid key of its table.
-    dir.write(
+    dir.write_file(
         "cluster.toml",
         "zzzzzzzz = 1\n\
          node = [{ zzzzzzzz = 1 }]\n\
@@ -175,7 +175,7 @@ fn every_key_is_documented() {
          zzzzzzzz = 1\n",
     );
     let mut problems = dir.format_problem_lines(load_cluster(dir.path()));
-    dir.write("cluster.toml", CLUSTER);
+    dir.write_file("cluster.toml", CLUSTER);
     for (kind, tables) in [
         (
             nodes,
@@ -264,7 +264,7 @@ proptest! {
     #[test]
     fn arbitrary_cluster_file_never_panics(text in prop_oneof![mangled_text_strategy(CLUSTER), "(?s).{0,200}"]) {
         let dir = TempConfigDir::new();
-        dir.write("cluster.toml", &text);
+        dir.write_file("cluster.toml", &text);
         assert_problems_are_well_formed(load_cluster(dir.path()), &text);
     }
 

@@ -13,21 +13,21 @@ fn config_dir(dir: &TempConfigDir) -> PathBuf {
 
 fn create_target_config() -> TempConfigDir {
     let dir = TempConfigDir::new();
-    dir.write("etc/cluster.toml", CLUSTER);
+    dir.write_file("etc/cluster.toml", CLUSTER);
     dir.write_module_at(
         "etc/modules/old",
         &MODULE
             .replace("/var/lib/postgresql", "/srv")
             .replace("10.0.0.100/24", "10.0.0.101/24"),
     );
-    dir.write("etc/cluster.key", "understudy-keys 1\n");
-    dir.write("etc/fence/ipmi", "x");
-    dir.write(
+    dir.write_file("etc/cluster.key", "understudy-keys 1\n");
+    dir.write_file("etc/fence/ipmi", "x");
+    dir.write_file(
         "etc/modules/old/tls.key",
         "-----BEGIN PRIVATE KEY-----\nabc\n",
     );
     dir.write_module_at("etc/modules/db", MODULE);
-    dir.write(
+    dir.write_file(
         "etc/modules/db/tls.key",
         "-----BEGIN PRIVATE KEY-----\nabc\n",
     );
@@ -42,10 +42,10 @@ fn create_target_config() -> TempConfigDir {
 fn create_source_config() -> TempConfigDir {
     let dir = TempConfigDir::new();
     dir.write_module("db", MODULE);
-    dir.write("modules/db/sql/look.sql", "select 1;\n");
-    dir.write("modules/db/secret", "# mine\nunderstudy-keys 1\n00 11\n");
-    dir.write("modules/db/.hidden", "x");
-    dir.write("cluster.key", "understudy-keys 1\n");
+    dir.write_file("modules/db/sql/look.sql", "select 1;\n");
+    dir.write_file("modules/db/secret", "# mine\nunderstudy-keys 1\n00 11\n");
+    dir.write_file("modules/db/.hidden", "x");
+    dir.write_file("cluster.key", "understudy-keys 1\n");
     dir
 }
 
@@ -211,7 +211,7 @@ fn unpack_rejects_invalid_configuration() {
 #[test]
 fn size_limits_are_enforced() {
     let dir = create_source_config();
-    dir.write(
+    dir.write_file(
         "modules/db/large",
         &"x".repeat(limits::MAX_PUSH_FILE_BYTES as usize + 1),
     );
@@ -288,8 +288,8 @@ fn push_cannot_add_or_remove_quorum() {
     let without_quorum = CLUSTER[..CLUSTER.find("[quorum]").unwrap()].to_owned();
     let push_error = |local: &str, pushed: &str| {
         let (source, target) = (TempConfigDir::new(), TempConfigDir::new());
-        source.write("cluster.toml", pushed);
-        target.write("etc/cluster.toml", local);
+        source.write_file("cluster.toml", pushed);
+        target.write_file("etc/cluster.toml", local);
         install_config(
             &config_dir(&target),
             &pack_config_dir(source.path()).unwrap(),

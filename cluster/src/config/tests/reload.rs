@@ -127,7 +127,7 @@ fn cluster_changes_are_listed() {
         .replace("10.1.0.2", "10.1.0.3")
         .replace("\"lan\"", "\"wan\"")
         + "[notify]\nwebhook = \"http://10.0.0.9/\"\n";
-    dir.write("cluster.toml", &new);
+    dir.write_file("cluster.toml", &new);
     insta::assert_snapshot!(format_changes(&list_cluster_changes(
         &old,
         &load_cluster(dir.path()).unwrap()

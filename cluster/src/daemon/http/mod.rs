@@ -93,7 +93,10 @@ impl ConnectionSlots {
 ///
 /// # Errors
 /// Fails if an address cannot be bound. The error names the address.
-pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<HttpServer> {
+pub fn start_http_server(
+    node: &Arc<Node>,
+    protected: Option<TlsEndpoint>,
+) -> io::Result<HttpServer> {
     let node_addresses = node.cluster.nodes[usize::from(node.local_id.0)]
         .networks
         .iter()
@@ -116,7 +119,7 @@ pub fn start(node: &Arc<Node>, protected: Option<TlsEndpoint>) -> io::Result<Htt
         node: node.clone(),
         port_slots: port_slots.clone(),
     };
-    let http = serve(public, protected, Arc::new(source), &port_slots)?;
+    let http = serve_plain_and_tls(public, protected, Arc::new(source), &port_slots)?;
     // A failure of the console does not affect the other servers.
     if let Err(err) = start_console(node, &addresses, http.runtime.as_ref()) {
         tracing::error!(
@@ -141,14 +144,14 @@ fn start_console(
     let _entered = runtime.enter();
     let routes = console::build_router(console.clone());
     for listener in listeners {
-        runtime.spawn(supervise_server(
+        runtime.spawn(run_server_and_exit_on_panic(
             listener.local_addr()?,
             console.serve_on_listener(listener, &console.tls, &routes)?,
         ));
     }
-    runtime.spawn(console.clone().serve_virtual_addresses(routes));
+    runtime.spawn(console.clone().listen_on_virtual_addresses(routes));
     runtime.spawn(console.clone().renew_certificate());
-    runtime.spawn(console.clone().push_users());
+    runtime.spawn(console.clone().push_user_accounts_to_peers());
     runtime.spawn(console.run_status_feed());
     Ok(())
 }
@@ -176,7 +179,7 @@ fn bind_listeners(addresses: &[IpAddr], port: u16) -> io::Result<Vec<TcpListener
 ///
 /// # Errors
 /// Fails if the runtime cannot be started or a listener cannot be used.
-pub fn serve(
+pub fn serve_plain_and_tls(
     public: Vec<TcpListener>,
     protected: Option<(Vec<TcpListener>, TlsEndpoint)>,
     source: Arc<dyn ResponseSource>,
@@ -197,7 +200,7 @@ pub fn serve(
                 trust_on_response: true,
             },
         )?;
-        runtime.spawn(supervise_server(
+        runtime.spawn(run_server_and_exit_on_panic(
             address,
             server.serve(service(Access::Loopback)),
         ));
@@ -214,7 +217,7 @@ pub fn serve(
                     trust_on_response: false,
                 }),
             )?;
-            runtime.spawn(supervise_server(
+            runtime.spawn(run_server_and_exit_on_panic(
                 address,
                 server.serve(service(Access::Token(
                     protected.token.clone(),
@@ -222,7 +225,7 @@ pub fn serve(
                 ))),
             ));
         }
-        runtime.spawn(reload_tls_files(protected));
+        runtime.spawn(reload_tls_files_periodically(protected));
     }
     drop(entered);
     Ok(HttpServer {
@@ -233,7 +236,7 @@ pub fn serve(
 fn build_runtime() -> io::Result<tokio::runtime::Runtime> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     // A panic caused by an untrusted request must fail only that request.
-    builder.on_thread_start(fsrepl::panics::contain_panics_on_thread);
+    builder.on_thread_start(fsrepl::panics::make_thread_panics_nonfatal);
     builder
         .worker_threads(1)
         .max_blocking_threads(limits::BLOCKING_THREADS)
@@ -257,7 +260,7 @@ fn build_server<A>(listener: TcpListener, acceptor: A) -> io::Result<Server<Sock
     Ok(server)
 }
 
-async fn supervise_server(
+async fn run_server_and_exit_on_panic(
     address: SocketAddr,
     serving: impl Future<Output = io::Result<()>> + Send + 'static,
 ) {
@@ -271,7 +274,7 @@ async fn supervise_server(
     }
 }
 
-async fn reload_tls_files(mut protected: TlsEndpoint) {
+async fn reload_tls_files_periodically(mut protected: TlsEndpoint) {
     loop {
         tokio::time::sleep(limits::RELOAD_INTERVAL).await;
         // The reload checks the certificate, key and token files and occasionally reads them, so it
@@ -336,7 +339,7 @@ struct DeadlineStream {
 
 impl DeadlineStream {
     /// Returns the stream, or a timeout error once the deadline has passed.
-    fn stream_before_deadline(
+    fn stream_unless_timed_out(
         &mut self,
         context: &mut Context<'_>,
     ) -> io::Result<Pin<&mut TcpStream>> {
@@ -365,7 +368,7 @@ impl AsyncRead for DeadlineStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream_before_deadline(context)?
+        self.stream_unless_timed_out(context)?
             .poll_read(context, buffer)
     }
 }
@@ -377,7 +380,7 @@ impl AsyncWrite for DeadlineStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = self
-            .stream_before_deadline(context)?
+            .stream_unless_timed_out(context)?
             .poll_write(context, bytes);
         self.trust_client_after_write(written)
     }
@@ -388,7 +391,7 @@ impl AsyncWrite for DeadlineStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = self
-            .stream_before_deadline(context)?
+            .stream_unless_timed_out(context)?
             .poll_write_vectored(context, slices);
         self.trust_client_after_write(written)
     }
@@ -399,11 +402,12 @@ impl AsyncWrite for DeadlineStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_before_deadline(context)?.poll_flush(context)
+        self.stream_unless_timed_out(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_before_deadline(context)?.poll_shutdown(context)
+        self.stream_unless_timed_out(context)?
+            .poll_shutdown(context)
     }
 }
 
@@ -421,7 +425,7 @@ impl ResponseSource for NodeSource {
     }
 
     fn collect_status(&self) -> Result<Value, String> {
-        operator::handle_local(&self.node, Request::Status { module: None })
+        operator::execute_request_locally(&self.node, Request::Status { module: None })
             .map_err(|failure| failure.to_string())
     }
 
@@ -484,7 +488,7 @@ fn collect_module_metrics(
     engine: Option<Status>,
 ) -> Option<ModuleMetrics> {
     let name = &handle.module.name;
-    let snapshot = node.status_store.local_snapshot(name)?;
+    let snapshot = node.status_store.local_module_status(name)?;
     Some(ModuleMetrics {
         name: name.clone(),
         age: snapshot.since.as_deref().and_then(elapsed_since_rfc3339),
@@ -533,14 +537,14 @@ fn collect_peer_metrics(node: &Node) -> Vec<PeerMetrics> {
         .iter()
         .filter(|member| member.id != node.local_id);
     let peer = |member: &crate::config::NodeConfig| {
-        let links = heartbeats.links(member.id);
+        let links = heartbeats.link_states_to(member.id);
         let networks = links
             .iter()
             .map(|link| (link.network, link.state, link.silence))
             .collect();
         PeerMetrics {
             name: member.name.clone(),
-            presence: heartbeats.presence(member.id),
+            presence: heartbeats.node_reachability(member.id),
             networks,
         }
     };

@@ -62,7 +62,7 @@ pub fn build_router(shared: HttpShared, access: Access) -> Router {
     let private = Router::new()
         .route("/metrics", get(handle_metrics))
         .route("/api/v1/status", get(handle_status))
-        .layer(from_fn_with_state(access, authorize));
+        .layer(from_fn_with_state(access, authorize_request));
     Router::new()
         .route("/health/{module}", build_health_routes())
         .route("/var/modules/{module}/ready.txt", build_health_routes())
@@ -94,7 +94,7 @@ async fn handle_health(State(shared): State<HttpShared>, Path(module): Path<Stri
     }
 }
 
-async fn authorize(
+async fn authorize_request(
     State(access): State<Access>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     request: Request,
@@ -127,7 +127,7 @@ async fn authorize(
 }
 
 async fn handle_metrics(State(shared): State<HttpShared>) -> Response {
-    match run_query(&shared, |source| {
+    match run_query_on_blocking_thread(&shared, |source| {
         metrics::render_metrics(source.collect_metrics())
     })
     .await
@@ -139,7 +139,7 @@ async fn handle_metrics(State(shared): State<HttpShared>) -> Response {
 }
 
 async fn handle_status(State(shared): State<HttpShared>) -> Response {
-    match run_query(&shared, ResponseSource::collect_status).await {
+    match run_query_on_blocking_thread(&shared, ResponseSource::collect_status).await {
         Ok(Ok(value)) => (
             [(header::CONTENT_TYPE, "application/json")],
             value.to_string(),
@@ -160,7 +160,7 @@ fn log_and_build_error_response(err: &str) -> Response {
 
 /// Runs a query on a blocking thread. A stuck query keeps its permit, which bounds the number of
 /// stuck threads.
-async fn run_query<T: Send + 'static>(
+async fn run_query_on_blocking_thread<T: Send + 'static>(
     shared: &HttpShared,
     query: impl FnOnce(&dyn ResponseSource) -> T + Send + 'static,
 ) -> Result<T, Response> {

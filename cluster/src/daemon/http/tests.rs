@@ -6,7 +6,7 @@ mod protected;
 mod public;
 
 use super::metrics::Metrics;
-use super::{ConnectionSlots, HttpServer, ResponseSource, serve};
+use super::{ConnectionSlots, HttpServer, ResponseSource, serve_plain_and_tls};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -64,7 +64,7 @@ fn start_public_server_on(
     let address = listener.local_addr().unwrap();
     let source = Arc::new(FakeSource::default());
     (
-        serve(vec![listener], None, source.clone(), limiters).unwrap(),
+        serve_plain_and_tls(vec![listener], None, source.clone(), limiters).unwrap(),
         source,
         address,
     )

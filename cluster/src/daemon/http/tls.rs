@@ -67,7 +67,7 @@ pub struct TlsEndpoint {
 /// The inode, size and modification time of a file, or `None` if it is inaccessible.
 type FileStamp = Option<(u64, u64, i64, i64)>;
 
-fn read_file_stamps(settings: &Tls) -> Vec<FileStamp> {
+fn read_tls_file_metadata(settings: &Tls) -> Vec<FileStamp> {
     let stamp_of = |path: &Path| {
         std::fs::metadata(path)
             .ok()
@@ -88,7 +88,7 @@ impl TlsEndpoint {
     }
 
     fn load(settings: &Tls) -> Result<TlsEndpoint, Failure> {
-        let stamps = read_file_stamps(settings);
+        let stamps = read_tls_file_metadata(settings);
         let (config, token) = (
             load_server_config(settings)?,
             load_token(&settings.token_file)?,
@@ -113,7 +113,7 @@ impl TlsEndpoint {
     /// Reloads the files if any of them has changed. If they are unusable, logs the error once and
     /// keeps the previous configuration.
     pub fn reload_if_changed(&mut self) {
-        let current = read_file_stamps(&self.settings);
+        let current = read_tls_file_metadata(&self.settings);
         if current == self.stamps {
             return;
         }

@@ -12,7 +12,7 @@ use crate::replica::{Generation, Replica, merge_replicas};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
 use fsrepl::node::api::{ConflictCopyInfo, EngineView};
 use fsrepl::node::change::IdentityChange;
-use fsrepl::node::holders::{Holder, find_device_users};
+use fsrepl::node::holders::{Holder, find_processes_using_device};
 use fsrepl::node::identity::{Identity, LeaseHolder};
 use fsrepl::node::mount_guard::ReadOnlyCover;
 use fsrepl::node::mounts::engine_device_on;
@@ -86,21 +86,21 @@ impl LocalReplica {
         let all: Vec<Replica> = self
             .directories
             .iter()
-            .map(|directory| self.summarize_identity(directory.identity.as_ref()))
+            .map(|directory| self.replica_state_from_identity(directory.identity.as_ref()))
             .collect();
         merge_replicas(&all)
     }
 
     /// Returns the merged state together with the other stored values that the controller needs.
-    pub fn build_stored_state(&self) -> Stored {
+    pub fn build_persisted_controller_state(&self) -> Stored {
         Stored {
             replica: self.merged_replica(),
-            exists: self.is_replica(),
-            session: self.combined_session(),
+            exists: self.has_any_replica_directory(),
+            session: self.generation_and_session_hash(),
         }
     }
 
-    fn summarize_identity(&self, identity: Option<&Identity>) -> Replica {
+    fn replica_state_from_identity(&self, identity: Option<&Identity>) -> Replica {
         identity.map_or_else(Replica::default, |identity| {
             Replica::from_identity(identity, &self.boot, self.durable)
         })
@@ -121,7 +121,7 @@ impl LocalReplica {
     }
 
     /// Returns true if at least one directory is a replica.
-    pub fn is_replica(&self) -> bool {
+    pub fn has_any_replica_directory(&self) -> bool {
         self.directories
             .iter()
             .any(|directory| directory.identity.is_some())
@@ -133,21 +133,21 @@ impl LocalReplica {
     /// A directory without a replica identity qualifies only if none of the module's directories is
     /// a replica. Otherwise it was added to the module later, and must be empty unless the operator
     /// confirms.
-    pub fn may_discard(&self, index: usize) -> bool {
+    pub fn may_overwrite_directory(&self, index: usize) -> bool {
         match self
             .directories
             .get(index)
             .map(|directory| &directory.identity)
         {
             Some(Some(identity)) => identity.current.is_nil(),
-            _ => !self.is_replica(),
+            _ => !self.has_any_replica_directory(),
         }
     }
 
     /// Returns the generations that the directory at `index` has missed compared with the others.
     /// They must enter its history when all directories start a new generation.
     pub fn list_missed_generations(&self, index: usize) -> Vec<Generation> {
-        let local = self.summarize_identity(
+        let local = self.replica_state_from_identity(
             self.directories
                 .get(index)
                 .and_then(|directory| directory.identity.as_ref()),
@@ -156,14 +156,14 @@ impl LocalReplica {
             return Vec::new();
         }
         self.merged_replica()
-            .lineage()
+            .current_and_past_generations()
             .into_iter()
             .filter(|generation| !local.has_generation(*generation))
             .collect()
     }
 
     /// Updates the identities from the engines' status. Returns true if any has changed.
-    pub fn update_from_view(&mut self, view: &EngineView) -> bool {
+    pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
         let mut changed = false;
         for (directory, identity) in self.directories.iter_mut().zip(&view.identities) {
             if identity.is_some() && directory.identity != *identity {
@@ -176,7 +176,7 @@ impl LocalReplica {
 
     /// Returns the current generation and one session number that combines those of all
     /// directories, or `None` unless every directory has a replica identity.
-    pub fn combined_session(&self) -> Option<Session> {
+    pub fn generation_and_session_hash(&self) -> Option<Session> {
         let all: Option<Vec<&Identity>> = self
             .directories
             .iter()
@@ -186,7 +186,7 @@ impl LocalReplica {
         let first = all.first()?;
         Some((
             first.current,
-            combine_sessions(all.iter().map(|identity| identity.session)),
+            hash_session_numbers(all.iter().map(|identity| identity.session)),
         ))
     }
 
@@ -195,7 +195,7 @@ impl LocalReplica {
         let mut read_error = None;
         self.conflict_copies.clear();
         for directory in &mut self.directories {
-            if let Ok(listing) = conflict_commands::list_offline(&directory.path) {
+            if let Ok(listing) = conflict_commands::list_copies_offline(&directory.path) {
                 self.conflict_copies
                     .extend(conflict_commands::summarize_newest_copies(listing.kept));
             }
@@ -218,7 +218,10 @@ impl LocalReplica {
     }
 
     /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
-    pub fn restore_snapshot(&mut self, dry_run: bool) -> Result<Option<RollbackReport>, Failure> {
+    pub fn restore_pre_resync_snapshot(
+        &mut self,
+        dry_run: bool,
+    ) -> Result<Option<RollbackReport>, Failure> {
         let [directory] = self.directories.as_mut_slice() else {
             // One directory may have completed its resync and dropped its snapshot while another
             // has not.
@@ -247,7 +250,7 @@ impl LocalReplica {
             .iter()
             .filter(|directory| directory.identity.is_some())
         {
-            if mount::has_read_only_cover(&directory.path) {
+            if mount::has_write_guard(&directory.path) {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {
@@ -299,7 +302,7 @@ impl LocalReplica {
                 app_running,
             );
         }
-        if self.combined_session() != Some((generation, session)) {
+        if self.generation_and_session_hash() != Some((generation, session)) {
             let reason = "the update is obsolete because the nodes have reconnected or changed \
                  roles since it was requested";
             return Err(Failure::new(
@@ -309,7 +312,7 @@ impl LocalReplica {
                 "",
             ));
         }
-        self.record_in_each_directory(engine_running, app_running, |identity| {
+        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
             identity.map(|identity| IdentityChange::MoveLease {
                 holder,
                 generation: identity.current,
@@ -320,13 +323,13 @@ impl LocalReplica {
 
     /// Records consent to the peer's generation `next`. Fails if a directory has started a
     /// generation that the daemon has not seen yet.
-    pub fn record_consent(
+    pub fn record_consent_to_peer_generation(
         &mut self,
         next: Generation,
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        self.record_in_each_directory(engine_running, app_running, |identity| {
+        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
             identity.map(|identity| IdentityChange::YieldTo {
                 next,
                 from: identity.current,
@@ -347,13 +350,13 @@ impl LocalReplica {
     ) -> Result<(), Failure> {
         let several = self.directories.len() > 1;
         // Skip a directory that was added to the module and is not a replica yet.
-        self.record_in_each_directory(engine_running, app_running, |identity| {
+        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
             (identity.is_some() || !several).then(|| change.clone())
         })
     }
 
     /// Records an identity change in every directory, even if some fail. Returns the first failure.
-    fn record_in_each_directory(
+    fn record_identity_change_per_directory(
         &mut self,
         engine_running: bool,
         app_running: bool,
@@ -376,7 +379,7 @@ impl LocalReplica {
 }
 
 /// Combines the session numbers of all directories into one. A single number is returned unchanged.
-fn combine_sessions(sessions: impl Iterator<Item = u64>) -> u64 {
+fn hash_session_numbers(sessions: impl Iterator<Item = u64>) -> u64 {
     // This is an FNV hash. A collision between two lists of small counters is practically
     // impossible.
     sessions.fold(0, |sum, session| {
@@ -426,7 +429,7 @@ impl Directory {
             ));
         }
         let mut offline = OfflineReplica::open(&self.path, dirs.state)?;
-        self.identity = Some(offline.record_change(change)?.clone());
+        self.identity = Some(offline.record_identity_change(change)?.clone());
         Ok(())
     }
 }
@@ -453,7 +456,7 @@ struct UnmountWorker {
 impl Mirror {
     /// Requests that a primary's engines exit, and starts a thread that stops any process that
     /// blocks the unmount. Returns immediately.
-    pub(super) fn release_directories(&self, engine: &EngineGroup) {
+    pub(super) fn begin_unmounting_directories(&self, engine: &EngineGroup) {
         let directories = self
             .module
             .replicate
@@ -532,7 +535,7 @@ impl UnmountWorker {
         let all = self
             .mounted
             .iter()
-            .flat_map(|(directory, device)| find_device_users(device, directory));
+            .flat_map(|(directory, device)| find_processes_using_device(device, directory));
         all.filter(|user| may_be_killed(user.pid, &spared))
             .collect()
     }
@@ -551,7 +554,7 @@ impl UnmountWorker {
             "a nested mount, a loop device or an export (there is no process to terminate)"
                 .to_owned()
         } else {
-            fsrepl::node::holders::describe_holders(users)
+            fsrepl::node::holders::describe_processes(users)
         };
         let text = format!(
             "a replicated directory is still in use by {description}; forcing the unmount, so \
@@ -571,18 +574,18 @@ fn may_be_killed(pid: u32, engines: &[u32]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::combine_sessions;
+    use super::hash_session_numbers;
 
     #[test]
-    fn sessions_combine_into_one_number() {
-        assert_eq!(combine_sessions([7].into_iter()), 7);
+    fn session_hash_depends_on_values_and_order() {
+        assert_eq!(hash_session_numbers([7].into_iter()), 7);
         assert_ne!(
-            combine_sessions([1, 2].into_iter()),
-            combine_sessions([2, 1].into_iter())
+            hash_session_numbers([1, 2].into_iter()),
+            hash_session_numbers([2, 1].into_iter())
         );
         assert_ne!(
-            combine_sessions([1, 2].into_iter()),
-            combine_sessions([1, 3].into_iter())
+            hash_session_numbers([1, 2].into_iter()),
+            hash_session_numbers([1, 3].into_iter())
         );
     }
 }

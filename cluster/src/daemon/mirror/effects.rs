@@ -38,29 +38,29 @@ impl From<ScriptContext> for CallContext {
 }
 
 impl Mirror {
-    pub(super) fn perform(&mut self, effect: Effect, inputs: &mut VecDeque<Input>) {
+    pub(super) fn execute_effect(&mut self, effect: Effect, inputs: &mut VecDeque<Input>) {
         match effect {
             Effect::PublishTransition(step, serves) => self.publish_transition(&step, serves),
             Effect::StartSecondary(save_conflict_copy) => {
-                if self.disk.is_replica() {
-                    self.stale.evict_on_secondary();
-                    self.stale.refresh_unit_guard();
+                if self.disk.has_any_replica_directory() {
+                    self.stale.kill_application_on_secondary();
+                    self.stale.refresh_systemd_drop_ins();
                 }
                 // A directory that has never been a replica is replaced with the peer's, because
                 // the operator has chosen the initial copy.
                 let role = |mirror: &Mirror, index| RoleSpec::Secondary {
-                    discard: save_conflict_copy || mirror.disk.may_discard(index),
+                    discard: save_conflict_copy || mirror.disk.may_overwrite_directory(index),
                 };
                 inputs.extend(
                     self.start_engine(role)
                         .err()
-                        .map(Mirror::build_start_failure_input),
+                        .map(Mirror::build_engine_start_failure_event),
                 );
             }
             Effect::Promote(promotion) => inputs.extend(
                 self.promote(promotion)
                     .err()
-                    .map(Mirror::build_start_failure_input),
+                    .map(Mirror::build_engine_start_failure_event),
             ),
             Effect::RequestEngineExit => self
                 .engine
@@ -68,7 +68,7 @@ impl Mirror {
                 .for_each(|(_, engine)| engine.terminate()),
             Effect::StopEngine => {
                 self.stop_engine();
-                inputs.push_back(Input::Stored(self.disk.build_stored_state()));
+                inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
             }
             Effect::Quiesce => self.quiesce_engines(inputs),
             Effect::KillEngine => {
@@ -79,16 +79,17 @@ impl Mirror {
                 self.engine.iter().for_each(|(_, engine)| engine.kill());
             }
             Effect::FenceEngine => self.fence_engine(),
-            Effect::ConnectNow => self.request_immediate_connection(),
+            Effect::ConnectNow => self.request_immediate_peer_connection(),
             Effect::RequestPromotion(candidate, is_late) => {
                 self.request_promotion(candidate, is_late, inputs)
             }
             Effect::CancelPromotionRequest => self.pending_promotion = None,
             Effect::RecordConsent(next, response) => {
-                match self
-                    .disk
-                    .record_consent(next, self.engine.is_some(), self.app.is_running())
-                {
+                match self.disk.record_consent_to_peer_generation(
+                    next,
+                    self.engine.is_some(),
+                    self.app.is_running(),
+                ) {
                     Ok(()) => {
                         tracing::info!(
                             module = self.module.name,
@@ -96,7 +97,7 @@ impl Mirror {
                             "allowed the peer to continue as primary without this node"
                         );
                         inputs.extend([
-                            Input::Stored(self.disk.build_stored_state()),
+                            Input::Stored(self.disk.build_persisted_controller_state()),
                             Input::ConsentRecorded(response),
                         ]);
                     }
@@ -121,7 +122,7 @@ impl Mirror {
                     let _ = reply.send(Some(response));
                 }
             }
-            Effect::Record(change) => self.record_change(&change, inputs),
+            Effect::Record(change) => self.persist_identity_change(&change, inputs),
             Effect::MoveLease(holder, session, follow_ups) => {
                 match self.disk.record_lease_holder(
                     holder,
@@ -130,10 +131,11 @@ impl Mirror {
                     self.app.is_running(),
                 ) {
                     Ok(()) => {
-                        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
+                        inputs
+                            .push_back(Input::Stored(self.disk.build_persisted_controller_state()));
                         follow_ups
                             .into_iter()
-                            .for_each(|effect| self.perform(effect, inputs));
+                            .for_each(|effect| self.execute_effect(effect, inputs));
                     }
                     Err(failure) => {
                         tracing::debug!(
@@ -145,9 +147,9 @@ impl Mirror {
                         inputs.push_back(Input::LeaseMoveFailed(session));
                     }
                 }
-                self.guard_directories_if_idle();
+                self.make_directories_read_only_if_idle();
             }
-            Effect::OverrideWitness(generation) => self.override_witness(generation),
+            Effect::OverrideWitness(generation) => self.force_generation_on_witness(generation),
             Effect::SendLeaseMessage(session, lease_message) => {
                 self.send_lease_message(session, lease_message)
             }
@@ -160,7 +162,7 @@ impl Mirror {
             }
             Effect::SendToWitness(request) => self.send_to_witness(request),
             Effect::AddAddresses(context) => {
-                if let Err(cause) = self.acquire_addresses(context.into()) {
+                if let Err(cause) = self.acquire_virtual_ips(context.into()) {
                     self.status_store.log_notice(
                         &self.module.name,
                         &format!("failed to add the virtual address: {cause}"),
@@ -169,11 +171,13 @@ impl Mirror {
                     inputs.push_back(Input::AddressesFailed(cause));
                 }
             }
-            Effect::RemoveAddresses(context) => self.release_addresses(context.into()),
-            Effect::StartApplication(context) => match self.stale.evict_before_start() {
-                Ok(()) => self.send_application_command(ApplicationRunner::start, context),
-                Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
-            },
+            Effect::RemoveAddresses(context) => self.release_virtual_ips(context.into()),
+            Effect::StartApplication(context) => {
+                match self.stale.kill_stale_application_before_start() {
+                    Ok(()) => self.send_application_command(ApplicationRunner::start, context),
+                    Err(reason) => inputs.push_back(Input::Event(Event::AppFailed(reason))),
+                }
+            }
             Effect::StopApplication(context) => {
                 self.send_application_command(ApplicationRunner::stop, context)
             }
@@ -205,7 +209,7 @@ impl Mirror {
         } = promotion;
         let generation = generation.unwrap_or_else(Uuid::new_v4);
         if accepted {
-            self.override_witness(generation);
+            self.force_generation_on_witness(generation);
         }
         if fence {
             self.fence_peer()?;
@@ -224,8 +228,8 @@ impl Mirror {
         if let Some(missing) = missing {
             return Err(missing);
         }
-        if self.disk.is_replica() {
-            self.stale.evict_before_mount()?;
+        if self.disk.has_any_replica_directory() {
+            self.stale.kill_stale_application_before_mount()?;
         } else {
             self.stale.ensure_stopped_before_first_mount()?;
         }
@@ -257,7 +261,7 @@ impl Mirror {
             };
             match (engine.has_exited(), primary) {
                 (true, _) => {}
-                (false, true) => self.release_directories(&engine),
+                (false, true) => self.begin_unmounting_directories(&engine),
                 (false, false) => engine.terminate(),
             }
             if !engine.wait_or_kill(timeout) {
@@ -278,12 +282,12 @@ impl Mirror {
             return;
         };
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
-            return self.release_directories(engine);
+            return self.begin_unmounting_directories(engine);
         }
         // Kill any application instance on this secondary, because the directory is writable
         // between this engine's exit and the mount by the engine that starts as primary.
-        if self.disk.is_replica() {
-            self.stale.evict_on_secondary();
+        if self.disk.has_any_replica_directory() {
+            self.stale.kill_application_on_secondary();
         }
         if let Err(cause) = engine.send_to_all_engines(&api::Request::Quiesce {}) {
             tracing::warn!(
@@ -294,7 +298,7 @@ impl Mirror {
             engine.kill();
         }
         self.stop_engine();
-        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
+        inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
     }
 
     fn fence_engine(&self) {
@@ -319,13 +323,13 @@ impl Mirror {
         is_late: bool,
         inputs: &mut VecDeque<Input>,
     ) {
-        self.record_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
+        self.persist_identity_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
         candidate.replica = self
             .controller
-            .machine()
-            .view()
+            .failover_state_machine()
+            .decision_inputs()
             .policy
-            .adjust_for_comparison(self.disk.merged_replica());
+            .normalize_replica_for_comparison(self.disk.merged_replica());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
             let cause = self
                 .disk
@@ -337,7 +341,7 @@ impl Mirror {
         self.last_id += 1;
         let (id, cancel) = (self.last_id, Arc::new(AtomicBool::new(false)));
         let peer_reachable = Arc::new(AtomicBool::new(
-            self.controller.machine().presence() == Presence::Reachable,
+            self.controller.failover_state_machine().peer_reachability() == Presence::Reachable,
         ));
         self.pending_promotion = Some(PendingPromotion {
             id,
@@ -346,13 +350,15 @@ impl Mirror {
         });
         let (arbiter, mailbox) = (
             self.node
-                .build_arbiter(&self.module.name, self.peer)
+                .build_promotion_arbiter(&self.module.name, self.peer)
                 .with_fencer(self.fencer.clone()),
             self.mailbox.clone(),
         );
         let loss = PeerLoss {
             is_late,
-            since_contact: self.controller.time_since_peer_contact(self.node.now()),
+            since_contact: self
+                .controller
+                .time_since_peer_contact(self.node.time_since_daemon_start()),
         };
         let spawned = std::thread::Builder::new()
             .name("ask".into())
@@ -380,8 +386,9 @@ impl Mirror {
         }
     }
 
-    fn override_witness(&mut self, next: Generation) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.replica_set_id()) else {
+    fn force_generation_on_witness(&mut self, next: Generation) {
+        let (Some(witness), Some(set)) = (self.node.witness_client(), self.disk.replica_set_id())
+        else {
             return;
         };
         let current = witness.send_request(set, &WitnessRequest::Query, WITNESS_OVERRIDE_TIMEOUT);
@@ -414,7 +421,7 @@ impl Mirror {
         }
     }
 
-    fn record_change(&mut self, change: &IdentityChange, inputs: &mut VecDeque<Input>) {
+    fn persist_identity_change(&mut self, change: &IdentityChange, inputs: &mut VecDeque<Input>) {
         let engine_running = self.engine.is_some();
         let app_running = if engine_running {
             self.app.is_running()
@@ -432,8 +439,8 @@ impl Mirror {
                 "failed to update the replication metadata"
             );
         }
-        self.guard_directories_if_idle();
-        inputs.push_back(Input::Stored(self.disk.build_stored_state()));
+        self.make_directories_read_only_if_idle();
+        inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
     }
 
     /// Rereads the replica from disk. This removes the mount left by a dead engine, so the
@@ -441,7 +448,7 @@ impl Mirror {
     pub(super) fn reread_replica(&mut self) {
         if self.ensure_application_stopped() {
             self.disk.read_from_disk();
-            self.guard_directories_if_idle();
+            self.make_directories_read_only_if_idle();
         } else {
             tracing::error!(
                 module = self.module.name,
@@ -452,11 +459,11 @@ impl Mirror {
     }
 
     /// Makes the directories read-only if no engine is running or about to start.
-    pub(super) fn guard_directories_if_idle(&self) {
+    pub(super) fn make_directories_read_only_if_idle(&self) {
         if self.guarded
             && self.engine.is_none()
             && !matches!(
-                self.controller.machine().phase(),
+                self.controller.failover_state_machine().phase(),
                 Phase::Asking | Phase::Promoting
             )
         {
@@ -478,7 +485,11 @@ impl Mirror {
     /// armed (held by the quorum, so that either node may fail). A recent response is sufficient
     /// then.
     pub(super) fn poll_quorum(&mut self) {
-        let armed = self.controller.lease().is_armed() == Some(true);
+        let armed = self
+            .controller
+            .failover_lease_state()
+            .can_survive_either_node_failure()
+            == Some(true);
         let Some(set) = self.disk.replica_set_id().filter(|_| armed) else {
             return;
         };
@@ -487,12 +498,13 @@ impl Mirror {
             .quorum_poller()
             .and_then(|poller| poller.subscribe(set, &self.mailbox))
         {
-            self.process_input(Input::Quorum(response.into(), age));
+            self.feed_input_to_controller(Input::Quorum(response.into(), age));
         }
     }
 
     fn send_to_witness(&self, request: WitnessRequest) {
-        let (Some(witness), Some(set)) = (self.node.witness(), self.disk.replica_set_id()) else {
+        let (Some(witness), Some(set)) = (self.node.witness_client(), self.disk.replica_set_id())
+        else {
             return;
         };
         let (mailbox, timeout) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
@@ -510,9 +522,9 @@ impl Mirror {
 
     /// Acquires the virtual addresses. Those on interfaces are added here, and scripts move the
     /// others.
-    pub(super) fn acquire_addresses(&self, context: CallContext) -> Result<(), String> {
+    pub(super) fn acquire_virtual_ips(&self, context: CallContext) -> Result<(), String> {
         self.scripted
-            .request_operation(AddressOperation::Add, context);
+            .request_add_or_remove(AddressOperation::Add, context);
         let wanted: Vec<DesiredAddress> = self
             .module
             .virtual_ips
@@ -530,9 +542,9 @@ impl Mirror {
             .map_err(|cause| cause.to_string())
     }
 
-    pub(super) fn release_addresses(&self, context: CallContext) {
+    pub(super) fn release_virtual_ips(&self, context: CallContext) {
         self.scripted
-            .request_operation(AddressOperation::Remove, context);
+            .request_add_or_remove(AddressOperation::Remove, context);
         if self
             .module
             .virtual_ips

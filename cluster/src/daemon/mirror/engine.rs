@@ -98,7 +98,7 @@ impl Mirror {
                 .control_addresses_of(self.peer, |network| network.replication),
             key_file: node.cluster.key_file.clone(),
             quorum: node.quorum(),
-            fence: node.cluster.arbitrating_fence().cloned(),
+            fence: node.cluster.fence_agent_if_no_quorum().cloned(),
             profile: node.cluster.profile,
             directory: replicate.directory.clone(),
             exclude: replicate.exclude.clone(),
@@ -124,8 +124,8 @@ impl Mirror {
 
     /// Writes the current quorum configuration to the engines' specification files, for engines
     /// that started before it changed.
-    fn update_engine_quorum(&self) {
-        let fence = self.node.cluster.arbitrating_fence();
+    fn write_quorum_to_engine_specs(&self) {
+        let fence = self.node.cluster.fence_agent_if_no_quorum();
         for engine in self.module.engine_names() {
             match self
                 .node
@@ -147,8 +147,8 @@ impl Mirror {
 
     /// Reattaches to the engines and the application that an earlier daemon started. If there are
     /// none, reads the replica from disk.
-    pub(super) fn reattach(&mut self) {
-        self.update_engine_quorum();
+    pub(super) fn reattach_engines_and_application(&mut self) {
+        self.write_quorum_to_engine_specs();
         let (id, on_event) = self.create_event_handler();
         let Some((engine, view)) = EngineGroup::reattach(
             &self.node.paths,
@@ -166,15 +166,15 @@ impl Mirror {
             // The engines were already shutting down, so they cannot be reused.
             return self.stop_leftover_processes();
         }
-        self.disk.update_from_view(&view);
-        self.process_input(Input::Stored(self.disk.build_stored_state()));
-        let app_running = view.is_primary() && view.serving && self.app.adopt();
+        self.disk.update_from_engine_status(&view);
+        self.feed_input_to_controller(Input::Stored(self.disk.build_persisted_controller_state()));
+        let app_running = view.is_primary() && view.serving && self.app.adopt_running_application();
         if app_running {
-            self.stale.trust_running_application();
+            self.stale.mark_running_application_not_stale();
         }
-        self.process_input(Input::FoundRunning(to_engine_report(&view), app_running));
-        if self.controller.wants_addresses()
-            && let Err(cause) = self.acquire_addresses(self.controller.script_context().into())
+        self.feed_input_to_controller(Input::FoundRunning(to_engine_report(&view), app_running));
+        if self.controller.should_hold_virtual_ips()
+            && let Err(cause) = self.acquire_virtual_ips(self.controller.script_context().into())
         {
             tracing::error!(module = self.module.name, %cause, "failed to add the virtual address");
         }
@@ -183,20 +183,26 @@ impl Mirror {
     }
 
     fn update_verifying_state(&mut self, is_verifying: bool) {
-        if self.controller.machine().view().is_verifying != is_verifying {
-            self.process_event(Event::Verifying(is_verifying));
+        if self
+            .controller
+            .failover_state_machine()
+            .decision_inputs()
+            .is_verifying
+            != is_verifying
+        {
+            self.feed_event_to_controller(Event::Verifying(is_verifying));
         }
     }
 
     /// Kills an application that has no serving engine, releases the addresses and stops any
     /// remaining engine.
     fn stop_leftover_processes(&mut self) {
-        if self.app.adopt() {
+        if self.app.adopt_running_application() {
             self.app.kill(self.controller.script_context().into());
         }
-        self.release_addresses(self.controller.script_context().into());
+        self.release_virtual_ips(self.controller.script_context().into());
         self.stop_engine();
-        self.process_input(Input::Stored(self.disk.build_stored_state()));
+        self.feed_input_to_controller(Input::Stored(self.disk.build_persisted_controller_state()));
     }
 
     /// Kills the application if no engine is running, and waits briefly. Returns false if it is
@@ -226,8 +232,10 @@ impl Mirror {
         }
         match event {
             ProcessEvent::Status(view) => {
-                if self.disk.update_from_view(&view) {
-                    self.process_input(Input::Stored(self.disk.build_stored_state()));
+                if self.disk.update_from_engine_status(&view) {
+                    self.feed_input_to_controller(Input::Stored(
+                        self.disk.build_persisted_controller_state(),
+                    ));
                 }
                 let report = to_engine_report(&view);
                 let seen_notices = self.view.take().map_or_else(Vec::new, |view| view.notices);
@@ -241,14 +249,16 @@ impl Mirror {
                 }
                 let is_verifying = view.verifying;
                 self.view = Some(*view);
-                self.process_input(Input::Engine(report));
+                self.feed_input_to_controller(Input::Engine(report));
                 self.update_verifying_state(is_verifying);
             }
             ProcessEvent::Exited(exit) => {
                 (self.engine, self.view) = (None, None);
                 self.reread_replica();
-                self.process_input(Input::Stored(self.disk.build_stored_state()));
-                self.process_input(Input::EngineExited(match exit {
+                self.feed_input_to_controller(Input::Stored(
+                    self.disk.build_persisted_controller_state(),
+                ));
+                self.feed_input_to_controller(Input::EngineExited(match exit {
                     EngineExit::Clean => None,
                     EngineExit::Failed(cause, reason) => Some((cause, reason)),
                 }));
@@ -258,7 +268,7 @@ impl Mirror {
 
     /// Makes the engines connect immediately, because the peer's engine has just started as
     /// secondary.
-    pub(super) fn request_immediate_connection(&self) {
+    pub(super) fn request_immediate_peer_connection(&self) {
         let (run, engines) = (self.node.paths.run.clone(), self.module.engine_names());
         self.node.outboxes.spawn_job(move || {
             for engine in engines {
@@ -277,7 +287,7 @@ impl Mirror {
     }
 
     /// Returns the input for an engine that failed to start, which is treated as an exit.
-    pub(super) fn build_start_failure_input(cause: String) -> Input {
+    pub(super) fn build_engine_start_failure_event(cause: String) -> Input {
         Input::EngineExited(Some((Cause::Failed, cause)))
     }
 }

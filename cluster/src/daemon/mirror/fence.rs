@@ -2,7 +2,7 @@
 
 use super::Mirror;
 use crate::failover::Event;
-use crate::fencer::{FenceStatus, run_agent};
+use crate::fencer::{FenceStatus, run_fence_agent};
 
 impl Mirror {
     /// Fences the peer before a promotion, if an agent is configured, and waits for the result.
@@ -13,18 +13,21 @@ impl Mirror {
         let peer = self.node.cluster.node_name(self.peer).to_owned();
         let result = match &self.fencer {
             Some(fencer) => fencer
-                .fence_now(self.controller.time_since_peer_contact(self.node.now()))
+                .fence_now(
+                    self.controller
+                        .time_since_peer_contact(self.node.time_since_daemon_start()),
+                )
                 .map_err(|err| {
                     format!(
                         "{err}; if {peer} is powered off, run `understudy fence confirm {peer}` \
                          and repeat the command"
                     )
                 }),
-            None => run_agent(config, &self.module.name, &peer),
+            None => run_fence_agent(config, &self.module.name, &peer),
         };
         match result {
             Ok(()) => {
-                self.log_fenced();
+                self.log_peer_fenced();
                 Ok(())
             }
             Err(err) => {
@@ -46,7 +49,7 @@ impl Mirror {
             .as_ref()
             .is_some_and(|view| view.suspension.is_some());
         let is_waiting = is_suspended || self.pending_promotion.is_some();
-        let now = self.node.now();
+        let now = self.node.time_since_daemon_start();
         // Remember the time of the last contact with the peer before the wait for fencing began.
         // The controller's value cannot be used later, because entering degraded mode counts as a
         // contact.
@@ -56,16 +59,16 @@ impl Mirror {
         let Some(contact) = self.fence_contact.or(awaited) else {
             return;
         };
-        match fencer.status(now.saturating_sub(contact)) {
+        match fencer.recent_fence_status(now.saturating_sub(contact)) {
             Some(FenceStatus::Failed(err)) if is_waiting => {
-                self.process_event(Event::FenceFailed(err))
+                self.feed_event_to_controller(Event::FenceFailed(err))
             }
-            Some(FenceStatus::Fenced) if !is_waiting => self.log_fenced(),
+            Some(FenceStatus::Fenced) if !is_waiting => self.log_peer_fenced(),
             _ => {}
         }
     }
 
-    fn log_fenced(&mut self) {
+    fn log_peer_fenced(&mut self) {
         self.fence_contact = None;
         let text = format!("{} was fenced", self.node.cluster.node_name(self.peer));
         self.status_store

@@ -21,8 +21,15 @@ impl Mirror {
         match message {
             ModuleMessage::Engine(id, engine_event) => self.handle_engine_event(id, engine_event),
             ModuleMessage::Peer(advertised) => {
-                if self.controller.machine().view().peer.as_ref() != Some(&*advertised) {
-                    self.process_event(Event::Peer(*advertised));
+                if self
+                    .controller
+                    .failover_state_machine()
+                    .decision_inputs()
+                    .peer
+                    .as_ref()
+                    != Some(&*advertised)
+                {
+                    self.feed_event_to_controller(Event::Peer(*advertised));
                 }
             }
             ModuleMessage::Presence(presence) => {
@@ -31,9 +38,9 @@ impl Mirror {
                         .peer_reachable
                         .store(presence == Presence::Reachable, SeqCst);
                 }
-                self.process_event(Event::Presence(presence));
+                self.feed_event_to_controller(Event::Presence(presence));
             }
-            ModuleMessage::Steady(steady) => self.process_event(Event::Steady(steady)),
+            ModuleMessage::Steady(steady) => self.feed_event_to_controller(Event::Steady(steady)),
             ModuleMessage::App(event) => self.on_application_event(event),
             ModuleMessage::Check(event) => self.on_check_event(event),
             ModuleMessage::PromotionDecided(id, decision) => {
@@ -42,23 +49,25 @@ impl Mirror {
             ModuleMessage::PeerRequest(request, reply) => {
                 if request.from.node == self.peer {
                     self.consent_reply = Some(reply);
-                    self.process_input(Input::PeerRequest(*request));
+                    self.feed_input_to_controller(Input::PeerRequest(*request));
                 }
                 // The controller answers a consent request synchronously or not at all, so the
                 // reply channel is no longer needed.
                 self.consent_reply = None;
             }
-            ModuleMessage::Lease(generation, session, lease_message) => {
-                self.process_input(Input::LeaseMessage((generation, session), lease_message))
-            }
+            ModuleMessage::Lease(generation, session, lease_message) => self
+                .feed_input_to_controller(Input::LeaseMessage(
+                    (generation, session),
+                    lease_message,
+                )),
             ModuleMessage::Quorum(reply, sent_at) => {
-                self.process_input(Input::Quorum(reply.into(), sent_at.elapsed()))
+                self.feed_input_to_controller(Input::Quorum(reply.into(), sent_at.elapsed()))
             }
             ModuleMessage::Command(command, reply) => {
                 let result = self.run_command(command);
                 if result.is_ok() {
                     self.status_store
-                        .persist_command_effect(&self.module.name, command);
+                        .save_desired_state_for_command(&self.module.name, command);
                 }
                 let _ = reply.send(result);
             }
@@ -69,14 +78,14 @@ impl Mirror {
                 drop(reply.send(self.run_command(command)))
             }
             ModuleMessage::RestoreSnapshot(dry_run, reply) => {
-                drop(reply.send(self.restore_snapshot(dry_run)))
+                drop(reply.send(self.restore_pre_resync_snapshot(dry_run)))
             }
             ModuleMessage::ConfigFilesChanged(module) => self.module = module,
             ModuleMessage::Guard(on) => {
                 self.guarded = on;
-                self.update_unit_guard();
+                self.update_systemd_drop_ins();
                 if on {
-                    self.guard_directories_if_idle();
+                    self.make_directories_read_only_if_idle();
                 } else if self.engine.is_none() {
                     self.disk.remove_read_only_guard();
                 }
@@ -87,11 +96,11 @@ impl Mirror {
                 self.checks.set_enabled(on);
                 self.client_checks.set_enabled(on);
                 if !on {
-                    self.process_event(Event::ChecksPassed);
+                    self.feed_event_to_controller(Event::ChecksPassed);
                 }
             }
             ModuleMessage::AddressLost(cause) => {
-                self.process_event(Event::CheckFailed(cause, OnFailure::Failover))
+                self.feed_event_to_controller(Event::CheckFailed(cause, OnFailure::Failover))
             }
             // Failing to add an address is as serious as failing to start the application. An
             // address that was not removed is overridden by the node that adds it next.
@@ -107,11 +116,13 @@ impl Mirror {
                     "address_failed",
                 );
                 if operation == AddressOperation::Add {
-                    self.process_input(Input::AddressesFailed(cause));
+                    self.feed_input_to_controller(Input::AddressesFailed(cause));
                 }
             }
             ModuleMessage::MissingDependency(missing) => self.set_missing_dependency(missing),
-            ModuleMessage::Replaced(notice) => self.process_event(Event::Replaced(notice)),
+            ModuleMessage::Replaced(notice) => {
+                self.feed_event_to_controller(Event::Replaced(notice))
+            }
             ModuleMessage::PeerReplaced(reply) => drop(reply.send(self.on_peer_replaced())),
             ModuleMessage::Drift(lines) => self.drift_values = lines,
             ModuleMessage::Shutdown => {}
@@ -133,20 +144,20 @@ impl Mirror {
             ArbiterDecision::Cancelled => return,
         };
         self.pending_promotion = None;
-        self.process_input(input);
+        self.feed_input_to_controller(input);
     }
 
     /// Records that the peer's server was replaced. Its previous disk is refused from now on, and
     /// the new one gets an initial sync.
     fn on_peer_replaced(&mut self) -> Result<(), Failure> {
-        if self.disk.is_replica() {
+        if self.disk.has_any_replica_directory() {
             self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
                 self.engine.is_some(),
                 self.app.is_running(),
             )?;
         }
-        self.process_event(Event::PeerReplaced);
+        self.feed_event_to_controller(Event::PeerReplaced);
         Ok(())
     }
 
@@ -157,11 +168,11 @@ impl Mirror {
             return;
         }
         match &missing {
-            Some(name) => self.process_event(Event::CheckFailed(
+            Some(name) => self.feed_event_to_controller(Event::CheckFailed(
                 format!("dependency on {name}"),
                 OnFailure::Wait,
             )),
-            None => self.process_event(Event::ChecksPassed),
+            None => self.feed_event_to_controller(Event::ChecksPassed),
         }
         self.missing_dependency = missing;
     }
@@ -169,7 +180,7 @@ impl Mirror {
     /// Restores the pre-resync snapshot, through the engine if one is running and directly
     /// otherwise. The node is not promoted meanwhile, because that requires the operator's
     /// `--accept` override.
-    fn restore_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
+    fn restore_pre_resync_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
         let name = self.module.name.clone();
         if self.engine.is_some() && self.module.replicate.len() == 1 {
             return control::call_engine(
@@ -180,7 +191,7 @@ impl Mirror {
             );
         }
         if !matches!(
-            self.controller.machine().phase(),
+            self.controller.failover_state_machine().phase(),
             Phase::Waiting | Phase::Stopped
         ) || !self.ensure_application_stopped()
         {
@@ -195,17 +206,19 @@ impl Mirror {
                 hint,
             ));
         }
-        let result = self.disk.restore_snapshot(dry_run)?;
+        let result = self.disk.restore_pre_resync_snapshot(dry_run)?;
         if !dry_run {
             self.status_store.log_notice(
                 &name,
                 "restored the snapshot from before the interrupted resync",
                 "put_back",
             );
-            self.process_input(Input::Stored(self.disk.build_stored_state()));
+            self.feed_input_to_controller(Input::Stored(
+                self.disk.build_persisted_controller_state(),
+            ));
         }
         if self.guarded {
-            self.guard_directories_if_idle();
+            self.make_directories_read_only_if_idle();
         }
         Ok(RestoreResponse {
             schema: SCHEMA,
@@ -217,20 +230,29 @@ impl Mirror {
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
-        let is_stopped = self.controller.machine().phase() == Phase::Stopped;
+        let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;
         if command == Command::Start && is_stopped && self.engine.is_none() {
             self.reread_replica();
-            self.process_input(Input::Stored(self.disk.build_stored_state()));
+            self.feed_input_to_controller(Input::Stored(
+                self.disk.build_persisted_controller_state(),
+            ));
         }
-        self.process_event(Event::Command(command));
+        self.feed_event_to_controller(Event::Command(command));
         match self.controller.take_refusal() {
             Some(refusal) => Err(refusal),
-            None => Ok(self.controller.machine().reason().0.to_owned()),
+            None => Ok(self
+                .controller
+                .failover_state_machine()
+                .reason_and_code()
+                .0
+                .to_owned()),
         }
     }
 
     fn dry_run_command(&self, command: Command) -> Result<(String, &'static str), Refusal> {
-        let steps = self.controller.dry_run(self.node.now(), command)?;
+        let steps = self
+            .controller
+            .dry_run(self.node.time_since_daemon_start(), command)?;
         let describe = |step: &Step| {
             if step.actions.is_empty() {
                 step.reason.clone()
@@ -266,7 +288,7 @@ impl Mirror {
             AppEvent::Stopped | AppEvent::Failed(_) => {}
         }
         // The engine is stopped even if some processes could not be killed.
-        self.process_event(event.into_event().unwrap_or(Event::AppStopped));
+        self.feed_event_to_controller(event.into_failover_event().unwrap_or(Event::AppStopped));
     }
 
     fn on_check_event(&mut self, event: CheckEvent) {
@@ -291,8 +313,8 @@ impl Mirror {
             }
             CheckEvent::WaitCleared => {}
         }
-        if let Some(event) = event.into_event() {
-            self.process_event(event);
+        if let Some(event) = event.into_failover_event() {
+            self.feed_event_to_controller(event);
         }
     }
 }

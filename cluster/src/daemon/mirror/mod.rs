@@ -127,22 +127,22 @@ impl Mirror {
             node.local_id,
             node.cluster.node_name(peer),
             build_failover_policy(node, module),
-            node.now(),
+            node.time_since_daemon_start(),
         );
         let engine_pids: Arc<Mutex<Vec<u32>>> = Arc::default();
         let app = ApplicationRunner::new(
             parts::build_application_spec(node, module, engine_pids.clone()),
-            parts::create_application_sink(&mailbox),
+            parts::create_application_event_forwarder(&mailbox),
         )?;
         let checks = Checks::start(
             module.checks.clone(),
             parts::build_check_context(node, module),
-            parts::create_check_sink(&mailbox),
+            parts::create_check_event_forwarder(&mailbox),
         )?;
         let client_checks = Checks::start(
-            parts::build_client_view_checks(module),
+            parts::build_remote_virtual_ip_checks(module),
             parts::build_check_context(node, module),
-            parts::create_check_sink(&mailbox),
+            parts::create_check_event_forwarder(&mailbox),
         )?;
         let drift_sender = mailbox.clone();
         let start_drift_check = |script| {
@@ -177,7 +177,7 @@ impl Mirror {
             view: None,
             last_id: 0,
             pending_promotion: None,
-            fencer: node.cluster.arbitrating_fence().map(|fence| {
+            fencer: node.cluster.fence_agent_if_no_quorum().map(|fence| {
                 let peer = (peer, node.cluster.node_name(peer));
                 Fencer::new(
                     fence.clone(),
@@ -207,18 +207,24 @@ impl Mirror {
 
     /// Runs the module until the daemon stops. The engine and the application keep running.
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
-        self.reattach();
+        self.reattach_engines_and_application();
         fsrepl::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + self.tick_interval();
         loop {
             match mailbox.recv_deadline(due) {
                 Ok(ModuleMessage::Shutdown) | Err(RecvTimeoutError::Disconnected) => return,
                 Ok(message) => {
-                    let is_duplicate = self.is_duplicate_message(&message);
+                    let is_duplicate = self.is_unchanged_peer_state(&message);
                     self.handle_message(message);
                     // The peer resends the state of all its modules when one of them changes. Skip
                     // the tick if this module's state is unchanged.
-                    if is_duplicate && self.controller.lease().is_idle() && Instant::now() < due {
+                    if is_duplicate
+                        && self
+                            .controller
+                            .failover_lease_state()
+                            .has_no_pending_timer()
+                        && Instant::now() < due
+                    {
                         continue;
                     }
                 }
@@ -231,10 +237,15 @@ impl Mirror {
     }
 
     /// Returns true if the message only repeats the peer's known state.
-    fn is_duplicate_message(&self, message: &ModuleMessage) -> bool {
+    fn is_unchanged_peer_state(&self, message: &ModuleMessage) -> bool {
         match message {
             ModuleMessage::Peer(advertised) => {
-                self.controller.machine().view().peer.as_ref() == Some(&**advertised)
+                self.controller
+                    .failover_state_machine()
+                    .decision_inputs()
+                    .peer
+                    .as_ref()
+                    == Some(&**advertised)
             }
             _ => false,
         }
@@ -243,7 +254,7 @@ impl Mirror {
     /// Returns the time until the next tick. It is short while a timer is pending. An idle module
     /// is woken by messages.
     fn tick_interval(&self) -> std::time::Duration {
-        if !self.controller.is_idle() {
+        if !self.controller.has_no_pending_timer() {
             return TICK;
         }
         match self.node.quorum().kind() {
@@ -254,20 +265,20 @@ impl Mirror {
     }
 
     fn run_periodic_tasks(&mut self) {
-        self.compare_configuration();
+        self.compare_config_with_peer();
         self.poll_quorum();
         self.poll_fence_result();
-        self.process_input(Input::Tick);
-        self.update_unit_guard();
+        self.feed_input_to_controller(Input::Tick);
+        self.update_systemd_drop_ins();
     }
 
     /// Updates the systemd drop-ins that keep the application's services from starting unless this
     /// node is the primary.
-    fn update_unit_guard(&mut self) {
-        if !self.guarded && self.controller.machine().phase() == Phase::Stopped {
-            self.stale.set_unit_guard(false);
-        } else if self.disk.is_replica() {
-            self.stale.set_unit_guard(true);
+    fn update_systemd_drop_ins(&mut self) {
+        if !self.guarded && self.controller.failover_state_machine().phase() == Phase::Stopped {
+            self.stale.set_systemd_drop_ins_enabled(false);
+        } else if self.disk.has_any_replica_directory() {
+            self.stale.set_systemd_drop_ins_enabled(true);
         }
         // Otherwise leave the systemd drop-ins as they are. Before the first start, the application
         // runs without understudy, and an unreadable replica must keep its existing drop-ins.
@@ -275,17 +286,20 @@ impl Mirror {
 
     /// Feeds an input to the controller and performs its effects, including any inputs that result
     /// from them.
-    fn process_input(&mut self, input: Input) {
+    fn feed_input_to_controller(&mut self, input: Input) {
         let mut inputs = VecDeque::from([input]);
         while let Some(input) = inputs.pop_front() {
-            for effect in self.controller.handle(self.node.now(), input) {
-                self.perform(effect, &mut inputs);
+            for effect in self
+                .controller
+                .apply_input(self.node.time_since_daemon_start(), input)
+            {
+                self.execute_effect(effect, &mut inputs);
             }
         }
     }
 
-    fn process_event(&mut self, event: Event) {
-        self.process_input(Input::Event(event));
+    fn feed_event_to_controller(&mut self, event: Event) {
+        self.feed_input_to_controller(Input::Event(event));
     }
 
     /// Logs and publishes a transition, unless it repeats the previous one.
@@ -295,7 +309,7 @@ impl Mirror {
             self.status_store.mark_not_serving(&self.module.name);
         }
         if step.reason_code == "restart" {
-            self.status_store.count_restart(&self.module.name);
+            self.status_store.increment_restart_count(&self.module.name);
         }
         let current = (step.to, step.reason_code, step.reason.clone());
         if self.last_published.as_ref() == Some(&current) {
@@ -314,9 +328,9 @@ impl Mirror {
     }
 
     fn publish_status(&mut self) {
-        let machine = self.controller.machine();
+        let machine = self.controller.failover_state_machine();
         let serves = machine
-            .view()
+            .decision_inputs()
             .peer
             .as_ref()
             .is_some_and(|peer| matches!(peer.state, State::Prim | State::Alone));
@@ -356,7 +370,7 @@ impl Mirror {
                 CanFailOver::CANNOT_REQUEST,
             );
         }
-        snapshot.addressed = self.controller.wants_addresses();
+        snapshot.addressed = self.controller.should_hold_virtual_ips();
         snapshot.checks_on = self.checks_on;
         snapshot.drift_values = self.drift_values.clone();
         self.node.publish_module_status(
@@ -371,7 +385,7 @@ impl Mirror {
 pub fn build_failover_policy(node: &Node, module: &Module) -> Policy {
     let kind = node.quorum().kind();
     let mut policy = Policy::new(kind, node.cluster.profile);
-    policy.arbitrates_by_fencing = node.cluster.arbitrating_fence().is_some();
+    policy.arbitrates_by_fencing = node.cluster.fence_agent_if_no_quorum().is_some();
     policy.is_async = module.ack == Ack::Async;
     policy.preferred = module.preferred;
     policy.failback = module.failback;
@@ -423,12 +437,14 @@ fn build_module_status(
     view: Option<&EngineView>,
     checks: &Checks,
 ) -> ModuleSnapshot {
-    let machine = controller.machine();
+    let machine = controller.failover_state_machine();
     let phase = machine.phase();
-    let (reason, code) = machine.reason();
-    let state = phase.state(machine.view().in_sync);
+    let (reason, code) = machine.reason_and_code();
+    let state = phase.state(machine.decision_inputs().in_sync);
     // A directory that has never been a replica has no data state.
-    let data = disk.is_replica().then(|| disk.merged_replica().data);
+    let data = disk
+        .has_any_replica_directory()
+        .then(|| disk.merged_replica().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
@@ -441,8 +457,8 @@ fn build_module_status(
         data: Some(json!(data).as_str().unwrap_or_default().into()),
         generation: disk.merged_replica().current,
         phase: format!("{phase:?}"),
-        trouble: machine.view().last_failure.clone(),
-        session: Some(machine.view().replication),
+        trouble: machine.decision_inputs().last_failure.clone(),
+        session: Some(machine.decision_inputs().replication),
         transport: view.and_then(|view| view.transport.clone()),
         congestion: view.and_then(|view| view.congestion),
         flush_failed: view.is_some_and(|view| view.flush_failed),
@@ -460,8 +476,8 @@ fn build_module_status(
         resync: view.and_then(|view| view.resync.clone()),
         directories: view.map_or_else(Vec::new, |view| view.directories.clone()),
         kept: view.map_or_else(|| disk.conflict_copies().to_vec(), |view| view.kept.clone()),
-        can_fail_over: assess_failover_readiness(machine, controller.lease()),
-        failover_on: machine.view().policy.failover,
+        can_fail_over: assess_failover_readiness(machine, controller.failover_lease_state()),
+        failover_on: machine.decision_inputs().policy.failover,
         checks_on: true,
         checks: if module.checks.is_empty() {
             Vec::new()
@@ -481,7 +497,7 @@ fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnap
         return status;
     };
     match machine.phase() {
-        Phase::Second if machine.view().has_exhausted_restarts() => {
+        Phase::Second if machine.decision_inputs().has_exhausted_restarts() => {
             status.readiness = Readiness::NotReady;
             status.reason = format!(
                 "in sync, but the application failed too often on this node: {}",
@@ -501,7 +517,7 @@ fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnap
 }
 
 fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOver {
-    let view = machine.view();
+    let view = machine.decision_inputs();
     let no = CanFailOver::not_possible;
     match machine.phase().state(view.in_sync) {
         State::Prim | State::Second if view.policy.is_async && !view.policy.failover => no(
@@ -512,18 +528,23 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
         State::Prim if view.presence != Presence::Reachable => {
             no("the peer is unreachable", "peer_lost")
         }
-        State::Prim if view.is_peer_ready() && view.peer_config_differs => no(
+        State::Prim if view.is_peer_ready_for_promotion() && view.peer_config_differs => no(
             "the secondary has a different configuration for this module",
             "other_configuration",
         ),
-        State::Prim if !view.is_peer_ready() => {
+        State::Prim if !view.is_peer_ready_for_promotion() => {
             no("the secondary is not ready", "secondary_not_ready")
         }
-        State::Prim if lease.is_armed() == Some(false) && lease.is_waiting_for_peer() => no(
-            "the nodes are still agreeing on which of them may continue if they lose contact",
-            "agreeing",
-        ),
-        State::Prim if lease.is_armed() == Some(false) => no(
+        State::Prim
+            if lease.can_survive_either_node_failure() == Some(false)
+                && lease.is_waiting_for_peer() =>
+        {
+            no(
+                "the nodes are still agreeing on which of them may continue if they lose contact",
+                "agreeing",
+            )
+        }
+        State::Prim if lease.can_survive_either_node_failure() == Some(false) => no(
             "the quorum is unreachable: until it returns, the primary can continue but the \
              secondary cannot be promoted",
             "quorum_away",
@@ -562,7 +583,7 @@ fn is_peer_config_stale(peer: Option<&str>, running: &str, files: Option<&str>) 
 impl Mirror {
     /// Compares the nodes' configurations. A switchover waits until they match, but a failover
     /// proceeds regardless.
-    fn compare_configuration(&mut self) {
+    fn compare_config_with_peer(&mut self) {
         let peer_digest = self
             .status_store
             .remote_config_digest(self.peer, &self.module.name);
@@ -583,7 +604,7 @@ impl Mirror {
             .and_then(|(_, files)| files.as_deref());
         let stale = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, files);
         if std::mem::replace(&mut comparison.stale, stale) != stale {
-            self.process_event(Event::PeerStale(stale));
+            self.feed_event_to_controller(Event::PeerStale(stale));
         }
     }
 }

@@ -9,7 +9,7 @@ use super::super::parts;
 use super::super::status_store::StatusStore;
 use crate::config::Module;
 use crate::module::stale::{Inspector, StaleError};
-use crate::module::unit_guard::{DropIns, is_system_node};
+use crate::module::unit_guard::{DropIns, uses_default_system_directories};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -49,8 +49,8 @@ impl StaleGuard {
                 checks: module.checks.clone(),
                 context: parts::build_check_context(node, module),
             }),
-            drop_ins: DropIns::for_system_node(config, &paths.state, &paths.run),
-            is_system_node: is_system_node(config, &paths.state, &paths.run),
+            drop_ins: DropIns::for_system_wide_installation(config, &paths.state, &paths.run),
+            is_system_node: uses_default_system_directories(config, &paths.state, &paths.run),
             guards_units: None,
             revision: Arc::default(),
             evicted_at: None,
@@ -62,9 +62,9 @@ impl StaleGuard {
     /// logged.
     ///
     /// If several nodes share the machine, an instance might be the primary's, so nothing is done.
-    pub(super) fn evict_on_secondary(&mut self) {
+    pub(super) fn kill_application_on_secondary(&mut self) {
         if self.is_system_node {
-            let result = self.evict_stale_instances();
+            let result = self.kill_stale_application_instances();
             self.evicted_at = result.is_ok().then(Instant::now);
             result.unwrap_or_else(|err| self.log_failure(&err));
         }
@@ -72,13 +72,13 @@ impl StaleGuard {
 
     /// Kills stale application instances before a replica is mounted. An error cancels the
     /// promotion.
-    pub(super) fn evict_before_mount(&mut self) -> Result<(), String> {
+    pub(super) fn kill_stale_application_before_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let evicted_at = self.evicted_at.take();
         if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
             return Ok(());
         }
-        match self.evict_stale_instances() {
+        match self.kill_stale_application_instances() {
             Ok(()) => Ok(()),
             // A failed search for stale instances does not cancel the promotion: it is repeated
             // before the application starts, and a failure at that point fails the start.
@@ -99,7 +99,9 @@ impl StaleGuard {
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
-        let found = inspector.inspect().map_err(|err| err.to_string())?;
+        let found = inspector
+            .find_units_and_instances()
+            .map_err(|err| err.to_string())?;
         if found.is_running() {
             return Err(format!(
                 "the directories are in use by the application ({found}); stop it first (for a \
@@ -111,9 +113,9 @@ impl StaleGuard {
 
     /// Kills any application instance that started while the directories were being mounted. An
     /// error fails the application's start.
-    pub(super) fn evict_before_start(&mut self) -> Result<(), String> {
+    pub(super) fn kill_stale_application_before_start(&mut self) -> Result<(), String> {
         if !self.is_mount_verified {
-            self.evict_stale_instances()
+            self.kill_stale_application_instances()
                 .map_err(|err| err.to_string())?;
             self.is_mount_verified = true;
         }
@@ -121,11 +123,11 @@ impl StaleGuard {
     }
 
     /// Records that a previous daemon started the application on the current mount.
-    pub(super) fn trust_running_application(&mut self) {
+    pub(super) fn mark_running_application_not_stale(&mut self) {
         self.is_mount_verified = true;
     }
 
-    fn evict_stale_instances(&self) -> Result<(), StaleError> {
+    fn kill_stale_application_instances(&self) -> Result<(), StaleError> {
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };
@@ -146,15 +148,15 @@ impl StaleGuard {
 
     /// Installs or removes the systemd drop-ins that keep the application from starting on the
     /// secondary, if `wanted` differs from the previous call.
-    pub(super) fn set_unit_guard(&mut self, wanted: bool) {
+    pub(super) fn set_systemd_drop_ins_enabled(&mut self, wanted: bool) {
         if self.guards_units.replace(wanted) != Some(wanted) {
-            self.refresh_unit_guard();
+            self.refresh_systemd_drop_ins();
         }
     }
 
     /// Updates the systemd drop-ins. The set of units can change, for example when a package is
     /// installed.
-    pub(super) fn refresh_unit_guard(&self) {
+    pub(super) fn refresh_systemd_drop_ins(&self) {
         let (Some(drop_ins), Some(wanted)) = (&self.drop_ins, self.guards_units) else {
             return;
         };
@@ -205,7 +207,9 @@ fn install_drop_ins(
     current: &Mutex<u64>,
     revision: u64,
 ) -> Result<(), String> {
-    let found = inspector.inspect().map_err(|err| err.to_string())?;
+    let found = inspector
+        .find_units_and_instances()
+        .map_err(|err| err.to_string())?;
     let units: Vec<&str> = found.units.iter().map(|unit| unit.name.as_str()).collect();
     let environment = &inspector.context.environment;
     let changed = {

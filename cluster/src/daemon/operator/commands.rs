@@ -3,7 +3,7 @@
 use super::super::mailbox::{ModuleMessage, Refusal};
 use super::super::node::{ModuleHandle, Node};
 use super::super::status_store::DesiredState;
-use super::{first_start, refusal_failure, usage_failure};
+use super::{build_refusal_failure, build_usage_failure, first_start};
 use crate::NodeId;
 use crate::api::{
     ClientOwners, CommandResponse, ConsoleLink, ModuleCommand, NodeFailure, NodeOutcome, Request,
@@ -51,7 +51,7 @@ pub fn route_command(
         .map(|name| operator::find_node(node, name))
         .transpose()?;
     if let Some(id) = named.filter(|id| !handle.module.nodes.contains(id)) {
-        return Err(usage_failure(
+        return Err(build_usage_failure(
             operation(),
             format!("it is not configured on {}", node.cluster.node_name(id)),
             "specify one of its nodes",
@@ -64,7 +64,7 @@ pub fn route_command(
             match operator::find_primary(node, module) {
                 Some(id) => Target::One(id),
                 None => {
-                    return Err(refusal_failure(
+                    return Err(build_refusal_failure(
                         operation(),
                         "it is not running on any node",
                         "see `understudy status`",
@@ -73,7 +73,7 @@ pub fn route_command(
             }
         }
         (Request::Drain(_), None) => {
-            return Err(usage_failure(
+            return Err(build_usage_failure(
                 operation(),
                 "no node was specified",
                 "specify one with --node",
@@ -86,20 +86,20 @@ pub fn route_command(
             first_start::validate_first_start_source(node, &handle, id, args.replace.as_deref())?;
             let mut response = CommandResponse {
                 schema: SCHEMA,
-                nodes: vec![run_on_node(node, id, request)?],
+                nodes: vec![run_command_on_node(node, id, request)?],
                 ..CommandResponse::default()
             };
             if !args.dry_run {
-                response.failed = start_other_node(node, &handle, id);
+                response.failed = start_module_on_other_node(node, &handle, id);
             }
             response
         }
         Target::One(id) => CommandResponse {
             schema: SCHEMA,
-            nodes: vec![run_on_node(node, id, request)?],
+            nodes: vec![run_command_on_node(node, id, request)?],
             ..CommandResponse::default()
         },
-        Target::All => run_on_all_nodes(node, &handle, request, args)?,
+        Target::All => run_command_on_all_nodes(node, &handle, request, args)?,
     };
     if let Some((status, _)) = args
         .dry_run
@@ -117,10 +117,14 @@ pub fn route_command(
     Ok(response)
 }
 
-fn run_on_node(node: &Arc<Node>, id: NodeId, request: &Request) -> Result<NodeOutcome, Failure> {
+fn run_command_on_node(
+    node: &Arc<Node>,
+    id: NodeId,
+    request: &Request,
+) -> Result<NodeOutcome, Failure> {
     let name = node.cluster.node_name(id);
     let outcome: NodeOutcome =
-        control::decode_response(name, operator::handle_on_node(node, id, request)?)?;
+        control::decode_response(name, operator::execute_request_on_node(node, id, request)?)?;
     Ok(NodeOutcome {
         node: name.to_owned(),
         ..outcome
@@ -129,13 +133,17 @@ fn run_on_node(node: &Arc<Node>, id: NodeId, request: &Request) -> Result<NodeOu
 
 /// Starts the module on the other node once the source of the first start has been chosen, so that
 /// the initial resync needs no further command.
-fn start_other_node(node: &Arc<Node>, handle: &ModuleHandle, first: NodeId) -> Option<NodeFailure> {
+fn start_module_on_other_node(
+    node: &Arc<Node>,
+    handle: &ModuleHandle,
+    first: NodeId,
+) -> Option<NodeFailure> {
     let start = Request::Start(ModuleCommand {
         module: handle.module.name.clone(),
         ..ModuleCommand::default()
     });
     let others = handle.module.nodes.iter().filter(|&&id| id != first);
-    let results = others.map(|&id| (id, run_on_node(node, id, &start)));
+    let results = others.map(|&id| (id, run_command_on_node(node, id, &start)));
     // A refusal means that the node had already been started.
     let failed = results.filter_map(|(id, results)| {
         Some((
@@ -159,7 +167,7 @@ fn build_node_failure(node: &Node, id: NodeId, request: &Request, err: &Failure)
     }
 }
 
-fn run_on_all_nodes(
+fn run_command_on_all_nodes(
     node: &Arc<Node>,
     handle: &ModuleHandle,
     request: &Request,
@@ -179,7 +187,7 @@ fn run_on_all_nodes(
     };
     let mut failure = None;
     for &id in &handle.module.nodes {
-        match run_on_node(node, id, &request) {
+        match run_command_on_node(node, id, &request) {
             Ok(outcome) => response.nodes.push(outcome),
             Err(err) => {
                 response.failed = Some(build_node_failure(node, id, &request, &err));
@@ -218,7 +226,7 @@ pub fn run_local_command(
                 if on { "on" } else { "off" }
             )));
         }
-        node.status_store.update_desired(module, update);
+        node.status_store.update_desired_state(module, update);
         let _ = handle.inputs.send(message);
         Ok(effect(String::new()))
     };
@@ -232,12 +240,12 @@ pub fn run_local_command(
         Request::Guard(_) => {
             let stopped = node
                 .status_store
-                .local_snapshot(module)
+                .local_module_status(module)
                 .is_some_and(|snapshot_entry| snapshot_entry.state == "STOP");
             if !on && !stopped {
                 let operation =
                     format!("cannot remove the write protection from the directories of {module}");
-                return Err(refusal_failure(
+                return Err(build_refusal_failure(
                     operation,
                     "the module is not stopped",
                     "stop it on this node first",
@@ -254,7 +262,7 @@ pub fn run_local_command(
         Request::Failover(_) => Command::Failover(on),
         Request::Promote(_) => Command::Promote(args.accept),
         _ => {
-            return Err(usage_failure(
+            return Err(build_usage_failure(
                 "invalid request",
                 "this command does not apply to a module",
                 "",
@@ -310,7 +318,7 @@ pub fn run_local_command(
                 Some(note) => format!("{cause}; {note}"),
                 None => cause,
             };
-            Err(refusal_failure(operation(), reason, &advice))
+            Err(build_refusal_failure(operation(), reason, &advice))
         }
         Err(_) => {
             let cause = "the daemon is busy with this module and did not respond in time";
@@ -327,7 +335,7 @@ pub fn run_local_command(
 /// Restores the pre-resync snapshot of a module on this node. The duration is proportional to the
 /// changes that the resync had made. After a timeout, the status shows when the restore has
 /// finished.
-pub fn restore_snapshot(
+pub fn restore_pre_resync_snapshot(
     node: &Arc<Node>,
     module: &str,
     dry_run: bool,
@@ -335,7 +343,7 @@ pub fn restore_snapshot(
     let handle = operator::find_module(node, module)?;
     let operation = format!("cannot restore the pre-resync snapshot of {module}");
     if handle.module.kind != ModuleKind::Mirror {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             operation,
             "it is not a module of kind mirror",
             "specify a mirror module",
@@ -370,7 +378,7 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
     }
     let stopped = |handle: &ModuleHandle| {
         node.status_store
-            .local_snapshot(&handle.module.name)
+            .local_module_status(&handle.module.name)
             .is_none_or(|snapshot_entry| snapshot_entry.state == "STOP")
     };
     // The application's stop is forced after `stop_timeout`, and remaining processes get one more
@@ -402,11 +410,11 @@ pub fn stop_all_modules(node: &Arc<Node>) -> Result<ShutdownResponse, Failure> {
 }
 
 /// Implements `understudy console`: returns a login link for one browser.
-pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
+pub fn create_console_login_link(node: &Node) -> Result<ConsoleLink, Failure> {
     let fingerprint = node.console.fingerprint.lock().clone();
     if fingerprint.is_empty() {
         let advice = "see the daemon's log, and `console` in [ports] of cluster.toml";
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             "cannot open the web console",
             "it is disabled or failed to start on this node",
             advice,
@@ -416,7 +424,9 @@ pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
     let address = SocketAddr::new(local.networks[0].advertise, node.cluster.ports.console);
     let url = format!(
         "https://{address}/#{}",
-        node.console.login.create_link_token(node.now())
+        node.console
+            .login
+            .create_login_link_token(node.time_since_daemon_start())
     );
     Ok(ConsoleLink {
         schema: SCHEMA,
@@ -427,7 +437,7 @@ pub fn create_console_link(node: &Node) -> Result<ConsoleLink, Failure> {
 }
 
 /// Implements `understudy farm whose CLIENT_IP[:PORT] MODULE`.
-pub fn find_client_owners(
+pub fn find_farm_servers_for_client(
     node: &Node,
     module: &str,
     client: String,
@@ -438,7 +448,7 @@ pub fn find_client_owners(
         .lock()
         .get(module)
         .cloned()
-        .ok_or_else(|| operator::unknown_module_failure(node, module))?;
+        .ok_or_else(|| operator::build_unknown_module_failure(node, module))?;
     let without_port = || client.parse::<IpAddr>().ok().map(|ip| (ip, None));
     let parsed = client
         .parse::<SocketAddr>()
@@ -446,15 +456,15 @@ pub fn find_client_owners(
         .map(|client| (client.ip(), Some(client.port())))
         .or_else(without_port);
     let (ip, port) = parsed.ok_or_else(|| {
-        usage_failure(
+        build_usage_failure(
             operation,
             format!("`{client}` is not a valid address"),
             "use IP or IP:PORT",
         )
     })?;
     let advice = "start it, or run the command on a node where it is running";
-    let rules = farm.client_assignments(ip, port).ok_or_else(|| {
-        refusal_failure(
+    let rules = farm.servers_assigned_to_client(ip, port).ok_or_else(|| {
+        build_refusal_failure(
             operation,
             format!("{module} is not running on this node"),
             advice,

@@ -8,7 +8,7 @@
 //! gets a full initial copy and the old data is never used.
 
 use super::super::node::Node;
-use super::refusal_failure;
+use super::build_refusal_failure;
 use crate::api::{
     ConfigChange, ConfigChanges, ConfigComparison, ConfigDiffResponse, ConfigFiles,
     ConfigPushResponse, Diff, NodeConfigDiff, NodePushResult, NodeReplaceResponse,
@@ -27,7 +27,7 @@ use fsrepl::report::{Failure, FailureKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-fn config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
+fn build_config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         operation,
@@ -37,9 +37,9 @@ fn config_failure(operation: &str, err: impl std::fmt::Display) -> Failure {
 }
 
 /// Returns the transferable files of this node's configuration.
-pub fn pack_config(node: &Node) -> Result<ConfigFiles, Failure> {
+pub fn collect_config_files(node: &Node) -> Result<ConfigFiles, Failure> {
     let files = config::push::pack_config_dir(&node.config)
-        .map_err(|err| config_failure("cannot read the configuration", err))?;
+        .map_err(|err| build_config_failure("cannot read the configuration", err))?;
     Ok(ConfigFiles {
         schema: SCHEMA,
         files,
@@ -49,7 +49,7 @@ pub fn pack_config(node: &Node) -> Result<ConfigFiles, Failure> {
 /// Replaces this node's configuration and reloads it.
 pub fn install_config(node: &Arc<Node>, files: &[FileImage]) -> Result<ConfigChanges, Failure> {
     config::push::install_config(&node.config, files)
-        .map_err(|err| config_failure("cannot install the configuration", err))?;
+        .map_err(|err| build_config_failure("cannot install the configuration", err))?;
     reload_config(node)
 }
 
@@ -75,7 +75,7 @@ pub fn push_config(
     } else {
         Some(reload_config(node)?)
     };
-    let packed = pack_config(node)?.files;
+    let packed = collect_config_files(node)?.files;
     let mut nodes = Vec::new();
     for member in other_nodes(node, only) {
         let response = if dry_run {
@@ -95,7 +95,7 @@ pub fn push_config(
         });
     }
     if nodes.is_empty() {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             "cannot push the configuration",
             "there is no other node of that name",
             "see cluster.toml",
@@ -113,7 +113,7 @@ pub fn diff_config_with_nodes(
     node: &Arc<Node>,
     only: Option<&str>,
 ) -> Result<ConfigDiffResponse, Failure> {
-    let packed = pack_config(node)?.files;
+    let packed = collect_config_files(node)?.files;
     let one = |member: &config::NodeConfig| {
         let diff = diff_config_with_node(node, member.id, &packed).map_or_else(
             |err| Diff::Unknown {
@@ -143,7 +143,7 @@ fn diff_config_with_node(
 
 /// Returns this node's configuration digests, version and accounts, for comparison with other
 /// nodes.
-pub fn gather_local_facts(node: &Node) -> NodeFacts {
+pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
     let modules: Vec<Module> = node
         .modules
         .read()
@@ -155,8 +155,8 @@ pub fn gather_local_facts(node: &Node) -> NodeFacts {
 
 /// Compares this node's configuration, version and accounts with those of every other node, and
 /// returns the differences.
-pub fn compare_with_other_nodes(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
-    let local = gather_local_facts(node);
+pub fn compare_config_with_other_nodes(node: &Arc<Node>) -> Result<ConfigComparison, Failure> {
+    let local = collect_local_config_summary(node);
     let (mut findings, mut unreachable) = (Vec::new(), Vec::new());
     for member in other_nodes(node, None) {
         match operator::call_node::<NodeFacts>(node, member.id, &Request::ConfigFactsHere {}) {
@@ -182,7 +182,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
         Failure::new(
             FailureKind::Usage,
             "cannot reload the configuration",
-            registry::join_problems(&problems),
+            registry::format_config_problems(&problems),
             hint,
         )
     };
@@ -203,7 +203,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             .get(usize::from(member.id.0))
             .is_some_and(|known| known.name == member.name)
         {
-            node.serials.raise_serial(member.id, member.serial);
+            node.serials.raise_server_serial(member.id, member.serial);
         }
     }
     let names =
@@ -225,7 +225,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
             );
         } else {
             registry::start_module(node, module)
-                .map_err(|err| config_failure("cannot start a new module", err))?;
+                .map_err(|err| build_config_failure("cannot start a new module", err))?;
             changes.push(change(&file, "new".into()));
         }
     }
@@ -246,7 +246,7 @@ pub fn reload_config(node: &Arc<Node>) -> Result<ConfigChanges, Failure> {
     node.console.addresses_changed.notify_one();
     node.notify
         .configure_channels(&cluster.notify)
-        .map_err(|err| config_failure("cannot configure notifications", err))?;
+        .map_err(|err| build_config_failure("cannot configure notifications", err))?;
     node.keys
         .replace(crate::engine::load_key_ring(&node.cluster.key_file)?);
     Ok(ConfigChanges {
@@ -273,20 +273,20 @@ pub fn replace_node(
         ..failure
     })?;
     if target == node.local_id {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             operation,
             "a node cannot replace itself",
             "run the command on another node of the cluster",
         ));
     }
     if let Some(message) = node.replaced.message() {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             operation,
             message,
             "run the command on a node that has not been replaced",
         ));
     }
-    ensure_unreachable(node, target, &operation)?;
+    refuse_if_node_reachable(node, target, &operation)?;
     let other_nodes: Vec<NodeId> = node
         .cluster
         .nodes
@@ -301,19 +301,19 @@ pub fn replace_node(
         .collect();
     if let Some(&id) = offline
         .iter()
-        .find(|&&id| share_mirror_module(node, id, target))
+        .find(|&&id| have_common_mirror_module(node, id, target))
     {
         let err = format!(
             "{} holds the other replicas of its data and is unreachable",
             node.cluster.node_name(id)
         );
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             operation,
             err,
             "start the daemon there, or check that its addresses are reachable",
         ));
     }
-    let serial = net::next_serial(node.serials.get(target));
+    let serial = net::serial_for_replacement_server(node.serials.get(target));
     let unreachable = offline
         .iter()
         .map(|&id| node.cluster.node_name(id).to_owned())
@@ -349,15 +349,15 @@ fn responds_to_ping(node: &Node, id: NodeId) -> bool {
 }
 
 /// Refuses to replace a reachable server, because it could be serving.
-fn ensure_unreachable(node: &Node, target: NodeId, operation: &str) -> Result<(), Failure> {
+fn refuse_if_node_reachable(node: &Node, target: NodeId, operation: &str) -> Result<(), Failure> {
     let is_reachable = node
         .heartbeats
         .get()
-        .is_some_and(|heartbeats| heartbeats.presence(target) == Presence::Reachable);
+        .is_some_and(|heartbeats| heartbeats.node_reachability(target) == Presence::Reachable);
     if is_reachable || responds_to_ping(node, target) {
         let hint = "run `understudy shutdown` there and power it off first; for maintenance, \
              `understudy stop MODULE --node NODE` is enough";
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             operation,
             "its daemon is still responding",
             hint,
@@ -366,7 +366,7 @@ fn ensure_unreachable(node: &Node, target: NodeId, operation: &str) -> Result<()
     Ok(())
 }
 
-fn share_mirror_module(node: &Node, one: NodeId, other: NodeId) -> bool {
+fn have_common_mirror_module(node: &Node, one: NodeId, other: NodeId) -> bool {
     let names = config::load::list_module_names(&node.config).unwrap_or_default();
     let modules = names
         .iter()
@@ -406,7 +406,7 @@ pub fn record_node_replacement(
             .for_each(|&id| node.outboxes.resend_state(id));
     }
     node.serials
-        .raise_serial(target, cluster.node_serial(target));
+        .raise_server_serial(target, cluster.node_serial(target));
     if let Some(client) = node.clients.get(&target) {
         client.close_idle_connections();
     }

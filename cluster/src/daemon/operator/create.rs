@@ -2,19 +2,19 @@
 //! anywhere, because a browser cannot correct a file afterwards.
 
 use super::super::node::Node;
-use super::{config, refusal_failure, usage_failure};
+use super::{build_refusal_failure, build_usage_failure, config};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
 use crate::config::check::{Severity, check_module};
 use crate::config::compare::{NodeFacts, compare_node_facts, gather_node_facts};
 use crate::config::create::{detect_template_values, validate_module_name, write_module};
-use crate::config::load::{MODULE_FILE, MODULES_DIR, load_additional_module, load_module};
+use crate::config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
 use crate::config::{Module, Problem};
 use crate::daemon::operator;
 use crate::module::process::CommandSpec;
 use crate::module::systemd::Systemd;
 use crate::templates::{self, Template, Values};
-use fsrepl::node::{control, holders::find_holders};
+use fsrepl::node::{control, holders::find_processes_using_dir};
 use fsrepl::report::Failure;
 use parking_lot::Mutex;
 use std::fs;
@@ -25,8 +25,8 @@ const FAILED_OPERATION: &str = "cannot create the module";
 /// The timeout for stopping a service. It is shorter than the calling node's request timeout.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
-fn invalid_input_failure(err: templates::Error) -> Failure {
-    usage_failure(FAILED_OPERATION, err.to_string(), "correct the input")
+fn template_error_to_failure(err: templates::Error) -> Failure {
+    build_usage_failure(FAILED_OPERATION, err.to_string(), "correct the input")
 }
 
 /// Validates the module on all nodes. Unless this is a dry run, writes it, pushes it to the other
@@ -35,13 +35,13 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     // Serialise creations, because two modules that are valid on their own may conflict.
     static CREATE_LOCK: Mutex<()> = Mutex::new(());
     let _guard = CREATE_LOCK.try_lock().ok_or_else(|| {
-        refusal_failure(
+        build_refusal_failure(
             FAILED_OPERATION,
             "another module is being created",
             "try again",
         )
     })?;
-    let template = templates::find_template(&new.template).map_err(invalid_input_failure)?;
+    let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
     detect_template_values(template, &mut new.values, &node.config)?;
     let mut report = ModuleCheckResult {
         schema: SCHEMA,
@@ -64,7 +64,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             });
             return Ok(report);
         }
-        files => files.map_err(invalid_input_failure)?,
+        files => files.map_err(template_error_to_failure)?,
     };
     let trial = Request::ModulePrepare(NewModule {
         dry_run: true,
@@ -74,7 +74,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     for member in &node.cluster.nodes {
         let node_result: ModuleCheckResult = control::decode_response(
             &member.name,
-            operator::handle_on_node(node, member.id, &trial)?,
+            operator::execute_request_on_node(node, member.id, &trial)?,
         )?;
         report.findings.extend(node_result.findings);
         report.services.extend(node_result.services);
@@ -83,7 +83,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     for pair in facts.windows(2) {
         let (node, differences) = (&pair[1].node, compare_node_facts(&pair[0], &pair[1]));
         report.findings.extend(differences.iter().map(|one| {
-            build_field_finding(
+            build_field_validation_issue(
                 node,
                 one.severity,
                 format!("{}; {}", one.text, one.hint),
@@ -102,7 +102,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             other.node,
             node.name()
         );
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             FAILED_OPERATION,
             err,
             "see `understudy config diff`, and run `understudy config push` on the node with the \
@@ -117,7 +117,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         .iter()
         .find(|finding| finding.severity == Severity::Error)
     {
-        return Err(usage_failure(
+        return Err(build_usage_failure(
             FAILED_OPERATION,
             format!("{}: {}", error.node, error.text),
             "nothing was changed",
@@ -128,7 +128,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
         .iter()
         .find(|service| !new.stop.contains(service))
     {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             FAILED_OPERATION,
             format!("{unit} is running on {node}"),
             "check the module's settings again and confirm that the service may be stopped; \
@@ -157,7 +157,9 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
             .cluster
             .nodes
             .iter()
-            .map(|member| threads.spawn(|| operator::handle_on_node(node, member.id, &stop)))
+            .map(|member| {
+                threads.spawn(|| operator::execute_request_on_node(node, member.id, &stop))
+            })
             .collect();
         workers.into_iter().try_for_each(|workers| {
             workers
@@ -180,18 +182,19 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
 /// the application's existing services are stopped.
 pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleCheckResult, Failure> {
     validate_module_name(&new.name)?;
-    let template = templates::find_template(&new.template).map_err(invalid_input_failure)?;
+    let template = templates::find_template(&new.template).map_err(template_error_to_failure)?;
     if !new.dry_run {
-        return stop_services(node, template, new);
+        return disable_application_services(node, template, new);
     }
     if node.config.join(MODULES_DIR).join(&new.name).exists() {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             FAILED_OPERATION,
             format!("{} already has a module {}", node.name(), new.name),
             "choose another name",
         ));
     }
-    let files = templates::render_template(template, &new.values).map_err(invalid_input_failure)?;
+    let files =
+        templates::render_template(template, &new.values).map_err(template_error_to_failure)?;
     let trial_dir = node
         .paths
         .run
@@ -202,7 +205,7 @@ pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleChec
             node,
             template,
             &new.values,
-            load_additional_module(&node.config, &module_dir.join(MODULE_FILE)),
+            load_module_as_if_installed(&node.config, &module_dir.join(MODULE_FILE)),
         )
     });
     let _ = fs::remove_dir_all(trial_dir);
@@ -210,7 +213,7 @@ pub fn prepare_module_on_node(node: &Node, new: &NewModule) -> Result<ModuleChec
 }
 
 /// Disables the application's own services, because the module starts the application from now on.
-fn stop_services(
+fn disable_application_services(
     node: &Node,
     template: &Template,
     new: &NewModule,
@@ -222,7 +225,7 @@ fn stop_services(
         load_module(&node.config, &new.name, &node.cluster),
     );
     let failed = |unit: &str, err| {
-        refusal_failure(format!("cannot stop {unit} on {}", node.name()), err, "")
+        build_refusal_failure(format!("cannot stop {unit} on {}", node.name()), err, "")
     };
     // Disable the distribution's main unit without stopping it, because on Debian that would stop
     // all instances of the application.
@@ -253,7 +256,7 @@ fn run_systemctl(verb: &[&str], unit: &str) -> Result<(), String> {
         working_dir: "/".into(),
         ..CommandSpec::default()
     }
-    .run_checked("systemctl", STOP_TIMEOUT)
+    .run_and_require_success("systemctl", STOP_TIMEOUT)
 }
 
 /// Returns the systemd unit that the distribution provides for the application if it is enabled,
@@ -265,7 +268,7 @@ fn find_enabled_unit(template: &Template) -> Option<String> {
         .map(|()| unit)
 }
 
-fn build_field_finding(
+fn build_field_validation_issue(
     node: &str,
     severity: Severity,
     text: String,
@@ -274,7 +277,7 @@ fn build_field_finding(
     FieldFinding {
         severity,
         node: node.to_owned(),
-        key: find_key_mentioned_in(&text, values),
+        key: find_template_key_mentioned_in(&text, values),
         text,
     }
 }
@@ -287,9 +290,12 @@ fn validate_module_on_node(
 ) -> ModuleCheckResult {
     let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
-        checked
-            .findings
-            .push(build_field_finding(node.name(), severity, text, values))
+        checked.findings.push(build_field_validation_issue(
+            node.name(),
+            severity,
+            text,
+            values,
+        ))
     };
     let module = match loaded {
         Ok(module) if module.nodes.contains(&node.local_id) => module,
@@ -332,7 +338,7 @@ fn validate_module_on_node(
         .map(|replicate| &replicate.directory)
     {
         let mut other_holder = None;
-        for holder in find_holders(directory) {
+        for holder in find_processes_using_dir(directory) {
             let cgroups =
                 fs::read_to_string(format!("/proc/{}/cgroup", holder.pid)).unwrap_or_default();
             let unit = template
@@ -376,7 +382,7 @@ fn validate_module_on_node(
 
 /// Returns the template key whose value is the longest one that `text` contains. It only determines
 /// at which form field the finding is displayed.
-fn find_key_mentioned_in(text: &str, values: &Values) -> Option<String> {
+fn find_template_key_mentioned_in(text: &str, values: &Values) -> Option<String> {
     values
         .iter()
         .filter(|(_, value)| value.len() > 2 && text.contains(*value))

@@ -2,7 +2,7 @@
 //! and merges their responses.
 
 use super::super::node::Node;
-use super::{repair, usage_failure};
+use super::{build_usage_failure, repair};
 use crate::config::Module;
 use fsrepl::node::api::{
     Confirmed, ConflictCopies, ExportResponse, MergeResponses, Request, Status, SyncResponse,
@@ -46,22 +46,24 @@ pub fn call_engines(
         all: select_engines(module, only)?,
     };
     match request {
-        Request::Status {} => engines.call_and_merge::<Status>(request),
-        Request::Sync {} => engines.call_and_merge::<SyncResponse>(request),
-        Request::Estimate {} => engines.call_and_merge::<Estimate>(request),
+        Request::Status {} => engines.call_all_and_merge_responses::<Status>(request),
+        Request::Sync {} => engines.call_all_and_merge_responses::<SyncResponse>(request),
+        Request::Estimate {} => engines.call_all_and_merge_responses::<Estimate>(request),
         Request::Resync { full: true } => engines.start_verify(VerifyRequest::full_resync()),
-        Request::Resync { .. } => engines.call_and_merge::<Confirmed>(request),
-        Request::ListConflictCopies {} => engines.call_and_merge::<ConflictCopies>(request),
-        Request::VerifyPoll {} => engines.call_and_merge::<VerifyStatus>(request),
-        Request::VerifyStop {} => engines.call_and_merge::<VerifyStopped>(request),
+        Request::Resync { .. } => engines.call_all_and_merge_responses::<Confirmed>(request),
+        Request::ListConflictCopies {} => {
+            engines.call_all_and_merge_responses::<ConflictCopies>(request)
+        }
+        Request::VerifyPoll {} => engines.call_all_and_merge_responses::<VerifyStatus>(request),
+        Request::VerifyStop {} => engines.call_all_and_merge_responses::<VerifyStopped>(request),
         Request::Verify(request) => engines.start_verify(*request),
-        Request::KeptWaive { .. } => engines.call_and_merge::<WaiveResponse>(request),
+        Request::KeptWaive { .. } => engines.call_all_and_merge_responses::<WaiveResponse>(request),
         Request::KeptRemove { .. } => engines.call_until_conflict_copy_found::<Confirmed>(request),
         Request::KeptExport { .. } => {
             engines.call_until_conflict_copy_found::<ExportResponse>(request)
         }
         // The remaining requests control the engine and are reserved for the daemon.
-        _ => Err(usage_failure(
+        _ => Err(build_usage_failure(
             "cannot send this request to the replication engine",
             "only the daemon may send it",
             "",
@@ -106,7 +108,7 @@ fn select_engines<'a>(
                 "specify a mirror module".to_owned(),
             ),
         };
-        return Err(usage_failure(
+        return Err(build_usage_failure(
             "cannot query the replication engine",
             reason,
             &advice,
@@ -148,7 +150,7 @@ impl Engines<'_> {
     }
 
     /// Returns a single engine's response unchanged, or the merged responses of several.
-    fn call_and_merge<A: MergeResponses + Serialize + DeserializeOwned>(
+    fn call_all_and_merge_responses<A: MergeResponses + Serialize + DeserializeOwned>(
         &self,
         request: &Request,
     ) -> Result<Value, Failure> {
@@ -177,7 +179,7 @@ impl Engines<'_> {
         }
         request.wait_for_release = request.repair && self.all.len() > 1;
         if !request.wait_for_release {
-            return self.call_and_merge::<VerifyStatus>(&Request::Verify(request));
+            return self.call_all_and_merge_responses::<VerifyStatus>(&Request::Verify(request));
         }
         let mut repair = repair::Repair::new(self.run);
         let mut responses = Vec::new();
@@ -205,7 +207,7 @@ impl Engines<'_> {
             }
         }
         Err(last.unwrap_or_else(|| {
-            usage_failure(
+            build_usage_failure(
                 "cannot find the conflict copy",
                 "the module has no replicated directories",
                 "",

@@ -6,7 +6,7 @@
 //! `--replace`. In unclear cases the operator's choice is accepted.
 
 use super::super::node::{ModuleHandle, Node};
-use super::{refusal_failure, usage_failure};
+use super::{build_refusal_failure, build_usage_failure};
 use crate::NodeId;
 use crate::api::{DataSummary, FirstStartReport, NodeDataSummary, Request, SCHEMA, SourceWarning};
 use crate::config::ModuleKind;
@@ -70,7 +70,7 @@ impl SourceProblem {
 
 /// Compares two counts, each with a flag that it is complete. Returns `Equal` unless one is clearly
 /// smaller.
-fn compare_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
+fn compare_possibly_incomplete_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
     let less = |(count, complete): (u64, bool), than: u64| {
         complete && count + count / TOLERANCE_DIVISOR < than
     };
@@ -82,7 +82,10 @@ fn compare_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
 }
 
 /// Returns the reason to doubt `target` as the source, or `None` if it needs no confirmation.
-fn find_source_problem(target: &DataSummary, other: &DataSummary) -> Option<SourceProblem> {
+fn find_reason_to_doubt_sync_source(
+    target: &DataSummary,
+    other: &DataSummary,
+) -> Option<SourceProblem> {
     if other.files == 0 {
         return None;
     }
@@ -90,11 +93,11 @@ fn find_source_problem(target: &DataSummary, other: &DataSummary) -> Option<Sour
         return Some(SourceProblem::Empty);
     }
     let counts = [
-        compare_counts(
+        compare_possibly_incomplete_counts(
             (target.files, target.complete),
             (other.files, other.complete),
         ),
-        compare_counts(
+        compare_possibly_incomplete_counts(
             (target.bytes, target.complete),
             (other.bytes, other.complete),
         ),
@@ -183,7 +186,7 @@ fn summarize_directories<'a>(
 pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Failure> {
     let module = operator::find_module(node, module)?.module;
     if module.kind != ModuleKind::Mirror {
-        return Err(refusal_failure(
+        return Err(build_refusal_failure(
             format!("cannot inspect the directories of {}", module.name),
             "it is not a module of kind mirror",
             "specify a mirror module",
@@ -196,7 +199,7 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
 
 /// Summarises the data on both nodes, and warns if `target` (by default this node) looks like the
 /// wrong source.
-pub fn build_first_start_report(
+pub fn compare_node_data_for_first_start(
     node: &Arc<Node>,
     module: &str,
     target: Option<&str>,
@@ -204,7 +207,7 @@ pub fn build_first_start_report(
     let handle = operator::find_module(node, module)?;
     let target = target.map_or(Ok(node.local_id), |name| operator::find_node(node, name))?;
     let Some(other) = handle.module.nodes.iter().copied().find(|id| *id != target) else {
-        return Err(usage_failure(
+        return Err(build_usage_failure(
             "cannot compare the nodes",
             "the module has only one node",
             "",
@@ -227,7 +230,7 @@ pub fn build_first_start_report(
         (
             source,
             other_thread.join().unwrap_or_else(|_| {
-                Err(refusal_failure(
+                Err(build_refusal_failure(
                     "cannot query the other node",
                     "the query was aborted",
                     "",
@@ -240,7 +243,7 @@ pub fn build_first_start_report(
         .as_ref()
         .ok()
         .zip(theirs.as_ref().ok())
-        .and_then(|(source, theirs)| find_source_problem(source, theirs));
+        .and_then(|(source, theirs)| find_reason_to_doubt_sync_source(source, theirs));
     let doubt = problem.map(|problem| SourceWarning {
         reason: problem.describe(&names[0], &names[1]),
         reason_code: problem.code().to_owned(),
@@ -284,7 +287,7 @@ pub fn validate_first_start_source(
                 .and_then(|other| Some(other.modules.get(module)?.snapshot.clone()))
         };
         let status_entry = if *id == node.local_id {
-            node.status_store.local_snapshot(module)
+            node.status_store.local_module_status(module)
         } else {
             other()
         };
@@ -300,7 +303,7 @@ pub fn validate_first_start_source(
     }
     check_replace_confirmation(
         module,
-        &build_first_start_report(node, module, Some(node.cluster.node_name(target)))?,
+        &compare_node_data_for_first_start(node, module, Some(node.cluster.node_name(target)))?,
         replace,
     )
 }
@@ -321,7 +324,7 @@ fn check_replace_confirmation(
             let reason = format!(
                 "--replace names {named}, but the files that would be replaced are on {other}"
             );
-            Err(usage_failure(
+            Err(build_usage_failure(
                 operation,
                 reason,
                 &format!("use `--replace {other}`"),
@@ -333,7 +336,7 @@ fn check_replace_confirmation(
                  {other} --accept first`; if {target} has them after all, run `understudy \
                  promote {module} --node {target} --accept first --replace {other}`"
             );
-            Err(refusal_failure(
+            Err(build_refusal_failure(
                 operation,
                 format!("{}; nothing was changed", doubt.reason),
                 &hint,
@@ -378,16 +381,20 @@ mod tests {
             },
             good.clone(),
         ] {
-            assert_eq!(find_source_problem(&good, &other), None, "{other:?}");
+            assert_eq!(
+                find_reason_to_doubt_sync_source(&good, &other),
+                None,
+                "{other:?}"
+            );
         }
         assert_eq!(
-            find_source_problem(&sample_summary(0, 0, 0), &sample_summary(0, 0, 0)),
+            find_reason_to_doubt_sync_source(&sample_summary(0, 0, 0), &sample_summary(0, 0, 0)),
             None,
             "both nodes are empty"
         );
         // A database in long use, compared with one that the distribution has just initialised.
         assert_eq!(
-            find_source_problem(&good, &sample_summary(900, 40 << 20, 101)),
+            find_reason_to_doubt_sync_source(&good, &sample_summary(900, 40 << 20, 101)),
             None
         );
         // Two freshly initialised databases, created minutes apart.
@@ -398,7 +405,7 @@ mod tests {
             ..side
         };
         assert_eq!(
-            find_source_problem(
+            find_reason_to_doubt_sync_source(
                 &minutes(sample_summary(900, 40 << 20, 0), 0),
                 &minutes(sample_summary(901, 41 << 20, 0), 20)
             ),
@@ -410,20 +417,20 @@ mod tests {
     fn smaller_or_older_source_needs_confirmation() {
         let good = sample_summary(1000, 1 << 30, 100);
         assert_eq!(
-            find_source_problem(&sample_summary(0, 0, 0), &good),
+            find_reason_to_doubt_sync_source(&sample_summary(0, 0, 0), &good),
             Some(SourceProblem::Empty)
         );
         assert_eq!(
-            find_source_problem(&sample_summary(900, 40 << 20, 101), &good),
+            find_reason_to_doubt_sync_source(&sample_summary(900, 40 << 20, 101), &good),
             Some(SourceProblem::Smaller),
             "newer, but not the one in use"
         );
         assert_eq!(
-            find_source_problem(&sample_summary(1000, 1 << 30, 98), &good),
+            find_reason_to_doubt_sync_source(&sample_summary(1000, 1 << 30, 98), &good),
             Some(SourceProblem::Older)
         );
         assert_eq!(
-            find_source_problem(&sample_summary(2000, 1 << 20, 98), &good),
+            find_reason_to_doubt_sync_source(&sample_summary(2000, 1 << 20, 98), &good),
             Some(SourceProblem::Older),
             "more files, fewer bytes"
         );
@@ -438,12 +445,12 @@ mod tests {
                 ..sample_summary(10, 10, 90)
             },
         );
-        assert_eq!(find_source_problem(&partial, &good), None);
+        assert_eq!(find_reason_to_doubt_sync_source(&partial, &good), None);
         assert_eq!(
-            find_source_problem(&sample_summary(5, 5, 100), &partial),
+            find_reason_to_doubt_sync_source(&sample_summary(5, 5, 100), &partial),
             Some(SourceProblem::Smaller)
         );
-        assert_eq!(find_source_problem(&good, &partial), None);
+        assert_eq!(find_reason_to_doubt_sync_source(&good, &partial), None);
     }
 
     #[test]
@@ -456,13 +463,13 @@ mod tests {
             },
         );
         assert_eq!(
-            find_source_problem(&good, &full),
+            find_reason_to_doubt_sync_source(&good, &full),
             Some(SourceProblem::NoSpace)
         );
     }
 
     #[test]
-    fn summary_counts_only_replicated_files() {
+    fn data_summary_counts_only_replicated_files() {
         let temp = tempfile::tempdir().unwrap();
         let at = |path: &str| temp.path().join(path);
         for path in [
@@ -489,7 +496,7 @@ mod tests {
     }
 
     #[test]
-    fn doubtful_source_requires_replace_with_the_other_node() {
+    fn suspicious_source_requires_replace_flag_naming_other_node() {
         let query = |doubt: Option<&str>, replace| {
             let doubt = doubt.map(|reason| SourceWarning {
                 reason: reason.into(),

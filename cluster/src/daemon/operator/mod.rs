@@ -27,7 +27,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
 /// Builds the failure for a request that is refused in the current state.
-pub(super) fn refusal_failure(
+pub(super) fn build_refusal_failure(
     operation: impl Into<String>,
     reason: impl Into<String>,
     hint: &str,
@@ -36,7 +36,7 @@ pub(super) fn refusal_failure(
 }
 
 /// Builds the failure for an invalid request.
-pub(super) fn usage_failure(
+pub(super) fn build_usage_failure(
     operation: impl Into<String>,
     reason: impl Into<String>,
     hint: &str,
@@ -51,14 +51,14 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
         return to_json(commands::route_command(node, &request, command)?);
     }
     if let Some(name) = request.target_node() {
-        return handle_on_node(node, find_node(node, name)?, &request);
+        return execute_request_on_node(node, find_node(node, name)?, &request);
     }
     match request {
         Request::Engine(to) => route_engine_request(node, to),
         Request::InspectFirstStart {
             module,
             node: target,
-        } => to_json(first_start::build_first_start_report(
+        } => to_json(first_start::compare_node_data_for_first_start(
             node,
             &module,
             target.as_deref(),
@@ -70,12 +70,12 @@ pub fn dispatch_request(node: &Arc<Node>, request: Request) -> Result<Value, Fai
             node: only,
             dry_run,
         } => to_json(config::push_config(node, only.as_deref(), dry_run)?),
-        Request::ConfigFacts {} => to_json(config::compare_with_other_nodes(node)?),
+        Request::ConfigFacts {} => to_json(config::compare_config_with_other_nodes(node)?),
         Request::NodeReplace {
             node: name,
             dry_run,
         } => to_json(config::replace_node(node, &name, dry_run)?),
-        other => handle_local(node, other),
+        other => execute_request_locally(node, other),
     }
 }
 
@@ -86,7 +86,7 @@ fn wait_until_modules_loaded(node: &Node, request: &Request) -> Result<(), Failu
         return Ok(());
     }
     let reason = format!("the daemon of {} is still starting", node.name());
-    Err(refusal_failure(
+    Err(build_refusal_failure(
         format!("cannot run the command `{}`", request.command_name()),
         reason,
         "try again in a few seconds",
@@ -98,37 +98,39 @@ fn to_json(response: impl Serialize) -> Result<Value, Failure> {
 }
 
 /// Handles a request on this node, whatever its origin.
-pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
+pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Value, Failure> {
     wait_until_modules_loaded(node, &request)?;
     if let Some(command) = request.module_command() {
         return to_json(commands::run_local_command(node, &request, command)?);
     }
     match request {
-        Request::Status { module } => to_json(status::full_status(node, module.as_deref())),
-        Request::Engine(to) => handle_engine_request(node, &to),
+        Request::Status { module } => to_json(status::query_full_status(node, module.as_deref())),
+        Request::Engine(to) => send_request_to_local_engines(node, &to),
         Request::RestoreSnapshot {
             module, dry_run, ..
-        } => to_json(commands::restore_snapshot(node, &module, dry_run)?),
+        } => to_json(commands::restore_pre_resync_snapshot(
+            node, &module, dry_run,
+        )?),
         Request::SummarizeLocalData { module } => {
             to_json(first_start::summarize_local_data(node, &module)?)
         }
         Request::ModulePrepare(new) => to_json(create::prepare_module_on_node(node, &new)?),
         Request::ReadLog(log_request) => to_json(read_log(node, &log_request)?),
         Request::Reload {} => to_json(config::reload_config(node)?),
-        Request::ConfigPack {} => to_json(config::pack_config(node)?),
+        Request::ConfigPack {} => to_json(config::collect_config_files(node)?),
         Request::ConfigUnpack { files } => to_json(config::install_config(node, &files)?),
-        Request::ConfigFactsHere {} => to_json(config::gather_local_facts(node)),
+        Request::ConfigFactsHere {} => to_json(config::collect_local_config_summary(node)),
         Request::NodeReplaced { node: name, serial } => {
             to_json(config::record_node_replacement(node, &name, serial)?)
         }
         Request::Support { .. } => to_json(status::collect_support_bundle(node)),
-        Request::Whose { module, client } => {
-            to_json(commands::find_client_owners(node, &module, client)?)
-        }
+        Request::Whose { module, client } => to_json(commands::find_farm_servers_for_client(
+            node, &module, client,
+        )?),
         Request::Shutdown {} => to_json(commands::stop_all_modules(node)?),
-        Request::Console {} => to_json(commands::create_console_link(node)?),
+        Request::Console {} => to_json(commands::create_console_login_link(node)?),
         Request::Users { text } => {
-            receive_users(node, &text)?;
+            merge_received_console_users(node, &text)?;
             to_json(Confirmed { schema: SCHEMA })
         }
         Request::Ping {} => to_json(Pong {
@@ -138,7 +140,7 @@ pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure
             pid: std::process::id(),
             config_digest: node.digest.read().clone(),
         }),
-        other => Err(usage_failure(
+        other => Err(build_usage_failure(
             format!("cannot run the command `{}`", other.command_name()),
             "it is accepted only from the local command line",
             "send it to the daemon of the local node",
@@ -146,7 +148,7 @@ pub fn handle_local(node: &Arc<Node>, request: Request) -> Result<Value, Failure
     }
 }
 
-fn receive_users(node: &Node, text: &str) -> Result<(), Failure> {
+fn merge_received_console_users(node: &Node, text: &str) -> Result<(), Failure> {
     let failed = |cause: String| {
         Failure::new(
             FailureKind::Failed,
@@ -163,7 +165,7 @@ fn receive_users(node: &Node, text: &str) -> Result<(), Failure> {
 
 /// Sends the console's users to the other nodes. Returns the names of those that could not be
 /// updated, which are retried later.
-pub fn push_users(node: &Arc<Node>) -> Vec<String> {
+pub fn send_console_users_to_peers(node: &Arc<Node>) -> Vec<String> {
     let request = Request::Users {
         text: json!(node.console.users()).to_string(),
     };
@@ -187,7 +189,7 @@ pub fn push_users(node: &Arc<Node>) -> Vec<String> {
 /// up to `wait_ms` for them.
 fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failure> {
     let Some(log) = node.status_store.event_log(&log_request.module) else {
-        return Err(unknown_module_failure(node, &log_request.module));
+        return Err(build_unknown_module_failure(node, &log_request.module));
     };
     let count = log_request.count.unwrap_or(50).min(1000) as usize;
     let events = match log_request.after {
@@ -216,7 +218,7 @@ fn read_log(node: &Node, log_request: &LogRequest) -> Result<LogResponse, Failur
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Builds the failure for an unknown module.
-pub fn unknown_module_failure(node: &Node, module: &str) -> Failure {
+pub fn build_unknown_module_failure(node: &Node, module: &str) -> Failure {
     let known: Vec<String> = node.modules.read().keys().cloned().collect();
     let hint = if known.is_empty() {
         "create one with `understudy module create`".to_owned()
@@ -234,7 +236,7 @@ pub fn unknown_module_failure(node: &Node, module: &str) -> Failure {
 /// Returns the handle of a module on this node.
 pub fn find_module(node: &Node, module: &str) -> Result<ModuleHandle, Failure> {
     node.module(module)
-        .ok_or_else(|| unknown_module_failure(node, module))
+        .ok_or_else(|| build_unknown_module_failure(node, module))
 }
 
 /// Resolves a node name.
@@ -249,7 +251,7 @@ pub fn find_node(node: &Node, name: &str) -> Result<NodeId, Failure> {
                 .iter()
                 .map(|node| node.name.as_str())
                 .collect();
-            usage_failure(
+            build_usage_failure(
                 "invalid node name",
                 format!("the cluster has no node {name}"),
                 &format!("specify one of: {}", names.join(", ")),
@@ -276,7 +278,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     let name = node.cluster.node_name(to);
     let operation = format!("cannot query {name}");
     let Some(client) = node.clients.get(&to) else {
-        return Err(usage_failure(
+        return Err(build_usage_failure(
             operation,
             "it is the local node, not a remote one",
             "",
@@ -287,15 +289,17 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
         verb: encoded["verb"].as_str().unwrap_or_default().to_owned(),
         args: encoded["args"].to_string(),
     };
-    let bytes = client.call(&message.encode(), timeout).map_err(|cause| {
-        let hint = "check that its daemon is running and that its addresses are reachable";
-        Failure::new(
-            FailureKind::Unreachable,
-            operation.clone(),
-            cause.to_string(),
-            hint,
-        )
-    })?;
+    let bytes = client
+        .send_raw_request(&message.encode(), timeout)
+        .map_err(|cause| {
+            let hint = "check that its daemon is running and that its addresses are reachable";
+            Failure::new(
+                FailureKind::Unreachable,
+                operation.clone(),
+                cause.to_string(),
+                hint,
+            )
+        })?;
     let invalid_response = |cause: String| {
         Failure::new(
             FailureKind::Failed,
@@ -314,7 +318,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             reason: cause,
             hint,
         } => Err(Failure::new(
-            kind_from_exit_code(exit),
+            failure_kind_from_exit_code(exit),
             operation,
             cause,
             hint,
@@ -324,7 +328,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     }
 }
 
-fn kind_from_exit_code(exit: u8) -> FailureKind {
+fn failure_kind_from_exit_code(exit: u8) -> FailureKind {
     use FailureKind::{Differs, Failed, Refused, TimedOut, Unreachable, Usage};
     [Failed, Usage, Refused, TimedOut, Differs, Unreachable]
         .into_iter()
@@ -333,9 +337,13 @@ fn kind_from_exit_code(exit: u8) -> FailureKind {
 }
 
 /// Handles a request on node `to`, which may be this one.
-pub fn handle_on_node(node: &Arc<Node>, to: NodeId, request: &Request) -> Result<Value, Failure> {
+pub fn execute_request_on_node(
+    node: &Arc<Node>,
+    to: NodeId,
+    request: &Request,
+) -> Result<Value, Failure> {
     if to == node.local_id {
-        handle_local(node, request.clone())
+        execute_request_locally(node, request.clone())
     } else {
         call_node(node, to, request)
     }
@@ -346,7 +354,7 @@ pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
     let is_serving = |state: &str| matches!(state, "PRIM" | "ALONE" | "UP");
     if node
         .status_store
-        .local_snapshot(module)
+        .local_module_status(module)
         .is_some_and(|status_entry| is_serving(&status_entry.state))
     {
         return Some(node.local_id);
@@ -368,11 +376,11 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
         Some(name) => find_node(node, name)?,
         None => find_primary(node, &to.module).unwrap_or(node.local_id),
     };
-    handle_on_node(node, target, &Request::Engine(to))
+    execute_request_on_node(node, target, &Request::Engine(to))
 }
 
 /// Sends a request to a module's engines on this node.
-pub fn handle_engine_request(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
+pub fn send_request_to_local_engines(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
     let module = find_module(node, &to.module)?.module;
     let response = engines::call_engines(
         node,

@@ -29,7 +29,7 @@ enum Step {
     Abort,
 }
 
-fn next_step(phases: &[VerifyPhase]) -> Step {
+fn decide_next_repair_step(phases: &[VerifyPhase]) -> Step {
     use VerifyPhase::{Comparing, Failed, Preserving, Stopped};
     if phases.iter().any(|phase| matches!(phase, Failed | Stopped)) {
         Step::Abort
@@ -62,7 +62,7 @@ impl Repair {
     pub fn spawn_coordinator(self) -> Result<(), Failure> {
         std::thread::Builder::new()
             .name("repair".into())
-            .spawn(move || self.release_when_ready())
+            .spawn(move || self.start_repair_after_conflict_copies())
             .map(drop)
             .map_err(|err| {
                 let (operation, cause) = ("cannot start the repair", err.to_string());
@@ -72,16 +72,16 @@ impl Repair {
 
     /// Polls the engines, and releases them to repair once all have made their conflict copies. The
     /// loop is bounded because every phase of an engine's verify is.
-    fn release_when_ready(mut self) {
+    fn start_repair_after_conflict_copies(mut self) {
         loop {
             let phases: Vec<_> = self
                 .engines
                 .iter()
                 .map(|name| self.query_verify_phase(name))
                 .collect();
-            match next_step(&phases) {
+            match decide_next_repair_step(&phases) {
                 Step::Wait => std::thread::sleep(POLL_INTERVAL),
-                Step::Release => return self.send_final_request(&Request::VerifyRelease {}),
+                Step::Release => return self.send_continue_or_cancel(&Request::VerifyRelease {}),
                 Step::Abort => return,
             }
         }
@@ -94,7 +94,7 @@ impl Repair {
 
     /// Sends `request`, which continues or cancels the repair, to every engine. Only the first call
     /// has an effect.
-    fn send_final_request(&mut self, request: &Request) {
+    fn send_continue_or_cancel(&mut self, request: &Request) {
         for engine in std::mem::take(&mut self.engines) {
             let response: Result<Confirmed, _> =
                 control::call_engine(&self.run, &engine, request, REQUEST_TIMEOUT);
@@ -111,7 +111,7 @@ impl Repair {
 
 impl Drop for Repair {
     fn drop(&mut self) {
-        self.send_final_request(&Request::VerifyStop {});
+        self.send_continue_or_cancel(&Request::VerifyStop {});
     }
 }
 
@@ -121,10 +121,13 @@ mod tests {
     use VerifyPhase::{Comparing, Done, Failed, Preserved, Preserving};
 
     #[test]
-    fn no_directory_is_repaired_before_all_are_preserved() {
-        assert_eq!(next_step(&[Preserved, Comparing]), Step::Wait);
-        assert_eq!(next_step(&[Preserved, Preserving]), Step::Wait);
-        assert_eq!(next_step(&[Preserved, Done]), Step::Release);
-        assert_eq!(next_step(&[Preserved, Failed]), Step::Abort);
+    fn repair_waits_for_conflict_copies_of_all_directories() {
+        assert_eq!(decide_next_repair_step(&[Preserved, Comparing]), Step::Wait);
+        assert_eq!(
+            decide_next_repair_step(&[Preserved, Preserving]),
+            Step::Wait
+        );
+        assert_eq!(decide_next_repair_step(&[Preserved, Done]), Step::Release);
+        assert_eq!(decide_next_repair_step(&[Preserved, Failed]), Step::Abort);
     }
 }

@@ -52,7 +52,7 @@ pub struct StatusFingerprint {
 pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
     let farms: Vec<_> = node.farms.lock().values().cloned().collect();
     let mut nodes = build_node_statuses(node);
-    clear_heartbeat_jitter(&mut nodes);
+    zero_heartbeat_age_of_healthy_links(&mut nodes);
     // Cap the time since the last heartbeat, so that a long silence changes the fingerprint only
     // once a minute.
     nodes
@@ -64,13 +64,13 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
         nodes,
         farms: farms.iter().map(|farm| farm.status()).collect(),
         warnings: collect_local_warnings(node),
-        minute: node.now().as_secs() / 60,
+        minute: node.time_since_daemon_start().as_secs() / 60,
     }
 }
 
 /// Zeroes the time since the last heartbeat for networks that are up, because it varies even when
 /// nothing changes.
-pub fn clear_heartbeat_jitter(nodes: &mut [api::NodeStatus]) {
+pub fn zero_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
     let up = nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)
@@ -87,11 +87,11 @@ fn collect_local_warnings(node: &Node) -> Vec<api::Warning> {
 }
 
 /// Returns the status of all modules, or of `only`, including details queried from the engines.
-pub fn full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
+pub fn query_full_status(node: &Node, only: Option<&str>) -> ClusterStatus {
     build_status(node, only, |handle, stored| {
         let engine = query_conflict_copies(node, handle);
         let copies = list_conflict_copies(node, handle, engine.as_ref());
-        let local = engine.unwrap_or_else(|| read_offline_copies(handle));
+        let local = engine.unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle));
         let module = build_module_status(node, handle, stored);
         api::ModuleStatus {
             kept: copies,
@@ -109,7 +109,7 @@ fn build_status(
     only: Option<&str>,
     module: impl Fn(&ModuleHandle, &PeerStatus) -> api::ModuleStatus,
 ) -> ClusterStatus {
-    let (_, local_modules) = node.status_store.local_modules();
+    let (_, local_modules) = node.status_store.version_and_local_module_statuses();
     let handles: Vec<ModuleHandle> = node.modules.read().values().cloned().collect();
     let wanted = handles
         .iter()
@@ -132,7 +132,7 @@ fn build_status(
         warnings: collect_local_warnings(node),
         findings: None,
     };
-    status.findings = Some(health::collect_findings(&status));
+    status.findings = Some(health::collect_cluster_issues(&status));
     for module in &mut status.modules {
         module.verdict = Some(evaluate_module_health(
             module,
@@ -151,7 +151,7 @@ pub fn module_health(node: &Node, name: &str) -> Option<(api::ModuleStatus, Heal
         &handle,
         &PeerStatus {
             facts: None,
-            snapshot: node.status_store.local_snapshot(name)?,
+            snapshot: node.status_store.local_module_status(name)?,
         },
     );
     let summary = evaluate_module_health(&module, &build_quorum_status(node), SystemTime::now());
@@ -173,7 +173,7 @@ fn is_reachable(node: &Node, id: NodeId) -> bool {
     match node
         .heartbeats
         .get()
-        .map_or(Presence::Unknown, |beats| beats.presence(id))
+        .map_or(Presence::Unknown, |beats| beats.node_reachability(id))
     {
         Presence::Reachable => true,
         Presence::Lost => false,
@@ -193,7 +193,7 @@ fn build_node_statuses(node: &Node) -> Vec<api::NodeStatus> {
         let beats = node.heartbeats.get();
         let links = beats
             .filter(|_| !is_local)
-            .map(|beats| beats.links(id))
+            .map(|beats| beats.link_states_to(id))
             .unwrap_or_default();
         let network = |link: &crate::net::heartbeats::LinkView| api::NetworkStatus {
             network: link.network.into(),
@@ -243,11 +243,11 @@ fn build_module_status(
             .map(|&id| build_module_state_on_node(node, id, &module.name, stored))
             .collect(),
         resync: snapshot.resync.clone(),
-        can_fail_over: assess_failover(node, handle, stored),
+        can_fail_over: assess_failover_readiness(node, handle, stored),
         virtual_ips: list_virtual_ips(node, handle, stored),
         served_until: node
             .status_store
-            .served_until(&module.name)
+            .last_served_at(&module.name)
             .map(format_rfc3339),
         checks: snapshot.checks.clone(),
         failover: snapshot.failover_on,
@@ -261,7 +261,7 @@ fn build_module_status(
         farm: node.farm_status(&module.name),
         ..api::ModuleStatus::default()
     };
-    if let Some(remote) = checks_of_remote_primary(node, &value) {
+    if let Some(remote) = remote_primary_health_checks(node, &value) {
         // Include failing local checks, because they may prevent this node from taking over.
         value.checks = remote
             .into_iter()
@@ -284,12 +284,12 @@ fn build_module_status(
 }
 
 /// Returns the checks of the serving node, or `None` if that is this node or there is none.
-fn checks_of_remote_primary(
+fn remote_primary_health_checks(
     node: &Node,
     module: &api::ModuleStatus,
 ) -> Option<Vec<api::CheckStatus>> {
     let name = &module
-        .primary()
+        .primary_node()
         .filter(|_| {
             !module
                 .state_on_node(node.name())
@@ -386,7 +386,11 @@ fn build_module_state_on_node(
 
 /// Returns the serving node's assessment of whether a failover is possible, unless the other node
 /// reports that it could not obtain permission to take over.
-fn assess_failover(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> api::CanFailOver {
+fn assess_failover_readiness(
+    node: &Node,
+    handle: &ModuleHandle,
+    local: &PeerStatus,
+) -> api::CanFailOver {
     let is_primary = |shown: &ModuleSnapshot| matches!(shown.state.as_str(), "PRIM" | "ALONE");
     let peer = handle
         .peer_of(node.local_id)
@@ -452,13 +456,13 @@ fn query_local_lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Op
 pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
     let primary = node
         .cluster
-        .node(&module_health(node, name)?.0.primary()?.node)?
+        .node(&module_health(node, name)?.0.primary_node()?.node)?
         .id;
     let request = crate::api::Request::Status {
         module: Some(name.to_owned()),
     };
     let mut status = if primary == node.local_id {
-        full_status(node, Some(name))
+        query_full_status(node, Some(name))
     } else {
         super::call_node_with_timeout(node, primary, &request, ENGINE_TIMEOUT).ok()?
     };
@@ -498,7 +502,7 @@ fn list_conflict_copies(
         let local = || {
             engine
                 .map(|engine| engine.kept.clone())
-                .or_else(|| Some(node.status_store.local_snapshot(name)?.kept))
+                .or_else(|| Some(node.status_store.local_module_status(name)?.kept))
         };
         let copies = if id == node.local_id {
             local()
@@ -522,17 +526,18 @@ fn list_conflict_copies(
 
 /// Reads the state of the pre-resync snapshot from the module's first directory, for when no engine
 /// runs.
-fn read_offline_copies(handle: &ModuleHandle) -> ConflictCopies {
+fn read_resync_snapshot_status_from_disk(handle: &ModuleHandle) -> ConflictCopies {
     let first = handle.module.replicate.first();
     first
-        .and_then(|one| conflict_commands::list_offline(&one.directory).ok())
+        .and_then(|one| conflict_commands::list_copies_offline(&one.directory).ok())
         .unwrap_or_default()
 }
 
 /// Returns the conflict copies and the pre-resync snapshot state of this node, whether or not an
 /// engine runs.
 pub(super) fn local_conflict_copies(node: &Node, handle: &ModuleHandle) -> ConflictCopies {
-    query_conflict_copies(node, handle).unwrap_or_else(|| read_offline_copies(handle))
+    query_conflict_copies(node, handle)
+        .unwrap_or_else(|| read_resync_snapshot_status_from_disk(handle))
 }
 
 /// Queries the pre-resync snapshot of a peer that this node is resynchronising. Operators usually
@@ -575,7 +580,7 @@ const SYSTEM_FILES: [&str; 4] = [
 pub fn collect_support_bundle(node: &Node) -> SupportBundle {
     let mut files = vec![make_text_file(
         "status.json",
-        &serde_json::to_string_pretty(&full_status(node, None)).unwrap_or_default(),
+        &serde_json::to_string_pretty(&query_full_status(node, None)).unwrap_or_default(),
     )];
     if let Ok(text) = std::fs::read_to_string(node.config.join("cluster.toml")) {
         files.push(make_text_file("cluster.toml", &redact_secrets(&text)));
@@ -663,7 +668,7 @@ pub fn redact_secrets(text: &str) -> String {
 const NOTIFY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the thread that sends health notifications for as long as the daemon runs.
-pub fn spawn_notifier(node: &Arc<Node>) -> io::Result<()> {
+pub fn spawn_health_notifier(node: &Arc<Node>) -> io::Result<()> {
     let node = Arc::downgrade(node);
     let poll_loop = move || {
         let mut debouncers = BTreeMap::new();
@@ -700,11 +705,11 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
         } else {
             String::new()
         };
-        let Some(incident) = debouncers.entry(name.clone()).or_default().observe(
-            &summary,
-            &location,
-            Instant::now(),
-        ) else {
+        let Some(incident) = debouncers
+            .entry(name.clone())
+            .or_default()
+            .update_and_detect_incident(&summary, &location, Instant::now())
+        else {
             continue;
         };
         let sender = serving.first().copied().or_else(|| {
@@ -731,7 +736,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_are_removed_and_the_rest_stays() {
+    fn redaction_removes_only_secrets() {
         let text = "[application]\n\
              start = \"start\"\n\
              [variables]\n\

@@ -53,17 +53,18 @@ impl Standalone {
         let to_text = |err: std::io::Error| err.to_string();
         let app = ApplicationRunner::new(
             parts::build_application_spec(node, module, Arc::default()),
-            parts::create_application_sink(&inputs),
+            parts::create_application_event_forwarder(&inputs),
         )
         .map_err(to_text)?;
         let checks = Checks::start(
             module.checks.clone(),
             parts::build_check_context(node, module),
-            parts::create_check_sink(&inputs),
+            parts::create_check_event_forwarder(&inputs),
         )
         .map_err(to_text)?;
         let farm = FarmMembership::new(node, module);
-        let machine = ServiceMachine::new(module.application.as_ref(), node.now());
+        let machine =
+            ServiceMachine::new(module.application.as_ref(), node.time_since_daemon_start());
         Ok(Standalone {
             node: node.clone(),
             module: module.clone(),
@@ -81,7 +82,7 @@ impl Standalone {
 
     /// Runs the module's thread until the daemon exits. The application is left running.
     pub fn run(mut self, inputs: &Receiver<ModuleMessage>) {
-        if self.app.adopt() {
+        if self.app.adopt_running_application() {
             self.checks.set_application_running(true);
             self.handle_service_event(ServiceEvent::Adopted);
         }
@@ -98,7 +99,7 @@ impl Standalone {
                     self.machine.is_serving(),
                 );
             }
-            self.publish_snapshot();
+            self.publish_status();
         }
         if let Some(farm) = &self.farm {
             farm.leave();
@@ -130,7 +131,7 @@ impl Standalone {
                 let done = self.run_command(command);
                 if done.is_ok() {
                     self.status_store
-                        .persist_command_effect(&self.module.name, command);
+                        .save_desired_state_for_command(&self.module.name, command);
                 }
                 let _ = reply.send(done);
             }
@@ -138,7 +139,7 @@ impl Standalone {
                 drop(reply.send(self.run_command(command)))
             }
             ModuleMessage::DryRun(command, reply) => {
-                drop(reply.send(self.dry_run(command).map(|message| (message, ""))))
+                drop(reply.send(self.dry_run_command(command).map(|message| (message, ""))))
             }
             ModuleMessage::Checks(on) => {
                 self.checks_on = on;
@@ -217,12 +218,15 @@ impl Standalone {
     fn run_command(&mut self, command: Command) -> Result<String, Refusal> {
         let event = command_to_event(command)?;
         self.handle_service_event(event);
-        Ok(self.machine.reason().0.to_owned())
+        Ok(self.machine.reason_and_code().0.to_owned())
     }
 
-    fn dry_run(&self, command: Command) -> Result<String, Refusal> {
+    fn dry_run_command(&self, command: Command) -> Result<String, Refusal> {
         let mut machine = self.machine.clone();
-        let steps = machine.handle(self.node.now(), command_to_event(command)?);
+        let steps = machine.handle_event(
+            self.node.time_since_daemon_start(),
+            command_to_event(command)?,
+        );
         Ok(steps
             .first()
             .map_or_else(|| "nothing changes".to_owned(), |step| step.reason.clone()))
@@ -233,7 +237,10 @@ impl Standalone {
         if self.replaced.is_some() && event == ServiceEvent::WaitCleared {
             return;
         }
-        for step in self.machine.handle(self.node.now(), event) {
+        for step in self
+            .machine
+            .handle_event(self.node.time_since_daemon_start(), event)
+        {
             self.execute_step(&step);
         }
     }
@@ -245,7 +252,7 @@ impl Standalone {
             self.status_store.mark_not_serving(&self.module.name);
         }
         if step.code == "restart" && step.actions.contains(&ServiceAction::Start) {
-            self.status_store.count_restart(&self.module.name);
+            self.status_store.increment_restart_count(&self.module.name);
         }
         self.log_step(step);
         let context = CallContext::new(step.state, step.state, step.code);
@@ -274,13 +281,13 @@ impl Standalone {
         );
     }
 
-    fn publish_snapshot(&mut self) {
+    fn publish_status(&mut self) {
         let kind = if self.farm.is_some() {
             "farm"
         } else {
             "service"
         };
-        let (reason, code) = self.machine.reason();
+        let (reason, code) = self.machine.reason_and_code();
         let drained = self.farm.as_ref().is_some_and(|farm| farm.is_drained());
         let readiness = match self.machine.state() {
             "UP" if drained => Readiness::Transient,
@@ -372,10 +379,10 @@ impl FarmMembership {
             return self.stop_farm(farm);
         }
         let Some(farm) = slot.as_mut() else { return };
-        let now = self.node.now();
+        let now = self.node.time_since_daemon_start();
         farm.set_application_ready(serves, now);
         let beats = farm.tick(now);
-        let notices = farm.take_notices();
+        let notices = farm.take_operator_messages();
         drop(slot);
         notices.iter().for_each(|notice| {
             self.node
@@ -388,12 +395,20 @@ impl FarmMembership {
     }
 
     fn start_farm(&self) -> Option<Farm> {
-        let created = Farm::new(self.settings.clone(), self.node.name(), self.node.now());
+        let created = Farm::new(
+            self.settings.clone(),
+            self.node.name(),
+            self.node.time_since_daemon_start(),
+        );
         match created {
             Ok(mut farm) => {
                 *self.last_error.lock() = None;
                 if *self.drained.lock() {
-                    let _ = farm.set_server_drained(self.node.name(), true, self.node.now());
+                    let _ = farm.set_server_drained(
+                        self.node.name(),
+                        true,
+                        self.node.time_since_daemon_start(),
+                    );
                 }
                 Some(farm)
             }
@@ -414,7 +429,7 @@ impl FarmMembership {
     }
 
     fn stop_farm(&self, mut farm: Farm) {
-        let last = farm.build_leave_heartbeat(self.node.now());
+        let last = farm.build_leave_heartbeat(self.node.time_since_daemon_start());
         self.send_farm_heartbeat(&last);
         if let Err(err) = farm.stop() {
             self.node.status_store.log_notice(
@@ -457,9 +472,11 @@ impl FarmMembership {
     pub fn handle_heartbeat(&self, from: NodeId, bytes: &[u8]) {
         let mut slot = self.farm.lock();
         let Some(farm) = slot.as_mut() else { return };
-        if let Err(err) =
-            farm.handle_heartbeat(self.node.cluster.node_name(from), bytes, self.node.now())
-        {
+        if let Err(err) = farm.handle_heartbeat(
+            self.node.cluster.node_name(from),
+            bytes,
+            self.node.time_since_daemon_start(),
+        ) {
             tracing::debug!(module = self.module.name, %err, "rejected a farm heartbeat");
         }
     }
@@ -468,7 +485,11 @@ impl FarmMembership {
     pub fn set_drained(&self, drained: bool) {
         *self.drained.lock() = drained;
         if let Some(farm) = self.farm.lock().as_mut()
-            && let Err(err) = farm.set_server_drained(self.node.name(), drained, self.node.now())
+            && let Err(err) = farm.set_server_drained(
+                self.node.name(),
+                drained,
+                self.node.time_since_daemon_start(),
+            )
         {
             tracing::warn!(
                 module = self.module.name,
@@ -493,7 +514,7 @@ impl FarmMembership {
             .farm
             .lock()
             .as_ref()
-            .map(|farm| farm.status(self.node.now()));
+            .map(|farm| farm.status(self.node.time_since_daemon_start()));
         status.is_some_and(|status| {
             status
                 .servers
@@ -509,7 +530,7 @@ impl LocalFarm for FarmMembership {
             .farm
             .lock()
             .as_ref()
-            .map(|farm| farm.status(self.node.now()));
+            .map(|farm| farm.status(self.node.time_since_daemon_start()));
         let last_error = self
             .last_error()
             .or_else(|| status.as_ref()?.trouble.clone());
@@ -521,7 +542,7 @@ impl LocalFarm for FarmMembership {
         }
     }
 
-    fn client_assignments(
+    fn servers_assigned_to_client(
         &self,
         client: IpAddr,
         port: Option<u16>,

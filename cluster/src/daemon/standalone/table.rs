@@ -122,7 +122,7 @@ impl ServiceMachine {
     }
 
     /// Returns the reason for the current state and its reason code.
-    pub fn reason(&self) -> (&str, &'static str) {
+    pub fn reason_and_code(&self) -> (&str, &'static str) {
         (&self.reason, self.code)
     }
 
@@ -137,7 +137,7 @@ impl ServiceMachine {
     }
 
     /// Handles `event` at time `now` and returns the resulting steps.
-    pub fn handle(&mut self, now: Moment, event: ServiceEvent) -> Vec<ServiceStep> {
+    pub fn handle_event(&mut self, now: Moment, event: ServiceEvent) -> Vec<ServiceStep> {
         self.now = now;
         let mut steps: Vec<ServiceStep> = self.apply_event(event).into_iter().collect();
         if self.deadline.is_some_and(|deadline| now >= deadline) {
@@ -233,7 +233,7 @@ impl ServiceMachine {
             ),
             AfterStop::Wait => self.transition(ServicePhase::Waiting, vec![], &reason, code),
             AfterStop::Start => {
-                let until = self.restart_budget.next_start_at();
+                let until = self.restart_budget.earliest_restart_time();
                 let pause = until.saturating_sub(self.now).as_secs_f64().ceil();
                 let reason = if pause > 0.0 {
                     format!("{reason}; starting the application in {pause} s")
@@ -336,10 +336,10 @@ mod tests {
     fn create_serving_machine() -> ServiceMachine {
         let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
         assert_eq!(
-            machine.handle(moment_at_seconds(0), ServiceEvent::Start)[0].actions,
+            machine.handle_event(moment_at_seconds(0), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
-        machine.handle(moment_at_seconds(1), ServiceEvent::AppStarted);
+        machine.handle_event(moment_at_seconds(1), ServiceEvent::AppStarted);
         assert!(machine.is_serving());
         machine
     }
@@ -350,7 +350,7 @@ mod tests {
         for (round, pause) in [0, 2, 4].into_iter().enumerate() {
             let now = 10 + round as u64 * 10;
             let step = machine
-                .handle(
+                .handle_event(
                     moment_at_seconds(now),
                     ServiceEvent::AppFailed("died".into()),
                 )
@@ -359,7 +359,7 @@ mod tests {
                 (step.code, step.actions),
                 ("restart", vec![ServiceAction::Stop])
             );
-            let stopped = machine.handle(moment_at_seconds(now), ServiceEvent::AppStopped);
+            let stopped = machine.handle_event(moment_at_seconds(now), ServiceEvent::AppStopped);
             assert_eq!(
                 (machine.state(), stopped.len()),
                 ("WAIT", if pause == 0 { 2 } else { 1 }),
@@ -368,39 +368,42 @@ mod tests {
             assert!(
                 pause == 0
                     || machine
-                        .reason()
+                        .reason_and_code()
                         .0
                         .ends_with(&format!("starting the application in {pause} s")),
                 "{:?}",
-                machine.reason()
+                machine.reason_and_code()
             );
             assert!(
                 pause == 0
                     || machine
-                        .handle(moment_at_seconds(now + pause - 1), ServiceEvent::Tick)
+                        .handle_event(moment_at_seconds(now + pause - 1), ServiceEvent::Tick)
                         .is_empty()
             );
             assert!(
                 pause == 0
-                    || machine.handle(moment_at_seconds(now + pause), ServiceEvent::Tick)[0]
+                    || machine.handle_event(moment_at_seconds(now + pause), ServiceEvent::Tick)[0]
                         .actions
                         == [ServiceAction::Start]
             );
-            machine.handle(moment_at_seconds(now + 5), ServiceEvent::AppStarted);
+            machine.handle_event(moment_at_seconds(now + 5), ServiceEvent::AppStarted);
         }
         assert_eq!(
-            machine.handle(
+            machine.handle_event(
                 moment_at_seconds(50),
                 ServiceEvent::AppFailed("died".into())
             )[0]
             .code,
             "exhausted"
         );
-        machine.handle(moment_at_seconds(51), ServiceEvent::AppStopped);
-        assert_eq!((machine.state(), machine.reason().1), ("STOP", "exhausted"));
-        machine.handle(moment_at_seconds(52), ServiceEvent::Reset);
+        machine.handle_event(moment_at_seconds(51), ServiceEvent::AppStopped);
         assert_eq!(
-            machine.handle(moment_at_seconds(53), ServiceEvent::Start)[0].actions,
+            (machine.state(), machine.reason_and_code().1),
+            ("STOP", "exhausted")
+        );
+        machine.handle_event(moment_at_seconds(52), ServiceEvent::Reset);
+        assert_eq!(
+            machine.handle_event(moment_at_seconds(53), ServiceEvent::Start)[0].actions,
             [ServiceAction::Start]
         );
     }
@@ -408,32 +411,35 @@ mod tests {
     #[test]
     fn stop_timeout_escalates_to_force_then_kill() {
         let mut machine = create_serving_machine();
-        machine.handle(moment_at_seconds(10), ServiceEvent::Stop);
+        machine.handle_event(moment_at_seconds(10), ServiceEvent::Stop);
         assert_eq!(
-            machine.handle(moment_at_seconds(4000), ServiceEvent::Tick)[0].actions,
+            machine.handle_event(moment_at_seconds(4000), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Force]
         );
         assert_eq!(
-            machine.handle(moment_at_seconds(4011), ServiceEvent::Tick)[0].actions,
+            machine.handle_event(moment_at_seconds(4011), ServiceEvent::Tick)[0].actions,
             [ServiceAction::Kill]
         );
-        machine.handle(moment_at_seconds(4012), ServiceEvent::AppStopped);
+        machine.handle_event(moment_at_seconds(4012), ServiceEvent::AppStopped);
         assert_eq!(machine.state(), "STOP");
     }
 
     #[test]
-    fn wait_suspends_the_service_and_blocks_a_start() {
+    fn wait_event_stops_service_and_blocks_start() {
         let mut machine = create_serving_machine();
-        machine.handle(moment_at_seconds(10), ServiceEvent::Wait("no disk".into()));
-        machine.handle(moment_at_seconds(11), ServiceEvent::AppStopped);
-        assert_eq!((machine.state(), machine.reason().0), ("WAIT", "no disk"));
+        machine.handle_event(moment_at_seconds(10), ServiceEvent::Wait("no disk".into()));
+        machine.handle_event(moment_at_seconds(11), ServiceEvent::AppStopped);
         assert_eq!(
-            machine.handle(moment_at_seconds(12), ServiceEvent::WaitCleared)[0].actions,
+            (machine.state(), machine.reason_and_code().0),
+            ("WAIT", "no disk")
+        );
+        assert_eq!(
+            machine.handle_event(moment_at_seconds(12), ServiceEvent::WaitCleared)[0].actions,
             [ServiceAction::Start]
         );
         let mut machine = ServiceMachine::new(None, moment_at_seconds(0));
-        machine.handle(moment_at_seconds(0), ServiceEvent::Wait("no disk".into()));
-        machine.handle(moment_at_seconds(1), ServiceEvent::Start);
+        machine.handle_event(moment_at_seconds(0), ServiceEvent::Wait("no disk".into()));
+        machine.handle_event(moment_at_seconds(1), ServiceEvent::Start);
         assert_eq!(machine.state(), "WAIT");
     }
 }

@@ -159,11 +159,11 @@ impl Actor {
                 }
                 // The caller may have stopped waiting.
                 let _ = reply.send(exists);
-                self.resume_discovered_application(found);
+                self.resume_monitoring_application(found);
             }
             ActorMessage::ProcessExited(token, end) => self.on_process_exit(token, end),
             ActorMessage::UnitPolled(state) => self.on_unit_state(state),
-            ActorMessage::SweepFinished(remaining) => self.on_sweep_finished(remaining),
+            ActorMessage::SweepFinished(remaining) => self.on_remaining_processes_killed(remaining),
             ActorMessage::Shutdown => {}
         }
     }
@@ -233,14 +233,14 @@ impl Actor {
         };
         match spawned {
             Ok(identity) => {
-                self.leader = (!self.is_unit()).then_some(identity);
+                self.leader = (!self.is_systemd_unit()).then_some(identity);
                 self.write_start_record(false);
             }
             Err(reason) => self.on_failed(reason),
         }
     }
 
-    fn is_unit(&self) -> bool {
+    fn is_systemd_unit(&self) -> bool {
         matches!(self.launch_method(), Some(Launch::Unit(_)))
     }
 
@@ -324,7 +324,7 @@ impl Actor {
         self.enter_stage(ApplicationStage::Up);
         self.write_start_record(true);
         self.wake_at = self
-            .is_unit()
+            .is_systemd_unit()
             .then(|| Instant::now() + limits::UNIT_POLL_INTERVAL);
         (self.report)(AppEvent::Started);
     }
@@ -370,7 +370,9 @@ impl Actor {
         self.output.drain();
         let description = format!("{} {end}", watched.name);
         match (watched.purpose, self.stage) {
-            (_, ApplicationStage::Stopping) if watched.killed => self.poll_stopped(),
+            (_, ApplicationStage::Stopping) if watched.killed => {
+                self.check_if_application_stopped()
+            }
             _ if watched.killed => {}
             (ProcessPurpose::Main, ApplicationStage::Starting | ApplicationStage::Up) => {
                 self.on_failed(description)
@@ -385,18 +387,18 @@ impl Actor {
                 if let Some(leader) = self.leader {
                     signal_session(leader, Signal::TERM);
                 }
-                self.poll_stopped();
+                self.check_if_application_stopped();
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Stopping) => {
                 self.on_stop_script_exit(watched.purpose, end, &description)
             }
             (ProcessPurpose::Force, ApplicationStage::Killing)
-                if self.is_unit() && !self.sweeping =>
+                if self.is_systemd_unit() && !self.sweeping =>
             {
                 self.stop_killed_unit()
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
-                if !self.sweeping && self.has_no_stop_script() =>
+                if !self.sweeping && self.is_no_stop_script_running() =>
             {
                 self.start_killing_remaining_processes(true)
             }
@@ -405,7 +407,7 @@ impl Actor {
     }
 
     /// Returns true if no stop script is running.
-    fn has_no_stop_script(&self) -> bool {
+    fn is_no_stop_script_running(&self) -> bool {
         !self.watched.iter().any(|watched| {
             !watched.killed
                 && matches!(
@@ -420,8 +422,8 @@ impl Actor {
             ApplicationStage::Starting if self.find_process(ProcessPurpose::Main).is_some() => {
                 self.on_started()
             }
-            ApplicationStage::Up if self.is_unit() => self.spawn_unit_state_query(),
-            ApplicationStage::Stopping => self.poll_stopped(),
+            ApplicationStage::Up if self.is_systemd_unit() => self.spawn_unit_state_query(),
+            ApplicationStage::Stopping => self.check_if_application_stopped(),
             ApplicationStage::Killing if !self.sweeping => {
                 self.kill_scripts();
                 self.start_killing_remaining_processes(true);
@@ -438,13 +440,13 @@ impl Actor {
     }
 
     /// Checks whether the application has exited, once all stop steps are done.
-    fn poll_stopped(&mut self) {
+    fn check_if_application_stopped(&mut self) {
         if !self.stop_issued {
             return;
         }
         if !self.has_running_processes() {
             // Processes that left the session are still in the systemd scope.
-            let scoped = self.spec.systemd.is_some() && !self.is_unit();
+            let scoped = self.spec.systemd.is_some() && !self.is_systemd_unit();
             return if scoped {
                 self.start_killing_remaining_processes(false)
             } else {
@@ -549,7 +551,7 @@ impl Actor {
             }
         };
         self.leader = record.leader;
-        let process = record.leader.and_then(Process::adopt);
+        let process = record.leader.and_then(Process::monitor_non_child_process);
         match (self.launch_method(), process) {
             (Some(Launch::Run(_)), Some(process)) => {
                 Discovered::Process(process, ProcessPurpose::Main, "the application")
@@ -568,13 +570,13 @@ impl Actor {
         }
     }
 
-    fn resume_discovered_application(&mut self, found: Discovered) {
+    fn resume_monitoring_application(&mut self, found: Discovered) {
         match found {
             Discovered::Nothing => {}
             Discovered::Broken(reason) => self.on_failed(reason),
             Discovered::Up => {
                 self.enter_stage(ApplicationStage::Up);
-                self.wake_at = self.is_unit().then(Instant::now);
+                self.wake_at = self.is_systemd_unit().then(Instant::now);
             }
             Discovered::Process(process, purpose, name) => {
                 self.enter_stage(if purpose == ProcessPurpose::Main {

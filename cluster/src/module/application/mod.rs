@@ -6,7 +6,8 @@
 //! Invariants:
 //! - `Stopped` is reported only when none of the started processes is running.
 //! - The application never depends on the daemon process. It shares no pipe or process group with
-//!   it, and a record lets a restarted daemon find it ([`ApplicationRunner::adopt`]).
+//!   it, and a record lets a restarted daemon find it
+//!   ([`ApplicationRunner::adopt_running_application`]).
 //! - No call waits for a process.
 
 mod actor;
@@ -23,7 +24,7 @@ use crate::module::process::{
     ProcessIdentity, ProcessStat, list_session_members, signal_process, signal_session,
 };
 use crossbeam::channel::{Sender, bounded, unbounded};
-use fsrepl::node::holders::{HeldBy, Holder, find_holders};
+use fsrepl::node::holders::{HeldBy, Holder, find_processes_using_dir};
 use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -104,8 +105,8 @@ pub struct ApplicationRunner {
 }
 
 impl ApplicationRunner {
-    /// Creates a runner in the stopped state. See [`ApplicationRunner::adopt`] for an application
-    /// that is already running.
+    /// Creates a runner in the stopped state. See [`ApplicationRunner::adopt_running_application`]
+    /// for an application that is already running.
     ///
     /// # Errors
     /// Fails if the output file cannot be created or the thread cannot be started.
@@ -152,7 +153,7 @@ impl ApplicationRunner {
     ///
     /// Returns true if one was found. An application that has exited in the meantime is reported as
     /// [`AppEvent::Failed`].
-    pub fn adopt(&self) -> bool {
+    pub fn adopt_running_application(&self) -> bool {
         let (reply_tx, reply_rx) = bounded(1);
         self.send(ActorMessage::Adopt(reply_tx));
         reply_rx.recv().unwrap_or(false)
@@ -258,7 +259,7 @@ fn current_boot_id() -> String {
 ///
 /// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
 /// [`limits::KILL_ROUNDS`] rounds.
-pub fn kill_sessions_and_holders(
+pub fn kill_sessions_and_directory_users(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -268,7 +269,8 @@ pub fn kill_sessions_and_holders(
     let mut logged = Vec::new();
     let mut remaining = Vec::new();
     for _ in 0..limits::KILL_ROUNDS {
-        remaining = run_kill_round(leaders, directories, spared, log, &mut logged);
+        remaining =
+            kill_sessions_and_directory_users_once(leaders, directories, spared, log, &mut logged);
         if remaining.is_empty() {
             break;
         }
@@ -278,7 +280,7 @@ pub fn kill_sessions_and_holders(
     remaining
 }
 
-fn run_kill_round(
+fn kill_sessions_and_directory_users_once(
     leaders: &[ProcessIdentity],
     directories: &[PathBuf],
     spared: &dyn Fn() -> Vec<u32>,
@@ -291,7 +293,7 @@ fn run_kill_round(
         found.extend(
             list_session_members(leader)
                 .into_iter()
-                .map(holder_from_stat),
+                .map(directory_user_from_process_stat),
         );
         signal_session(leader, Signal::KILL);
     }
@@ -300,7 +302,7 @@ fn run_kill_round(
     };
     for holder in directories
         .iter()
-        .flat_map(|directory| find_holders(directory))
+        .flat_map(|directory| find_processes_using_dir(directory))
         .filter(is_killable)
     {
         // A process that has already exited holds nothing.
@@ -326,7 +328,7 @@ fn run_kill_round(
     found
 }
 
-fn holder_from_stat(stat: ProcessStat) -> Holder {
+fn directory_user_from_process_stat(stat: ProcessStat) -> Holder {
     let cwd = std::fs::read_link(format!("/proc/{}/cwd", stat.pid)).unwrap_or_default();
     Holder::from_pid(stat.pid, HeldBy::WorkingDirectory(cwd))
 }

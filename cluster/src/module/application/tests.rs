@@ -418,7 +418,7 @@ impl Drop for ExternalHolder {
 }
 
 #[test]
-fn directory_holders_are_logged_and_killed_unless_spared() {
+fn processes_using_directories_are_logged_and_killed_unless_exempt() {
     let fixture = Fixture::with_command("exec sleep 1000");
     let running = fixture.create_runner();
     running.start_and_expect_started();
@@ -459,7 +459,7 @@ fn restarted_daemon_adopts_application_and_output() {
     let pid = fixture.read_pid("data/pid");
     drop(first.app);
     let second = fixture.create_runner();
-    assert!(second.app.adopt() && second.app.is_running());
+    assert!(second.app.adopt_running_application() && second.app.is_running());
     fs::write(fixture.path("data/go"), "").unwrap();
     fixture.wait_for_log("still here");
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
@@ -469,11 +469,11 @@ fn restarted_daemon_adopts_application_and_output() {
     );
     second.app.stop(stop_context());
     second.expect_stopped();
-    assert!(!fixture.create_runner().app.adopt());
+    assert!(!fixture.create_runner().app.adopt_running_application());
 }
 
 #[test]
-fn exit_without_daemon_is_reported_on_adoption() {
+fn exit_while_daemon_was_down_is_reported_after_restart() {
     let fixture = Fixture::with_command("echo $$ > ../data/pid; exec sleep 1000");
     let first = fixture.create_runner();
     first.start_and_expect_started();
@@ -482,7 +482,7 @@ fn exit_without_daemon_is_reported_on_adoption() {
     signal_process(ProcessIdentity::from_pid(pid).unwrap(), Signal::KILL);
     wait_for("the application to exit", || has_exited(pid));
     let second = fixture.create_runner();
-    assert!(second.app.adopt());
+    assert!(second.app.adopt_running_application());
     assert!(
         matches!(second.next_event(), AppEvent::Failed(reason) if reason.contains("while the daemon was not running"))
     );
@@ -498,7 +498,7 @@ fn application_started_by_scripts_is_adopted() {
     first.start_and_expect_started();
     drop(first.app);
     let second = fixture.create_runner();
-    assert!(second.app.adopt() && second.app.is_running());
+    assert!(second.app.adopt_running_application() && second.app.is_running());
     let pid = fixture.read_pid("data/pid");
     second.app.stop(stop_context());
     second.expect_stopped();
@@ -570,7 +570,7 @@ fn a_unit_is_started_watched_and_stopped() {
 /// Regression test: at system shutdown, systemd stops all units together with the daemon, and the
 /// application was restarted as if it had failed.
 #[test]
-fn a_unit_that_stops_with_the_system_has_not_failed() {
+fn unit_stopped_by_system_shutdown_is_not_a_failure() {
     let mut fixture = Fixture::new();
     fixture.systemd = Some(create_fake_systemd(&fixture));
     fixture.launch = Some(Launch::Unit("db.service".into()));

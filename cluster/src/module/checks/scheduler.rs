@@ -150,7 +150,7 @@ impl Scheduler {
         }
         self.enabled = enabled;
         self.reset_checks(|_| true);
-        self.report_if_wait_checks_cleared();
+        self.report_if_blocking_checks_recovered();
     }
 
     /// Starts the probes that are due, up to the concurrency limit.
@@ -237,7 +237,7 @@ impl Scheduler {
         match change {
             Some(CheckChange::Passed) => {
                 (self.report)(CheckEvent::Passed { name });
-                self.report_if_wait_checks_cleared();
+                self.report_if_blocking_checks_recovered();
             }
             Some(CheckChange::Failed) => {
                 self.wait_reported |= on_failure == FailurePolicy::Wait;
@@ -251,7 +251,7 @@ impl Scheduler {
         }
     }
 
-    fn report_if_wait_checks_cleared(&mut self) {
+    fn report_if_blocking_checks_recovered(&mut self) {
         let fails = |entry: &ScheduledCheck| {
             entry.check.on_failure == FailurePolicy::Wait
                 && entry.streaks.is_passing() == Some(false)

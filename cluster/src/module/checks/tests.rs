@@ -147,7 +147,7 @@ fn check_passes_fails_and_recovers() {
 }
 
 #[test]
-fn only_wait_checks_run_without_the_application() {
+fn only_wait_policy_checks_run_while_application_is_stopped() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("sql", FailurePolicy::Restart);
     fixture.add_file_check("router", FailurePolicy::Wait);
@@ -166,7 +166,7 @@ fn only_wait_checks_run_without_the_application() {
 }
 
 #[test]
-fn application_start_resets_counters() {
+fn application_start_resets_check_counters() {
     let mut fixture = Fixture::new();
     fixture.add_file_check("sql", FailurePolicy::Failover);
     fixture.set_passing("sql", false);

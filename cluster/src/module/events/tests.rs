@@ -56,7 +56,7 @@ fn entry_records_time_node_cause_and_consequence() {
 }
 
 #[test]
-fn sequence_continues_after_torn_line() {
+fn sequence_numbers_continue_after_partially_written_line() {
     let temp = tempfile::tempdir().unwrap();
     let path = temp.path().join("db.log");
     open_log(&path).append(build_state_event("one")).unwrap();

@@ -65,7 +65,7 @@ pub struct ReplayWindow {
 
 impl ReplayWindow {
     /// Resets the window if `epoch` is newer. Earlier epochs then count as replays.
-    fn advance_epoch(&mut self, epoch: u64) {
+    fn reset_if_newer_epoch(&mut self, epoch: u64) {
         if epoch > self.epoch {
             *self = ReplayWindow {
                 epoch,
@@ -76,8 +76,8 @@ impl ReplayWindow {
     }
 
     /// Records a datagram. Returns true if it is new and recent enough to be within the window.
-    pub fn accept(&mut self, epoch: u64, seq: u64) -> bool {
-        self.advance_epoch(epoch);
+    pub fn accept_if_not_replayed(&mut self, epoch: u64, seq: u64) -> bool {
+        self.reset_if_newer_epoch(epoch);
         if epoch < self.epoch || seq == 0 {
             return false;
         }
@@ -136,7 +136,7 @@ impl SerialTracker {
     }
 
     /// Returns the serial numbers to send to `to`, or `None` if neither node was ever replaced.
-    pub fn serials_for(&self, to: NodeId) -> Option<ServerSerials> {
+    pub fn server_serials_to_send(&self, to: NodeId) -> Option<ServerSerials> {
         let serials = ServerSerials {
             sender: self.local_serial,
             expected: self.serials.get(to),
@@ -146,7 +146,7 @@ impl SerialTracker {
 
     /// Processes the serial numbers in a heartbeat from `from` and appends any resulting events to
     /// `events`.
-    pub fn classify_sender(
+    pub fn classify_sender_by_server_serial(
         &mut self,
         from: NodeId,
         serials: Option<ServerSerials>,
@@ -160,7 +160,7 @@ impl SerialTracker {
             }
             return SenderKind::Stale;
         }
-        self.serials.raise_serial(from, serials.sender);
+        self.serials.raise_server_serial(from, serials.sender);
         self.stale.remove(&from);
         if serials.expected > self.replaced {
             self.replaced = serials.expected;
@@ -199,7 +199,7 @@ mod tests {
         fn window_rejects_duplicates_and_earlier_epochs(numbers in proptest::collection::vec((1u64..4, 1u64..300), 0..400)) {
             let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), (0, 0));
             for (epoch, seq) in numbers {
-                let accepted = window.accept(epoch, seq);
+                let accepted = window.accept_if_not_replayed(epoch, seq);
                 prop_assert!(!(accepted && seen.contains(&(epoch, seq))));
                 prop_assert!(!(accepted && epoch < newest.0));
                 if (epoch, seq) > newest {

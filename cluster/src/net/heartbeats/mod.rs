@@ -116,7 +116,8 @@ struct HeartbeatShared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub me: NodeId,
-    /// The result of [`allocate_epoch`], which must be durable before the first heartbeat.
+    /// The result of [`allocate_daemon_run_epoch`], which must be durable before the first
+    /// heartbeat.
     pub epoch: u64,
     /// The result of [`read_boot_id`].
     pub boot: Uuid,
@@ -178,7 +179,7 @@ impl HeartbeatService {
 
     /// Returns the reachability of `node`. It is unknown for the local node and for nodes that are
     /// not configured.
-    pub fn presence(&self, node: NodeId) -> Presence {
+    pub fn node_reachability(&self, node: NodeId) -> Presence {
         self.shared
             .views
             .lock()
@@ -187,7 +188,7 @@ impl HeartbeatService {
     }
 
     /// Returns the state of each network path to `node`.
-    pub fn links(&self, node: NodeId) -> Vec<LinkView> {
+    pub fn link_states_to(&self, node: NodeId) -> Vec<LinkView> {
         self.shared
             .views
             .lock()
@@ -301,7 +302,7 @@ impl HeartbeatSockets {
             (node.id, route.collect())
         });
         let routes = routes.collect();
-        let sealer = DatagramSealer::new(&keys.ring()).map_err(io::Error::other)?;
+        let sealer = DatagramSealer::new(&keys.key_ring()).map_err(io::Error::other)?;
         Ok(HeartbeatSockets {
             me,
             sockets,
@@ -354,7 +355,7 @@ const EPOCH_FILE: &str = "epoch";
 ///
 /// # Errors
 /// Fails if the state directory cannot be written for a reason other than a full disk.
-pub fn allocate_epoch(state: &Path) -> io::Result<u64> {
+pub fn allocate_daemon_run_epoch(state: &Path) -> io::Result<u64> {
     let clock = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
@@ -378,7 +379,7 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
         Err(error) => return Err(with_context(error)),
     };
     let next = clock.max(last.saturating_add(1));
-    match durable::replace_using_spare(&path, format!("{next}\n").as_bytes()) {
+    match durable::replace_file_using_spare_file(&path, format!("{next}\n").as_bytes()) {
         // The disk is full, so the epoch cannot be recorded. The clock still gives the next run a
         // higher epoch unless it steps back, and that risk is smaller than a daemon that cannot
         // start.
@@ -464,7 +465,7 @@ impl HeartbeatThread {
             )
         };
         let peers = shared.links.routes.iter().map(other).collect();
-        let ring = keys.ring();
+        let ring = keys.key_ring();
         let opener = DatagramOpener::new(ring.clone());
         let (start, pending_events) = (Instant::now(), VecDeque::new());
         let (invalid_log, send_failure_log) =
@@ -539,7 +540,7 @@ impl HeartbeatThread {
                 match self.shared.links.sockets[socket].recv_from(&mut buffer) {
                     Ok((length, from)) => {
                         if let Err(err) = self.handle_datagram(socket, &mut buffer[..length])
-                            && let Some(suppressed) = self.invalid_log.try_log()
+                            && let Some(suppressed) = self.invalid_log.try_acquire_permit()
                         {
                             tracing::warn!(%from, suppressed, "dropped a heartbeat packet: {err}");
                         }
@@ -566,8 +567,10 @@ impl HeartbeatThread {
                 };
                 // The replay window is empty after a restart, so only the epoch confirmed by
                 // heartbeats distinguishes a live node from a replay.
-                if other.peer.epoch() == Some(packet.epoch)
-                    && other.window.accept(packet.epoch, packet.seq)
+                if other.peer.peer_daemon_epoch() == Some(packet.epoch)
+                    && other
+                        .window
+                        .accept_if_not_replayed(packet.epoch, packet.seq)
                 {
                     let event = HeartbeatEvent::Farm {
                         from: packet.from,
@@ -598,7 +601,7 @@ impl HeartbeatThread {
             .get_mut(&heartbeat.from)
             .filter(|_| is_right_socket)
         {
-            match self.servers.classify_sender(
+            match self.servers.classify_sender_by_server_serial(
                 heartbeat.from,
                 heartbeat.servers,
                 &mut self.pending_events,
@@ -615,14 +618,14 @@ impl HeartbeatThread {
                 other.window = ReplayWindow::default();
             }
             for change in changes {
-                self.queue_change(heartbeat.from, change);
+                self.queue_peer_change_event(heartbeat.from, change);
             }
         }
     }
 
     /// Queues a peer change. Only the latest state version matters, so at most one is queued per
     /// node.
-    fn queue_change(&mut self, node: NodeId, change: PeerChange) {
+    fn queue_peer_change_event(&mut self, node: NodeId, change: PeerChange) {
         if matches!(change, PeerChange::StateVersion(_)) {
             let outdated = |event: &HeartbeatEvent| matches!(event, HeartbeatEvent::Change { node: of, change: PeerChange::StateVersion(_) } if *of == node);
             self.pending_events.retain(|event| !outdated(event));
@@ -647,7 +650,7 @@ impl HeartbeatThread {
                     .into_iter()
                     .map(|change| HeartbeatEvent::Change { node, change }),
             );
-            let steady = other.peer.is_stable(now);
+            let steady = other.peer.is_peer_stably_reachable(now);
             if std::mem::replace(&mut other.steady, steady) != steady {
                 self.pending_events
                     .push_back(HeartbeatEvent::Steady { node, steady });
@@ -664,7 +667,7 @@ impl HeartbeatThread {
             views.insert(
                 node,
                 PeerView {
-                    presence: other.peer.presence(),
+                    presence: other.peer.reachability(),
                     links,
                 },
             );
@@ -694,16 +697,16 @@ impl HeartbeatThread {
                 let Some(heartbeat) =
                     other
                         .peer
-                        .next_heartbeat(self.me, network as u8, state_version)
+                        .build_next_heartbeat(self.me, network as u8, state_version)
                 else {
                     continue;
                 };
                 let heartbeat = Heartbeat {
-                    servers: self.servers.serials_for(node),
+                    servers: self.servers.server_serials_to_send(node),
                     ..heartbeat
                 };
                 if let Err(error) = links.send(KIND_HEARTBEAT, node, route, &heartbeat.encode())
-                    && let Some(suppressed) = self.send_failure_log.try_log()
+                    && let Some(suppressed) = self.send_failure_log.try_acquire_permit()
                 {
                     tracing::warn!(%error, suppressed, "failed to send a heartbeat to {}", route.to);
                 }
@@ -713,7 +716,7 @@ impl HeartbeatThread {
 
     /// Switches to new keys if they were replaced since the last tick.
     fn rekey(&mut self) {
-        let ring = self.keys.ring();
+        let ring = self.keys.key_ring();
         if ring == self.ring {
             return;
         }

@@ -131,13 +131,13 @@ fn peers_detect_presence_loss_and_restart() {
         *event == build_change_event(1, PeerChange::Presence(Presence::Reachable))
     });
     let all_up = |beats: &HeartbeatService, of| {
-        let links = beats.links(NodeId(of));
+        let links = beats.link_states_to(NodeId(of));
         links.len() == usize::from(NETWORKS) && links.iter().all(|link| link.state == LinkState::Up)
     };
     wait_until("both networks are up on both", || {
         all_up(&a, 1) && all_up(&b, 0)
     });
-    assert_eq!(a.presence(NodeId(7)), Presence::Unknown);
+    assert_eq!(a.node_reachability(NodeId(7)), Presence::Unknown);
     b.set_state_version(42);
     wait_for_event(&of_a, |event| {
         *event == build_change_event(1, PeerChange::StateVersion(42))
@@ -146,7 +146,7 @@ fn peers_detect_presence_loss_and_restart() {
     wait_for_event(&of_a, |event| {
         *event == build_change_event(1, PeerChange::Presence(Presence::Lost))
     });
-    wait_until("lost", || a.presence(NodeId(1)) == Presence::Lost);
+    wait_until("lost", || a.node_reachability(NodeId(1)) == Presence::Lost);
     let (_b, _) = start_heartbeat_service(&cluster, 1, 2, build_keys(&[1]));
     wait_for_event(&of_a, |event| {
         *event == build_change_event(1, PeerChange::Restarted)
@@ -154,7 +154,7 @@ fn peers_detect_presence_loss_and_restart() {
 }
 
 #[test]
-fn datagrams_of_farms_arrive_once_over_any_network() {
+fn farm_datagrams_are_delivered_once_over_any_network() {
     let cluster = build_cluster(102);
     let (a, _of_a) = start_heartbeat_service(&cluster, 0, 5, build_keys(&[1]));
     let (_b, of_b) = start_heartbeat_service(&cluster, 1, 5, build_keys(&[1]));
@@ -193,8 +193,8 @@ fn heartbeats_continue_during_key_rotation() {
     let (a, _events) = start_heartbeat_service(&cluster, 0, 1, of_a.clone());
     let (_b, events) = start_heartbeat_service(&cluster, 1, 1, of_b.clone());
     for (version, ring) in [&[1][..], &[1, 2], &[2, 1], &[2]].into_iter().enumerate() {
-        of_b.replace(build_keys(ring).ring());
-        of_a.replace(build_keys(ring).ring());
+        of_b.replace(build_keys(ring).key_ring());
+        of_a.replace(build_keys(ring).key_ring());
         let version = version as u64 + 1;
         a.set_state_version(version);
         wait_for_event(&events, |event| {
@@ -217,8 +217,8 @@ impl FakePeer {
         let socket = UdpSocket::bind((loopback_address(test, 1, 0), port)).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (sealer, opener) = (
-            DatagramSealer::new(&build_keys(numbers).ring()).unwrap(),
-            DatagramOpener::new(build_keys(numbers).ring()),
+            DatagramSealer::new(&build_keys(numbers).key_ring()).unwrap(),
+            DatagramOpener::new(build_keys(numbers).key_ring()),
         );
         FakePeer {
             socket,
@@ -291,7 +291,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
     peer.send(&altered);
     let misplaced = peer.build_heartbeat(3, 1, 66);
     peer.send(&misplaced);
-    let foreign_sealer = DatagramSealer::new(&build_keys(&[2]).ring()).unwrap();
+    let foreign_sealer = DatagramSealer::new(&build_keys(&[2]).key_ring()).unwrap();
     let echoes = vec![peer.receive_latest_heartbeat()];
     let beat = Heartbeat {
         from: NodeId(1),
@@ -340,7 +340,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
 }
 
 #[test]
-fn a_node_that_is_not_configured_does_not_start() {
+fn heartbeat_service_fails_to_start_for_unconfigured_node() {
     let (sender, _events) = unbounded();
     let origin = Origin {
         me: NodeId(9),
@@ -362,7 +362,7 @@ fn a_node_that_is_not_configured_does_not_start() {
 }
 
 #[test]
-fn slow_consumer_loses_no_change() {
+fn slow_consumer_misses_no_peer_change_event() {
     let cluster = build_cluster(106);
     let (sender, events) = crossbeam::channel::bounded(1);
     let origin = Origin {

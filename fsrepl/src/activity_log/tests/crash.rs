@@ -49,7 +49,7 @@ struct Run {
 
 /// Runs the history against a recording disk. The model of the required dirty regions is
 /// independent of the log's slots and epochs.
-fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
+fn run_steps_on_recording_disk(steps: &[Step], slots: usize, high_water: u64) -> Run {
     let (activity_log, recorder) = create_recording_log(slots, high_water);
     let (mut seq, mut in_sync, mut expected) = (0, true, Vec::<ExpectedDirty>::new());
     let mut in_flight: Vec<(LoggedOp<'_>, usize)> = Vec::new();
@@ -68,7 +68,7 @@ fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
         match step {
             Step::Change(aspect, object, extent) => {
                 let op = activity_log.begin_op();
-                let key = mark_aspect(&op, *aspect, *object, *extent);
+                let key = mark_aspect_dirty(&op, *aspect, *object, *extent);
                 seq += 1;
                 expected.push(ExpectedDirty {
                     key,
@@ -80,7 +80,7 @@ fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
             }
             Step::BeginPending(object) => {
                 let op = activity_log.begin_op();
-                let key = mark_aspect(&op, 2, *object, 0);
+                let key = mark_aspect_dirty(&op, 2, *object, 0);
                 in_flight.push((op, expected.len()));
                 expected.push(ExpectedDirty {
                     key,
@@ -101,7 +101,7 @@ fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
                 stable = stable.max(seq.saturating_sub(lag));
                 if in_sync {
                     settle(&mut expected, stable);
-                    activity_log.advance_stable(stable).unwrap();
+                    activity_log.advance_stable_seq(stable).unwrap();
                 }
             }
             Step::EndEpoch => activity_log.end_epoch(ObjectId(high_water + seq % 40)),
@@ -119,20 +119,20 @@ fn run_history(steps: &[Step], slots: usize, high_water: u64) -> Run {
     Run { recorder, expected }
 }
 
-fn mark_aspect(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> RegionKey {
+fn mark_aspect_dirty(op: &LoggedOp<'_>, aspect: u8, object: u64, extent: u64) -> RegionKey {
     let object = ObjectId(object);
     match aspect {
         0 => {
-            op.mark_extent(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10)
+            op.mark_extent_dirty(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10)
                 .unwrap();
             RegionKey::for_extent(object, extent)
         }
         1 => {
-            op.mark_entries(object).unwrap();
+            op.mark_entries_dirty(object).unwrap();
             RegionKey::for_object(Aspect::Entries, object)
         }
         _ => {
-            op.mark_attrs(object).unwrap();
+            op.mark_attrs_dirty(object).unwrap();
             RegionKey::for_object(Aspect::Attrs, object)
         }
     }
@@ -148,7 +148,7 @@ fn check_all_power_cuts(run: &Run, lost: usize, seed: u64) -> Result<(), String>
         for density in 0..4 {
             let blocks = run
                 .recorder
-                .build_image_after(cut.saturating_sub(lost), || {
+                .build_crash_image(cut.saturating_sub(lost), || {
                     random = random
                         .wrapping_mul(6_364_136_223_846_793_005)
                         .wrapping_add(1);
@@ -161,7 +161,7 @@ fn check_all_power_cuts(run: &Run, lost: usize, seed: u64) -> Result<(), String>
             let mut remaining = persisted_sectors + 1;
             let blocks = run
                 .recorder
-                .build_image_after(cut.saturating_sub(lost), || {
+                .build_crash_image(cut.saturating_sub(lost), || {
                     remaining -= usize::from(remaining > 0);
                     remaining > 0
                 });
@@ -189,13 +189,13 @@ fn check_recovery(run: &Run, cut: usize, blocks: &[Block]) -> Result<(), String>
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::cases_for_tier(150) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_tier(150) as u32))]
 
     #[test]
     fn dirty_regions_survive_any_power_cut(
         steps in prop::collection::vec(step_strategy(), 1..250), slots in 16usize..80, seed: u64,
     ) {
-        let run = run_history(&steps, slots, 60);
+        let run = run_steps_on_recording_disk(&steps, slots, 60);
         prop_assert_eq!(check_all_power_cuts(&run, 0, seed), Ok(()));
     }
 }
@@ -203,7 +203,7 @@ proptest! {
 #[test]
 fn checker_detects_dropped_log_write() {
     let steps: Vec<_> = (0..50).map(|n| Step::Change(2, 1 + n, 0)).collect();
-    let run = run_history(&steps, 64, 60);
+    let run = run_steps_on_recording_disk(&steps, 64, 60);
     assert_eq!(check_all_power_cuts(&run, 0, 7), Ok(()));
     assert!(
         check_all_power_cuts(&run, 1, 7).is_err(),
@@ -220,7 +220,7 @@ fn dirty_regions_survive_power_cuts_across_ring_wraparound() {
             steps.extend([Step::Stable, Step::EndEpoch]);
         }
     }
-    let run = run_history(&steps, 200, 60);
+    let run = run_steps_on_recording_disk(&steps, 200, 60);
     assert!(
         run.recorder.write_count() > 3 * record::ring_len(200),
         "{}",
@@ -265,7 +265,7 @@ fn torn_multi_record_write_is_not_corruption() {
     assert!(rest.len() < 10);
     run.recorder.0.lock().writes = history.writes;
     run.recorder.0.lock().base = history.base;
-    let base = run.recorder.build_image_after(before, || true);
+    let base = run.recorder.build_crash_image(before, || true);
     *run.recorder.0.lock() = WriteHistory {
         base,
         writes: rest,

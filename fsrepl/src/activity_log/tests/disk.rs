@@ -39,7 +39,7 @@ impl SeededRng {
         self.next_u64() % end
     }
 
-    pub fn one_in(&mut self, n: u64) -> bool {
+    pub fn chance_one_in(&mut self, n: u64) -> bool {
         self.next_below(n) == 0
     }
 }
@@ -62,12 +62,12 @@ impl Inode {
 
     fn simulate_power_cut(&self, rng: &mut SeededRng) -> Vec<u8> {
         let mut bytes = self.durable.clone();
-        if bytes.len() != self.current.len() && !rng.one_in(4) {
+        if bytes.len() != self.current.len() && !rng.chance_one_in(4) {
             bytes.resize(
                 rng.next_below(self.current.len() as u64 / SECTOR as u64 + 1) as usize * SECTOR,
                 0,
             );
-        } else if rng.one_in(2) {
+        } else if rng.chance_one_in(2) {
             bytes.resize(self.current.len(), 0);
         }
         let style = rng.next_below(5);
@@ -189,9 +189,9 @@ impl DiskState {
 
     /// A crash point in the middle of a call. May run the checker, and cuts the power if that is
     /// due.
-    fn pass_crash_point(&mut self) -> io::Result<()> {
+    fn maybe_cut_power(&mut self) -> io::Result<()> {
         if let Some((mut checker, sample_interval)) = self.checker.take() {
-            if self.rng.one_in(sample_interval) {
+            if self.rng.chance_one_in(sample_interval) {
                 let log = self.simulate_power_cut();
                 checker(split_into_blocks(log));
             }
@@ -265,14 +265,14 @@ impl LogDirectory for SimDisk {
             unflushed,
         });
         state.pending.push(DirOp::Create(name.to_owned(), inode));
-        state.pass_crash_point()?;
+        state.maybe_cut_power()?;
         Ok(inode)
     }
 
     fn flush(&self, file: &usize) -> io::Result<()> {
         let mut state = self.0.lock();
         state.ensure_powered()?;
-        state.pass_crash_point()?;
+        state.maybe_cut_power()?;
         if state.skipped_flush != Some(SkippedFlush::File) {
             let end = state.files[*file].current.len();
             state.files[*file].persist(0..end);
@@ -302,7 +302,7 @@ impl LogDirectory for SimDisk {
         state
             .pending
             .push(DirOp::Rename(from.to_owned(), to.to_owned()));
-        state.pass_crash_point()
+        state.maybe_cut_power()
     }
 
     fn remove(&self, _: &str) -> io::Result<()> {
@@ -313,7 +313,7 @@ impl LogDirectory for SimDisk {
     fn flush_directory(&self) -> io::Result<()> {
         let mut state = self.0.lock();
         state.ensure_powered()?;
-        state.pass_crash_point()?;
+        state.maybe_cut_power()?;
         if state.skipped_flush != Some(SkippedFlush::Names) {
             let pending = std::mem::take(&mut state.pending);
             pending
@@ -341,7 +341,7 @@ impl Disk for OpenFile {
         inode
             .unflushed
             .extend(range.start / SECTOR..range.end / SECTOR);
-        state.pass_crash_point()?;
+        state.maybe_cut_power()?;
         if std::mem::take(&mut state.fail_next_write) {
             // An arbitrary part of the write persists, and the caller cannot know which.
             let DiskState { files, rng, .. } = &mut *state;

@@ -68,7 +68,7 @@ fn clean_close_while_degraded_keeps_dirty_regions() {
     activity_log.close_clean(1, ObjectId(2000)).unwrap();
     let op = activity_log.begin_op();
     assert!(
-        op.mark_attrs(ObjectId(5)).is_err(),
+        op.mark_attrs_dirty(ObjectId(5)).is_err(),
         "a closed activity log must reject new marks"
     );
     drop(op);
@@ -174,14 +174,14 @@ fn note_survives_reopening() {
     let (_dir, handle) = create_cleanly_closed_log();
     let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(recovered.note.is_empty());
-    activity_log.set_note(b"in sync, open").unwrap();
+    activity_log.set_superblock_note(b"in sync, open").unwrap();
     drop(activity_log);
     let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert_eq!(recovered.note, b"in sync, open");
-    assert_eq!(activity_log.note(), b"in sync, open");
+    assert_eq!(activity_log.superblock_note(), b"in sync, open");
     assert!(
         activity_log
-            .set_note(&[0; limits::ACTIVITY_LOG_NOTE_BYTES + 1])
+            .set_superblock_note(&[0; limits::ACTIVITY_LOG_NOTE_BYTES + 1])
             .is_err()
     );
 }
@@ -195,7 +195,7 @@ fn log_works_without_direct_io() {
     let activity_log = ActivityLog::create(&handle, SMALL).unwrap();
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(100)).unwrap();
-    activity_log.advance_stable(0).unwrap();
+    activity_log.advance_stable_seq(0).unwrap();
     mark_attrs_and_finish(&activity_log, 5, 1);
     drop(activity_log);
     assert!(
@@ -218,12 +218,12 @@ fn benchmark_marking() {
     let activity_log = ActivityLog::create(&handle, Limits::default()).unwrap();
     activity_log.set_in_sync(0);
     activity_log.checkpoint(0, ObjectId(1 << 40)).unwrap();
-    activity_log.advance_stable(0).unwrap();
+    activity_log.advance_stable_seq(0).unwrap();
     let cold = |n: u64| {
         let start = Instant::now();
         (0..n).for_each(|i| {
             let op = activity_log.begin_op();
-            op.mark_extent(ObjectId(16 + i), 0, 4096).unwrap();
+            op.mark_extent_dirty(ObjectId(16 + i), 0, 4096).unwrap();
             op.finish(1);
         });
         start.elapsed().as_secs_f64() * 1e6 / n as f64
@@ -242,7 +242,7 @@ fn benchmark_marking() {
                         } else {
                             16 + (i + t * 100) % 1000
                         };
-                        op.mark_extent(ObjectId(id), 0, 4096).unwrap();
+                        op.mark_extent_dirty(ObjectId(id), 0, 4096).unwrap();
                         op.finish(i);
                     }
                 });

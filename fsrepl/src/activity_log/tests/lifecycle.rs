@@ -57,7 +57,7 @@ impl Model {
     }
 
     /// Removes the changes up to sequence number `stable`, which are durable on both nodes.
-    fn remove_durable(&mut self, stable: Seq) {
+    fn remove_durable_changes(&mut self, stable: Seq) {
         self.expected
             .retain(|change| change.seq.is_none_or(|seq| seq > stable));
     }
@@ -76,7 +76,7 @@ struct Simulation {
 }
 
 /// Runs one case. Returns the first violation, if any, and the number of recoveries checked.
-fn run_case(
+fn run_seeded_crash_case(
     seed: u64,
     skipped_flush: Option<SkippedFlush>,
     sample_interval: u64,
@@ -84,7 +84,7 @@ fn run_case(
     let mut rng = SeededRng::new(seed);
     // Usually use so few slots that dirty regions are coarsened constantly, and occasionally so
     // many that log writes become long.
-    let slots = if rng.one_in(8) {
+    let slots = if rng.chance_one_in(8) {
         100 + rng.next_below(300)
     } else {
         16 + rng.next_below(64)
@@ -96,7 +96,7 @@ fn run_case(
         notes: vec![Vec::new()],
         ..Model::default()
     }));
-    let ids = if rng.one_in(4) { 9000 } else { 200 };
+    let ids = if rng.chance_one_in(4) { 9000 } else { 200 };
     let highest_id = 40 + rng.next_below(ids);
     let mut log = build_empty_log(limits, highest_id);
     let mut simulation = Simulation {
@@ -110,7 +110,7 @@ fn run_case(
         ended_in_sync: true,
     };
     for _ in 0..1 + simulation.rng.next_below(4) {
-        log = simulation.simulate_run(log, limits, skipped_flush, sample_interval);
+        log = simulation.simulate_log_lifecycle(log, limits, skipped_flush, sample_interval);
         let model = model.lock();
         if model.violation.is_some() {
             break;
@@ -123,7 +123,7 @@ fn run_case(
 /// Returns a log file without dirty regions, like that of a node that is in sync.
 fn build_empty_log(limits: Limits, high_water: u64) -> Option<Vec<u8>> {
     let (_, mut log) = ActivityLog::build_in_memory(
-        limits.slots(),
+        limits.slot_count(),
         &DirtySet::new([], ObjectId(high_water)),
         Vec::new(),
     );
@@ -138,7 +138,7 @@ fn build_empty_log(limits: Limits, high_water: u64) -> Option<Vec<u8>> {
 impl Simulation {
     /// Simulates one run, from opening the log to a power cut or a clean shutdown. Returns the log
     /// file that is then on disk.
-    fn simulate_run(
+    fn simulate_log_lifecycle(
         &mut self,
         log: Option<Vec<u8>>,
         limits: Limits,
@@ -170,7 +170,8 @@ impl Simulation {
             let mut state = disk.0.lock();
             state.checker = Some((Box::new(checker), sample_interval));
             state.skipped_flush = skipped_flush;
-            state.calls_until_power_cut = self.rng.one_in(2).then(|| self.rng.next_below(60));
+            state.calls_until_power_cut =
+                self.rng.chance_one_in(2).then(|| self.rng.next_below(60));
         }
         (self.seq, self.stable, self.in_sync) = (0, 0, false);
         // Sequence numbers restart. Changes left by an earlier run are repaired by a resync in this
@@ -206,7 +207,7 @@ impl Simulation {
             }
         }
         in_flight.into_iter().for_each(|op| self.finish_change(op));
-        if !disk.is_powered_off() && self.rng.one_in(2) {
+        if !disk.is_powered_off() && self.rng.chance_one_in(2) {
             self.close_log(activity_log, disk);
         }
     }
@@ -229,16 +230,16 @@ impl Simulation {
                 self.finish_change(op);
             }
             25..=28 => {
-                let lag = if self.rng.one_in(3) {
+                let lag = if self.rng.chance_one_in(3) {
                     self.rng.next_below(20)
                 } else {
                     0
                 };
                 self.stable = self.stable.max(self.seq.saturating_sub(lag));
                 if self.in_sync {
-                    self.model.lock().remove_durable(self.stable);
+                    self.model.lock().remove_durable_changes(self.stable);
                 }
-                let _ = activity_log.advance_stable(self.stable);
+                let _ = activity_log.advance_stable_seq(self.stable);
             }
             29..=31 => activity_log.end_epoch(ObjectId(self.highest_id)),
             32 => {
@@ -261,7 +262,7 @@ impl Simulation {
                     .map(|_| self.rng.next_u64() as u8)
                     .collect();
                 self.model.lock().notes.push(note.clone());
-                if activity_log.set_note(&note).is_ok() {
+                if activity_log.set_superblock_note(&note).is_ok() {
                     self.model.lock().notes = vec![note];
                 }
             }
@@ -289,14 +290,14 @@ impl Simulation {
                     let extent = self.rng.next_below(6);
                     (
                         RegionKey::for_extent(object, extent),
-                        op.mark_extent(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10),
+                        op.mark_extent_dirty(object, extent * limits::ACTIVITY_LOG_EXTENT + 5, 10),
                     )
                 }
                 1 => (
                     RegionKey::for_object(Aspect::Entries, object),
-                    op.mark_entries(object),
+                    op.mark_entries_dirty(object),
                 ),
-                _ => (attrs_key(object.0), op.mark_attrs(object)),
+                _ => (attrs_key(object.0), op.mark_attrs_dirty(object)),
             };
             marked.ok()?;
             keys.push(key);
@@ -327,13 +328,13 @@ impl Simulation {
     }
 
     fn close_log(&mut self, activity_log: &ActivityLog, disk: &SimDisk) {
-        let stable = if self.rng.one_in(3) {
+        let stable = if self.rng.chance_one_in(3) {
             self.stable
         } else {
             self.seq
         };
         if self.in_sync {
-            self.model.lock().remove_durable(stable);
+            self.model.lock().remove_durable_changes(stable);
         }
         let closed = activity_log.close_clean(stable, ObjectId(self.highest_id));
         let fully_durable = self.in_sync && stable >= self.seq;
@@ -356,7 +357,7 @@ fn choose_seed() -> u64 {
 
 /// Runs `count` cases on all CPUs, with consecutive seeds starting at `first`. Returns the seed and
 /// message of the first failure, and the number of recoveries checked.
-fn run_cases(
+fn run_crash_cases_in_parallel(
     first: u64,
     count: u64,
     skipped_flush: Option<SkippedFlush>,
@@ -374,7 +375,8 @@ fn run_cases(
                         return;
                     }
                     let seed = first.wrapping_add(n);
-                    let (violation, case_checks) = run_case(seed, skipped_flush, sample_interval);
+                    let (violation, case_checks) =
+                        run_seeded_crash_case(seed, skipped_flush, sample_interval);
                     checks.fetch_add(case_checks, SeqCst);
                     if let Some(reason) = violation {
                         failure.lock().get_or_insert((seed, reason));
@@ -393,11 +395,12 @@ fn dirty_regions_survive_random_lifecycles() {
         .and_then(|n| n.parse().ok())
         .unwrap_or(1);
     let first = choose_seed();
-    let count = testbed::cases_for_tier(FULL_TIER_CASES);
+    let count = testbed::scale_case_count_to_tier(FULL_TIER_CASES);
     // A few cases check a power cut at every call; the others check a sample of the calls.
-    let (failure, checks) = run_cases(first, count / 40 * soak, None, 1);
+    let (failure, checks) = run_crash_cases_in_parallel(first, count / 40 * soak, None, 1);
     assert_eq!(failure, None, "the case with this seed failed");
-    let (failure, sampled_checks) = run_cases(first.wrapping_add(1 << 32), count * soak, None, 60);
+    let (failure, sampled_checks) =
+        run_crash_cases_in_parallel(first.wrapping_add(1 << 32), count * soak, None, 60);
     assert_eq!(failure, None, "the case with this seed failed");
     assert!(
         checks + sampled_checks > count,
@@ -409,7 +412,8 @@ fn dirty_regions_survive_random_lifecycles() {
 #[test]
 fn checker_detects_each_skipped_flush() {
     for skipped_flush in [SkippedFlush::Write, SkippedFlush::File, SkippedFlush::Names] {
-        let (failure, checks) = run_cases(DEFAULT_SEED, 400, Some(skipped_flush), 2);
+        let (failure, checks) =
+            run_crash_cases_in_parallel(DEFAULT_SEED, 400, Some(skipped_flush), 2);
         assert!(
             failure.is_some(),
             "{checks} power cuts did not reveal the skipped {skipped_flush:?} flush"
@@ -429,11 +433,17 @@ fn recovery_distinguishes_failed_write_from_retry() {
         let (activity_log, _) = ActivityLog::open_in(&disk, Limits { slots: 64 }).unwrap();
         (1..=60).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));
         disk.0.lock().fail_next_write = true;
-        assert!(activity_log.begin_op().mark_attrs(ObjectId(100)).is_err());
+        assert!(
+            activity_log
+                .begin_op()
+                .mark_attrs_dirty(ObjectId(100))
+                .is_err()
+        );
         disk.0.lock().calls_until_power_cut = Some(0);
         let op = activity_log.begin_op();
         assert!(
-            op.mark_attrs(ObjectId(110)).is_err() && op.mark_extent(ObjectId(120), 0, 1).is_err()
+            op.mark_attrs_dirty(ObjectId(110)).is_err()
+                && op.mark_extent_dirty(ObjectId(120), 0, 1).is_err()
         );
         let recovered = Recovered::from_loaded(
             split_into_blocks(disk.crash_image()).and_then(|blocks| parse_log(&blocks)),
@@ -461,7 +471,7 @@ fn full_disk_rewrites_log_in_place() {
         disk.0.lock().calls_until_power_cut = cut.then_some(seed / 2 % 3);
         match ActivityLog::open_in(&disk, limits) {
             Ok((activity_log, _)) if !disk.is_powered_off() => {
-                drop(activity_log.begin_op().mark_attrs(ObjectId(6)))
+                drop(activity_log.begin_op().mark_attrs_dirty(ObjectId(6)))
             }
             _ => assert!(cut, "seed {seed}"),
         }

@@ -7,16 +7,16 @@ use super::*;
 fn active_regions_and_new_objects_need_no_write() {
     let (activity_log, recorder) = create_recording_log(64, 100);
     let op = activity_log.begin_op();
-    op.mark_extent(ObjectId(5), 0, 4096).unwrap();
-    op.mark_entries(ObjectId(5)).unwrap();
+    op.mark_extent_dirty(ObjectId(5), 0, 4096).unwrap();
+    op.mark_entries_dirty(ObjectId(5)).unwrap();
     op.finish(1);
     let before = (recorder.write_count(), activity_log.counters().flushes);
     for n in 0..10_000 {
         let op = activity_log.begin_op();
-        op.mark_extent(ObjectId(5), n * 100, 100).unwrap();
-        op.mark_entries(ObjectId(5)).unwrap();
-        op.mark_attrs(ObjectId(101 + n)).unwrap();
-        op.mark_extent(ObjectId(101 + n), 0, 4096).unwrap();
+        op.mark_extent_dirty(ObjectId(5), n * 100, 100).unwrap();
+        op.mark_entries_dirty(ObjectId(5)).unwrap();
+        op.mark_attrs_dirty(ObjectId(101 + n)).unwrap();
+        op.mark_extent_dirty(ObjectId(101 + n), 0, 4096).unwrap();
         op.finish(2 + n);
     }
     assert_eq!(
@@ -24,7 +24,7 @@ fn active_regions_and_new_objects_need_no_write() {
         before
     );
     assert_eq!(activity_log.counters().active_hits, 20_000);
-    assert!(recorder.recover().dirty.covers(attrs_key(10_100)));
+    assert!(recorder.recover_log().dirty.covers(attrs_key(10_100)));
 }
 
 #[test]
@@ -39,7 +39,7 @@ fn concurrent_marks_share_flushes() {
             });
         }
     });
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     assert!((1..=320).all(|n| recovered.covers(attrs_key(n))));
     assert!(
         recorder.write_count() <= 160,
@@ -53,12 +53,12 @@ fn region_is_cleared_after_last_operation_is_durable() {
     let (activity_log, recorder) = create_recording_log(16, 1 << 20);
     activity_log.set_in_sync(0);
     let slow = activity_log.begin_op();
-    slow.mark_attrs(ObjectId(1)).unwrap();
+    slow.mark_attrs_dirty(ObjectId(1)).unwrap();
     mark_attrs_and_finish(&activity_log, 2, 1);
     activity_log.end_epoch(ObjectId(1 << 20));
-    activity_log.advance_stable(1).unwrap();
+    activity_log.advance_stable_seq(1).unwrap();
     assert!(
-        recorder.recover().dirty.covers(attrs_key(1)),
+        recorder.recover_log().dirty.covers(attrs_key(1)),
         "the operation has no sequence number yet"
     );
     slow.finish(2);
@@ -66,7 +66,7 @@ fn region_is_cleared_after_last_operation_is_durable() {
         activity_log.checkpoint(2 + n, ObjectId(1 << 20)).unwrap();
     }
     assert!(activity_log.dirty_regions().is_empty());
-    assert!(recorder.recover().dirty.is_empty());
+    assert!(recorder.recover_log().dirty.is_empty());
 }
 
 /// Regression test: resynced regions stayed dirty for minutes, so losing the secondary again soon
@@ -78,12 +78,12 @@ fn first_checkpoint_clears_resynced_regions() {
     activity_log.set_in_sync(40);
     activity_log.end_epoch(ObjectId(1 << 20));
     mark_attrs_and_finish(&activity_log, 7, 41);
-    activity_log.advance_stable(40).unwrap();
+    activity_log.advance_stable_seq(40).unwrap();
     assert!(
         activity_log.dirty_regions().covers(attrs_key(7)),
         "the region was modified after the resync"
     );
-    assert!(recorder.recover().dirty.covers(attrs_key(7)));
+    assert!(recorder.recover_log().dirty.covers(attrs_key(7)));
     assert_eq!(activity_log.counters().slots_used, 1);
 }
 
@@ -118,8 +118,8 @@ fn fully_dirty_log_tracks_single_regions_after_resync() {
         1,
         "after the cut, objects below the high-water mark need their own entries"
     );
-    activity_log.advance_stable(2).unwrap();
-    let recovered = recorder.recover();
+    activity_log.advance_stable_seq(2).unwrap();
+    let recovered = recorder.recover_log();
     assert_eq!(recovered.id_high_water, ObjectId(1000));
     assert_eq!(recovered.dirty.keys().collect::<Vec<_>>(), [attrs_key(20)]);
 }
@@ -129,16 +129,16 @@ fn high_water_mark_waits_for_in_flight_operations() {
     let (activity_log, recorder) = create_recording_log(64, 10);
     activity_log.set_in_sync(0);
     let op = activity_log.begin_op();
-    op.mark_attrs(ObjectId(50)).unwrap();
+    op.mark_attrs_dirty(ObjectId(50)).unwrap();
     activity_log.end_epoch(ObjectId(100));
-    activity_log.advance_stable(1000).unwrap();
-    assert!(recorder.recover().dirty.covers(attrs_key(50)));
+    activity_log.advance_stable_seq(1000).unwrap();
+    assert!(recorder.recover_log().dirty.covers(attrs_key(50)));
     op.finish(7);
-    activity_log.advance_stable(6).unwrap();
-    assert!(recorder.recover().dirty.covers(attrs_key(50)));
-    activity_log.advance_stable(7).unwrap();
-    assert!(!recorder.recover().dirty.covers(attrs_key(50)));
-    assert_eq!(recorder.recover().id_high_water, ObjectId(100));
+    activity_log.advance_stable_seq(6).unwrap();
+    assert!(recorder.recover_log().dirty.covers(attrs_key(50)));
+    activity_log.advance_stable_seq(7).unwrap();
+    assert!(!recorder.recover_log().dirty.covers(attrs_key(50)));
+    assert_eq!(recorder.recover_log().id_high_water, ObjectId(100));
 }
 
 #[test]
@@ -146,18 +146,18 @@ fn full_table_coarsens_without_losing_regions() {
     let (activity_log, recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
     for n in 0..3000u64 {
         let op = activity_log.begin_op();
-        op.mark_extent(
+        op.mark_extent_dirty(
             ObjectId(1 + n * 37 % 5000),
             n % 7 * limits::ACTIVITY_LOG_EXTENT,
             1,
         )
         .unwrap();
-        op.mark_entries(ObjectId(1 + n * 7919)).unwrap();
+        op.mark_entries_dirty(ObjectId(1 + n * 7919)).unwrap();
         op.finish(n + 1);
     }
     assert!(activity_log.counters().coarsenings > 0);
     assert!(activity_log.counters().slots_used <= 64);
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     for n in 0..3000u64 {
         assert!(recovered.covers(RegionKey::for_extent(ObjectId(1 + n * 37 % 5000), n % 7)));
         assert!(recovered.covers(RegionKey::for_object(
@@ -177,7 +177,7 @@ fn attribute_burst_marks_neighbours_together() {
         "{} flushes",
         recorder.write_count()
     );
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     assert!((1..=100_000).all(|n| recovered.covers(attrs_key(n))));
 }
 
@@ -185,10 +185,10 @@ fn attribute_burst_marks_neighbours_together() {
 /// neighbour may be large. However, a workload that writes to one file after another needs only one
 /// flush for several files, and marks only a few files beyond the last one.
 #[test]
-fn sequential_file_writes_mark_ahead() {
+fn sequential_writes_premark_following_files_dirty() {
     let write = |activity_log: &ActivityLog, n| {
         let op = activity_log.begin_op();
-        op.mark_extent(ObjectId(n), 0, 512).unwrap();
+        op.mark_extent_dirty(ObjectId(n), 0, 512).unwrap();
         op.finish(n);
     };
     let (activity_log, recorder) =
@@ -202,7 +202,7 @@ fn sequential_file_writes_mark_ahead() {
         "{} flushes",
         recorder.write_count()
     );
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     assert!((1..=20_000).all(|n| recovered.covers(RegionKey::for_extent(ObjectId(n), 0))));
     let beyond = (20_001..40_000)
         .filter(|n| recovered.covers(RegionKey::for_extent(ObjectId(*n), 0)))
@@ -219,7 +219,7 @@ fn sequential_file_writes_mark_ahead() {
         "{} flushes",
         recorder.write_count()
     );
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     assert!(
         objects
             .iter()
@@ -231,7 +231,7 @@ fn sequential_file_writes_mark_ahead() {
         create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
     let objects: Vec<u64> = (0..20_000).map(|n| 1 + n * 7919 % 1_000_003).collect();
     objects.iter().for_each(|n| write(&activity_log, *n));
-    let recovered = recorder.recover().dirty;
+    let recovered = recorder.recover_log().dirty;
     assert_eq!(
         (1..1_000_004)
             .filter(|n| recovered.covers(RegionKey::for_extent(ObjectId(*n), 0)))
@@ -246,26 +246,26 @@ fn marking_fails_on_device_error_and_recovers() {
     mark_attrs_and_finish(&activity_log, 1, 1);
     recorder.0.lock().fails_from = Some(1);
     let op = activity_log.begin_op();
-    assert!(op.mark_attrs(ObjectId(2)).is_err());
+    assert!(op.mark_attrs_dirty(ObjectId(2)).is_err());
     assert!(
-        op.mark_attrs(ObjectId(2)).is_err(),
+        op.mark_attrs_dirty(ObjectId(2)).is_err(),
         "a failed mark must not make the region active"
     );
     recorder.0.lock().fails_from = None;
-    op.mark_attrs(ObjectId(3)).unwrap();
+    op.mark_attrs_dirty(ObjectId(3)).unwrap();
     op.finish(2);
-    let recovered = recorder.recover();
+    let recovered = recorder.recover_log();
     assert_eq!(recovered.full_compare_reason, None);
     assert!((1..=3).all(|n| recovered.dirty.covers(attrs_key(n))));
 }
 
 #[test]
-fn panic_during_operation_stops_clearing() {
+fn panic_during_operation_prevents_clearing_regions() {
     let (activity_log, _recorder) = create_recording_log(64, crate::limits::MAX_OBJECT_ID);
     activity_log.set_in_sync(0);
     let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
         let op = activity_log.begin_op();
-        op.mark_attrs(ObjectId(1)).unwrap();
+        op.mark_attrs_dirty(ObjectId(1)).unwrap();
         panic!("simulated panic in a request handler");
     }));
     assert!(outcome.is_err());
@@ -288,7 +288,7 @@ fn concurrent_checkpoints_keep_in_flight_regions_dirty() {
                 for n in 0..3000u64 {
                     let object = 1 + (n * 31 + t * 17) % 400;
                     let op = activity_log.begin_op();
-                    op.mark_attrs(ObjectId(object)).unwrap();
+                    op.mark_attrs_dirty(ObjectId(object)).unwrap();
                     assert!(activity_log.dirty_regions().covers(attrs_key(object)));
                     op.finish(seq.fetch_add(1, SeqCst) + 1);
                 }
@@ -304,6 +304,6 @@ fn concurrent_checkpoints_keep_in_flight_regions_dirty() {
     activity_log
         .close_clean(seq.load(SeqCst), ObjectId(crate::limits::MAX_OBJECT_ID))
         .unwrap();
-    let recovered = recorder.recover();
+    let recovered = recorder.recover_log();
     assert!(recovered.clean && recovered.dirty.is_empty());
 }

@@ -6,7 +6,7 @@
 //! Records before the last flush marker are validated by their head digests. Later records may be
 //! torn, so their payloads must be valid too. All payloads are verified before a rollback.
 
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::limits::{SNAPSHOT_MAX_TORN_TAIL, SNAPSHOT_RECORD_BYTES};
 use crate::op::{self, Bytes};
 use crate::sys::Handle;
@@ -80,14 +80,15 @@ pub struct UndoHeader {
     pub boot: String,
     /// The maximum space in bytes that the snapshot may use.
     pub budget: u64,
-    /// Consistency of the snapshot when the header was written; see [`Self::consistency_in_boot`].
+    /// Consistency of the snapshot when the header was written; see
+    /// [`Self::consistency_given_boot_id`].
     #[serde(default)]
     pub consistency: Consistency,
 }
 
 impl UndoHeader {
     /// Returns the consistency of the snapshot as seen in the current boot, `boot`.
-    pub fn consistency_in_boot(&self, boot: &str) -> Consistency {
+    pub fn consistency_given_boot_id(&self, boot: &str) -> Consistency {
         let unflushed = self.stage == Stage::Prepared && !self.boot.is_empty();
         if unflushed && self.boot != boot {
             Consistency::Crash
@@ -118,7 +119,7 @@ impl ObjectRef {
         }
     }
 
-    pub fn handle(&self) -> Option<Handle> {
+    pub fn file_handle(&self) -> Option<Handle> {
         Handle::from_parts(self.handle_type, &self.handle)
     }
 }
@@ -272,7 +273,7 @@ impl UndoLog {
 
     /// Like [`Self::set_stage`], after the caller has flushed the tree in the current boot, `boot`.
     pub fn set_stage_after_flush(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
-        self.header.consistency = self.header.consistency_in_boot(boot);
+        self.header.consistency = self.header.consistency_given_boot_id(boot);
         self.header.boot.clear();
         self.set_stage(stage)
     }
@@ -322,19 +323,19 @@ impl UndoLog {
         let mut bytes = Vec::with_capacity(HEAD + body.len() + payload.len());
         bytes.extend_from_slice(&(body.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&(payload.len() as u64).to_le_bytes());
-        let sum = self.compute_head_digest(self.end, &bytes, &body);
+        let sum = self.compute_record_header_digest(self.end, &bytes, &body);
         bytes.extend_from_slice(&sum);
         bytes.extend_from_slice(&self.compute_payload_digest(self.end, payload));
         bytes.extend_from_slice(&body);
         bytes.extend_from_slice(payload);
-        step("snapshot-append")?;
+        inject_at_disk_step("snapshot-append")?;
         self.file.write_all_at(&bytes, self.end)?;
         self.end += bytes.len() as u64;
         self.has_unflushed = true;
         Ok(())
     }
 
-    fn compute_head_digest(&self, at: u64, lengths: &[u8], body: &[u8]) -> [u8; DIGEST] {
+    fn compute_record_header_digest(&self, at: u64, lengths: &[u8], body: &[u8]) -> [u8; DIGEST] {
         compute_digest(&[self.header.id.as_bytes(), &at.to_le_bytes(), lengths, body])
     }
 
@@ -350,7 +351,7 @@ impl UndoLog {
     /// Makes all appended records durable.
     pub fn flush(&mut self) -> io::Result<()> {
         if self.has_unflushed {
-            step("snapshot-flush")?;
+            inject_at_disk_step("snapshot-flush")?;
             self.file.sync_data()?;
             (self.has_unflushed, self.needs_flush_marker) = (false, true);
         }
@@ -394,7 +395,8 @@ impl UndoLog {
             let Some(body) = tail.get(at + HEAD..at + HEAD + length).filter(|_| short) else {
                 return false;
             };
-            head[12..12 + DIGEST] == self.compute_head_digest(from + at as u64, &head[..12], body)
+            head[12..12 + DIGEST]
+                == self.compute_record_header_digest(from + at as u64, &head[..12], body)
                 && matches!(op::decode(body), Ok(UndoRecord::Flushed(_)))
         };
         Ok((0..tail.len()).any(is_flush_marker))
@@ -433,7 +435,7 @@ impl UndoLog {
         }
         let mut body = vec![0; body_length];
         self.file.read_exact_at(&mut body, at + HEAD as u64)?;
-        if head[12..12 + DIGEST] != self.compute_head_digest(at, &head[..12], &body) {
+        if head[12..12 + DIGEST] != self.compute_record_header_digest(at, &head[..12], &body) {
             return Ok(None);
         }
         let record = op::decode(&body).map_err(|err| corrupt_log_error(&err))?;
@@ -637,7 +639,7 @@ mod tests {
                 boot: boot.into(),
                 ..sample_header()
             };
-            header.consistency_in_boot("next boot")
+            header.consistency_given_boot_id("next boot")
         };
         assert_eq!(after_reboot(Stage::Prepared, "boot"), Consistency::Crash);
         assert_eq!(after_reboot(Stage::Prepared, ""), Consistency::Full);

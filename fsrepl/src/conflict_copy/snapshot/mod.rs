@@ -22,7 +22,7 @@ pub use log::{Consistency, Stage, UndoHeader};
 pub use rollback::{RollbackReport, roll_back};
 
 use super::copy;
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::id::IdSet;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, SNAPSHOT_SAVE_AHEAD};
 use crate::objects::Kind;
@@ -178,7 +178,7 @@ pub fn default_size_limit(root: impl AsFd) -> Sys<u64> {
 pub fn prepare_snapshot(meta_dir: &OwnedFd, header: UndoHeader) -> io::Result<()> {
     discard_snapshot(meta_dir)?;
     let snapshot_dir = create_or_open_dir(meta_dir, SNAPSHOT_DIR)?;
-    step("snapshot-create")?;
+    inject_at_disk_step("snapshot-create")?;
     UndoLog::create(&snapshot_dir, header)?;
     rustix::fs::fsync(&snapshot_dir)?;
     Ok(rustix::fs::fsync(meta_dir)?)
@@ -192,21 +192,21 @@ pub fn read_header(meta_dir: impl AsFd) -> io::Result<Option<UndoHeader>> {
     }
 }
 
-/// Discards the snapshot. It disappears immediately and durably; [`remove_discarded`] frees its
-/// space.
+/// Discards the snapshot. It disappears immediately and durably; [`delete_discarded_snapshot`]
+/// frees its space.
 pub fn discard_snapshot(meta_dir: &OwnedFd) -> io::Result<()> {
     if open_snapshot_dir(meta_dir)?.is_none() {
         return Ok(());
     }
-    remove_discarded(meta_dir)?;
-    step("snapshot-discard")?;
+    delete_discarded_snapshot(meta_dir)?;
+    inject_at_disk_step("snapshot-discard")?;
     rustix::fs::renameat(meta_dir, SNAPSHOT_DIR, meta_dir, DISCARDED_DIR)?;
-    step("snapshot-discarded")?;
+    inject_at_disk_step("snapshot-discarded")?;
     Ok(rustix::fs::fsync(meta_dir)?)
 }
 
 /// Deletes the files of a discarded snapshot.
-pub fn remove_discarded(meta_dir: &OwnedFd) -> Sys<()> {
+pub fn delete_discarded_snapshot(meta_dir: &OwnedFd) -> Sys<()> {
     remove_tree(meta_dir, DISCARDED_DIR, &AtomicBool::new(false))
 }
 
@@ -303,7 +303,7 @@ impl PreResyncSnapshot {
         else {
             // The log was removed to abandon the snapshot, but that may not be durable yet.
             rustix::fs::fsync(&snapshot_dir)?;
-            spawn_cleanup(&snapshot_dir);
+            spawn_abandoned_snapshot_cleanup(&snapshot_dir);
             return Ok(None);
         };
         let is_new = match log.header().stage {
@@ -311,7 +311,7 @@ impl PreResyncSnapshot {
             Stage::Recording => false,
             Stage::Abandoned(_) => {
                 log.discard_records()?;
-                spawn_cleanup(&snapshot_dir);
+                spawn_abandoned_snapshot_cleanup(&snapshot_dir);
                 return Ok(None);
             }
         };
@@ -330,7 +330,7 @@ impl PreResyncSnapshot {
         );
         if is_new {
             flush_base()?;
-            step("snapshot-activate")?;
+            inject_at_disk_step("snapshot-activate")?;
             log.set_stage_after_flush(Stage::Recording, boot_id)?;
         }
         let parse_number = |name: &CString| name.to_str().ok()?.parse::<u64>().ok();
@@ -378,7 +378,7 @@ impl PreResyncSnapshot {
             return Ok(());
         }
         inner.abandoning = Some(reason.to_owned());
-        let recorded = step("snapshot-abandon")
+        let recorded = inject_at_disk_step("snapshot-abandon")
             .map_err(io::Error::from)
             .and_then(|()| inner.log.set_stage(Stage::Abandoned(reason.to_owned())));
         if let Err(err) = recorded {
@@ -400,13 +400,13 @@ impl PreResyncSnapshot {
         let _ = inner.log.discard_records();
         (inner.names, inner.files) = Default::default();
         (inner.objects, inner.created) = Default::default();
-        spawn_cleanup(&self.snapshot_dir);
+        spawn_abandoned_snapshot_cleanup(&self.snapshot_dir);
         Ok(())
     }
 }
 
 /// Removes the saved objects of an abandoned snapshot in the background.
-fn spawn_cleanup(snapshot_dir: &OwnedFd) {
+fn spawn_abandoned_snapshot_cleanup(snapshot_dir: &OwnedFd) {
     let Ok(snapshot_dir) = rustix::io::dup(snapshot_dir) else {
         return;
     };

@@ -17,10 +17,10 @@ use super::{
     open_snapshot_dir,
 };
 use crate::apply::{read_xattrs, update_owner_and_mode};
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::id::Timestamp;
 use crate::identity::boot_id;
-use crate::objects::flags::retry_with_locking_flags_cleared;
+use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{find_parent_and_name, list_names, open_file_or_dir, remove_tree};
 use crate::objects::{Kind, credentials, flags, set_mtime};
 use crate::op::Bytes;
@@ -155,15 +155,15 @@ pub fn roll_back(root: BorrowedFd<'_>, meta_dir: &OwnedFd) -> io::Result<Rollbac
         rollback.report.generation,
         rollback.report.source_generation,
     ) = (log.header().generation, log.header().source_generation);
-    rollback.clear_locking_flags(&saved.attributes)?;
-    rollback.restore_names(&saved.names)?;
+    rollback.clear_immutable_and_append_flags(&saved.attributes)?;
+    rollback.restore_directory_entries(&saved.names)?;
     rollback.restore_content(&saved, &log)?;
     rollback.restore_attributes(&saved.attributes)?;
-    step("rollback-flush")?;
+    inject_at_disk_step("rollback-flush")?;
     sys::syncfs(root)?;
     log.set_stage_after_flush(Stage::Prepared, &boot_id().unwrap_or_default())?;
     rollback.report.crash_consistent = log.header().consistency == Consistency::Crash;
-    rollback.remove_leftovers(meta_dir)?;
+    rollback.remove_displaced_objects(meta_dir)?;
     sys::syncfs(root)?;
     Ok(rollback.report)
 }
@@ -180,7 +180,7 @@ impl Rollback<'_> {
     /// Opens an object by handle. Returns `None` if it no longer exists, which means that it was
     /// created after the snapshot.
     fn open_object(&self, object: &ObjectRef, flags: libc::c_int) -> Sys<Option<OwnedFd>> {
-        let handle = object.handle().ok_or(Errno::INVAL)?;
+        let handle = object.file_handle().ok_or(Errno::INVAL)?;
         match sys::open_by_handle(self.root, &handle, flags | libc::O_NOFOLLOW) {
             // A removed object can still be opened while a process holds it open.
             Ok(fd) => Ok((statat(&fd, c"", AtFlags::EMPTY_PATH)?.st_nlink > 0).then_some(fd)),
@@ -200,7 +200,7 @@ impl Rollback<'_> {
 
     /// Clears the immutable and append-only flags, which would prevent the rollback. Flags are
     /// restored last.
-    fn clear_locking_flags(&self, all: &[Attributes]) -> Sys<()> {
+    fn clear_immutable_and_append_flags(&self, all: &[Attributes]) -> Sys<()> {
         for attributes in all.iter().filter(|attributes| {
             matches!(
                 Kind::from_mode(attributes.mode),
@@ -217,7 +217,7 @@ impl Rollback<'_> {
         Ok(())
     }
 
-    fn restore_names(&mut self, names: &[SavedEntry]) -> io::Result<()> {
+    fn restore_directory_entries(&mut self, names: &[SavedEntry]) -> io::Result<()> {
         let mut missing = Vec::new();
         for entry in names {
             let Some(dir) = self.open_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?
@@ -235,7 +235,7 @@ impl Rollback<'_> {
                     if entry.was.as_ref().is_some_and(|(was, _)| *was == current) {
                         continue;
                     }
-                    step("rollback-unlink")?;
+                    inject_at_disk_step("rollback-unlink")?;
                     self.move_out_of_tree(&dir, &entry.name)?;
                     self.report.names += 1;
                 }
@@ -253,17 +253,17 @@ impl Rollback<'_> {
                 continue;
             }
             let (parent, name) = find_parent_and_name(&object_fd)?;
-            retry_with_locking_flags_cleared(&[object_fd.as_fd(), parent.as_fd()], || {
+            retry_with_immutable_and_append_cleared(&[object_fd.as_fd(), parent.as_fd()], || {
                 rustix::fs::renameat(&parent, &*name, &self.displaced_dir, &*temp_name)
             })?;
         }
         for (entry, was, directory) in missing {
-            step("rollback-link")?;
+            inject_at_disk_step("rollback-link")?;
             let dir = self.open_required_object(&entry.dir, libc::O_RDONLY | libc::O_DIRECTORY)?;
             if directory {
                 let object_fd =
                     self.open_required_object(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
-                retry_with_locking_flags_cleared(&[object_fd.as_fd(), dir.as_fd()], || {
+                retry_with_immutable_and_append_cleared(&[object_fd.as_fd(), dir.as_fd()], || {
                     rustix::fs::renameat(
                         &self.displaced_dir,
                         &*temporary_name(was),
@@ -280,7 +280,7 @@ impl Rollback<'_> {
                     .map(AsFd::as_fd)
                     .chain([dir.as_fd()])
                     .collect();
-                retry_with_locking_flags_cleared(&fds, || {
+                retry_with_immutable_and_append_cleared(&fds, || {
                     rustix::fs::linkat(&object_fd, c"", &dir, &*entry.name, AtFlags::EMPTY_PATH)
                 })?;
             }
@@ -309,11 +309,11 @@ impl Rollback<'_> {
             .map(AsFd::as_fd)
             .chain([dir.as_fd()])
             .collect();
-        retry_with_locking_flags_cleared(&fds, || {
+        retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::renameat(dir, name, &self.displaced_dir, &*temp_name)
         })?;
         // If both names are hard links to the same inode, the rename does nothing.
-        match retry_with_locking_flags_cleared(&fds, || {
+        match retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::unlinkat(dir, name, AtFlags::empty())
         }) {
             Err(Errno::NOENT) => Ok(()),
@@ -361,7 +361,7 @@ impl Rollback<'_> {
             }
             rustix::fs::ftruncate(&file, attributes.size)?;
             for chunk in chunks {
-                step("rollback-content")?;
+                inject_at_disk_step("rollback-content")?;
                 self.restore_chunk(&file, chunk, log)?;
             }
         }
@@ -411,7 +411,7 @@ impl Rollback<'_> {
             let Some(fd) = self.open_saved_object(attributes)? else {
                 continue;
             };
-            step("rollback-attributes")?;
+            inject_at_disk_step("rollback-attributes")?;
             apply_attributes(fd.as_fd(), attributes)?;
             self.report.objects += 1;
         }
@@ -420,14 +420,14 @@ impl Rollback<'_> {
 
     /// Deletes the objects that the resync or the rollback moved out of the tree, once all objects
     /// of the snapshot have their names again. Reflinked copies are removed later.
-    fn remove_leftovers(&self, meta_dir: &OwnedFd) -> Sys<()> {
+    fn remove_displaced_objects(&self, meta_dir: &OwnedFd) -> Sys<()> {
         let never_stop = AtomicBool::new(false);
         for (parent, name) in [
             (self.snapshot_dir, REMOVED_DIR),
             (self.snapshot_dir, DISPLACED_DIR),
             (meta_dir, PARKED),
         ] {
-            step("rollback-clear")?;
+            inject_at_disk_step("rollback-clear")?;
             remove_tree(parent, name, &never_stop)?;
         }
         Ok(())

@@ -7,10 +7,10 @@
 use super::log::{Attributes, ObjectRef, UndoRecord};
 use super::{Inner, PreResyncSnapshot, hash_directory_entry};
 use crate::apply::read_xattrs;
-use crate::faults::step;
+use crate::faults::inject_at_disk_step;
 use crate::id::ObjectId;
 use crate::limits::{SNAPSHOT_BATCH_BYTES, SNAPSHOT_BLOCK, SNAPSHOT_MAX_RECORDS};
-use crate::objects::flags::retry_with_locking_flags_cleared;
+use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{list_names, open_file_or_dir};
 use crate::objects::{Kind, SnapshotWriter, flags};
 use crate::op::Bytes;
@@ -45,7 +45,7 @@ impl From<Errno> for SaveError {
 type SaveResult<T = ()> = Result<T, SaveError>;
 
 impl Inner {
-    fn charge_budget(&mut self, bytes: u64) -> SaveResult {
+    fn consume_space_budget(&mut self, bytes: u64) -> SaveResult {
         self.used_bytes = self.used_bytes.saturating_add(bytes);
         let budget = self.log.header().budget;
         if self.used_bytes > budget {
@@ -62,9 +62,9 @@ impl Inner {
         }
         // Check the budget before writing, so that an oversized record does not use up space that
         // the resync needs.
-        self.charge_budget(payload.len() as u64)?;
+        self.consume_space_budget(payload.len() as u64)?;
         let bytes = self.log.append_record(record, payload, self.used_bytes)?;
-        self.charge_budget(bytes - payload.len() as u64)
+        self.consume_space_budget(bytes - payload.len() as u64)
     }
 
     fn is_newly_created(&self, inode: u64) -> bool {
@@ -74,7 +74,7 @@ impl Inner {
 
 impl PreResyncSnapshot {
     /// Runs `save` and flushes the log. Abandons the snapshot if either fails.
-    fn save_or_abandon(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
+    fn save_or_abandon_snapshot(&self, save: impl FnOnce(&mut Inner) -> SaveResult) -> Sys<()> {
         if !self.is_active() {
             return Ok(());
         }
@@ -93,7 +93,7 @@ impl PreResyncSnapshot {
 
     /// Returns true if a test has configured this copy-before-write save to be skipped, as a
     /// negative control.
-    fn should_skip_save(&self) -> bool {
+    fn is_save_skipped_by_test(&self) -> bool {
         let number = self.saves.fetch_add(1, SeqCst) + 1;
         #[cfg(test)]
         return number == self.skip_save.load(SeqCst);
@@ -123,7 +123,7 @@ impl PreResyncSnapshot {
             size = stat.st_size as u64;
             inner.files.entry(stat.st_ino).or_default().size = size;
         }
-        if self.should_skip_save() {
+        if self.is_save_skipped_by_test() {
             return Ok(Some(stat.st_ino));
         }
         let handle = sys::name_to_handle(object, c"")?;
@@ -141,7 +141,12 @@ impl PreResyncSnapshot {
         Ok(Some(stat.st_ino))
     }
 
-    fn save_name(&self, inner: &mut Inner, dir: BorrowedFd<'_>, name: &CStr) -> SaveResult {
+    fn save_directory_entry(
+        &self,
+        inner: &mut Inner,
+        dir: BorrowedFd<'_>,
+        name: &CStr,
+    ) -> SaveResult {
         // Changing an entry also changes the directory's modification time.
         let Some(inode) = self.save_attributes(inner, dir)? else {
             return Ok(());
@@ -164,7 +169,7 @@ impl PreResyncSnapshot {
             }
         };
         inner.names.insert(key);
-        if self.should_skip_save() {
+        if self.is_save_skipped_by_test() {
             return Ok(());
         }
         let dir = ObjectRef::new(inode, &sys::name_to_handle(dir, c"")?);
@@ -204,12 +209,14 @@ impl PreResyncSnapshot {
         let to = if cloned { to } else { ahead };
         let missing = original.saved.find_missing_ranges(from, to);
         original.saved.add(from, to);
-        if self.should_skip_save() {
+        if self.is_save_skipped_by_test() {
             return Ok(());
         }
-        if cloned || inner.supports_reflink != Some(false) && self.clone_file(inner, file, inode)? {
+        if cloned
+            || inner.supports_reflink != Some(false) && self.save_as_reflink(inner, file, inode)?
+        {
             // With a reflink, the snapshot costs only the blocks that the change has to allocate.
-            return inner.charge_budget(missing.iter().map(|(from, to)| to - from).sum());
+            return inner.consume_space_budget(missing.iter().map(|(from, to)| to - from).sum());
         }
         let mut unflushed = 0;
         for (from, to) in missing {
@@ -219,11 +226,16 @@ impl PreResyncSnapshot {
     }
 
     /// Saves `file` as a reflink. Returns false if the file system does not support reflinks.
-    fn clone_file(&self, inner: &mut Inner, file: BorrowedFd<'_>, inode: u64) -> SaveResult<bool> {
+    fn save_as_reflink(
+        &self,
+        inner: &mut Inner,
+        file: BorrowedFd<'_>,
+        inode: u64,
+    ) -> SaveResult<bool> {
         let name = CString::new(inode.to_string()).map_err(|_| Errno::INVAL)?;
         let flags =
             OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        step("snapshot-clone")?;
+        inject_at_disk_step("snapshot-clone")?;
         let clone = openat(&self.clones_dir, &*name, flags, Mode::RUSR | Mode::WUSR)?;
         match rustix::fs::ioctl_ficlone(&clone, file) {
             Ok(()) => {}
@@ -251,22 +263,22 @@ impl SnapshotWriter for PreResyncSnapshot {
     }
 
     fn save_attributes(&self, object: BorrowedFd<'_>) -> Sys<()> {
-        self.save_or_abandon(|inner| self.save_attributes(inner, object).map(drop))
+        self.save_or_abandon_snapshot(|inner| self.save_attributes(inner, object).map(drop))
     }
 
-    fn save_last_link(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
-        self.save_or_abandon(|inner| {
-            self.save_name(inner, dir, name)?;
+    fn save_before_last_unlink(&self, dir: BorrowedFd<'_>, name: &CStr, stat: &Stat) -> Sys<()> {
+        self.save_or_abandon_snapshot(|inner| {
+            self.save_directory_entry(inner, dir, name)?;
             if stat.st_nlink > 1
                 || Kind::from_mode(stat.st_mode) == Kind::Directory
                 || inner.is_newly_created(stat.st_ino)
-                || self.should_skip_save()
+                || self.is_save_skipped_by_test()
             {
                 return Ok(());
             }
-            inner.charge_budget(stat.st_blocks as u64 * 512)?;
+            inner.consume_space_budget(stat.st_blocks as u64 * 512)?;
             let trash_name = allocate_trash_name(inner);
-            step("snapshot-move")?;
+            inject_at_disk_step("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
                 // The file is immutable, so the unlink fails too. The caller then clears the flag
                 // and calls this hook again.
@@ -276,10 +288,10 @@ impl SnapshotWriter for PreResyncSnapshot {
         })
     }
 
-    fn save_directory(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool> {
+    fn move_empty_dir_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<bool> {
         let mut moved = Ok(false);
-        self.save_or_abandon(|inner| {
-            self.save_name(inner, dir, name)?;
+        self.save_or_abandon_snapshot(|inner| {
+            self.save_directory_entry(inner, dir, name)?;
             // If the entry is missing or not a directory, the caller's own operation reports that.
             let Ok(stat) = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW) else {
                 return Ok(());
@@ -294,14 +306,14 @@ impl SnapshotWriter for PreResyncSnapshot {
                 moved = Err(Errno::NOTEMPTY);
                 return Ok(());
             }
-            if self.should_skip_save() {
+            if self.is_save_skipped_by_test() {
                 return Ok(());
             }
             // Moving the directory into the snapshot also removes it from the tree, so its undo
             // record must be durable first.
             inner.log.flush()?;
             let trash_name = allocate_trash_name(inner);
-            step("snapshot-move")?;
+            inject_at_disk_step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(err @ (Errno::PERM | Errno::BUSY)) => moved = Err(err),
                 other => {
@@ -314,31 +326,35 @@ impl SnapshotWriter for PreResyncSnapshot {
         moved
     }
 
-    fn save_names(&self, dir: BorrowedFd<'_>, names: &mut dyn Iterator<Item = &CStr>) -> Sys<()> {
-        self.save_or_abandon(|inner| {
+    fn save_directory_entries(
+        &self,
+        dir: BorrowedFd<'_>,
+        names: &mut dyn Iterator<Item = &CStr>,
+    ) -> Sys<()> {
+        self.save_or_abandon_snapshot(|inner| {
             for name in names {
-                self.save_name(inner, dir, name)?;
+                self.save_directory_entry(inner, dir, name)?;
             }
             Ok(())
         })
     }
 
-    fn save_tree(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>> {
+    fn move_tree_into_snapshot(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<Option<CString>> {
         let mut taken = None;
-        self.save_or_abandon(|inner| {
-            if self.should_skip_save() {
+        self.save_or_abandon_snapshot(|inner| {
+            if self.is_save_skipped_by_test() {
                 return Ok(());
             }
             let object = open_file_or_dir(dir, name)?;
             let trash_name = allocate_trash_name(inner);
             let fds: Vec<_> = object.iter().map(AsFd::as_fd).collect();
-            step("snapshot-move")?;
+            inject_at_disk_step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(Errno::PERM) => {
                     fds.iter()
                         .try_for_each(|fd| self.save_attributes(inner, *fd).map(drop))?;
                     inner.log.flush()?;
-                    retry_with_locking_flags_cleared(&fds, || {
+                    retry_with_immutable_and_append_cleared(&fds, || {
                         rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name)
                     })?;
                 }
@@ -350,7 +366,7 @@ impl SnapshotWriter for PreResyncSnapshot {
         Ok(taken)
     }
 
-    fn charge_trees_to_budget(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
+    fn count_trees_against_space_limit(&self, taken: &[CString], stop: &AtomicBool) -> Sys<()> {
         for name in taken
             .iter()
             .take_while(|_| self.is_active() && !stop.load(SeqCst))
@@ -360,7 +376,7 @@ impl SnapshotWriter for PreResyncSnapshot {
                 Err(Errno::NOENT) => {}
                 other => {
                     let bytes = other?;
-                    self.save_or_abandon(|inner| inner.charge_budget(bytes))?;
+                    self.save_or_abandon_snapshot(|inner| inner.consume_space_budget(bytes))?;
                 }
             }
         }
@@ -368,7 +384,7 @@ impl SnapshotWriter for PreResyncSnapshot {
     }
 
     fn save_content(&self, file: BorrowedFd<'_>, from: u64, to: u64) -> Sys<()> {
-        self.save_or_abandon(|inner| {
+        self.save_or_abandon_snapshot(|inner| {
             let Some(inode) = self.save_attributes(inner, file)? else {
                 return Ok(());
             };
@@ -417,7 +433,7 @@ fn save_range(
     let mut buffer = vec![0; COPY_CHUNK_BYTES];
     let mut at = from;
     while at < to {
-        let data = match sys::seek(file, at as i64, libc::SEEK_DATA) {
+        let data = match sys::seek_data_or_hole(file, at as i64, libc::SEEK_DATA) {
             Ok(data) => (data as u64).min(to),
             Err(Errno::NXIO) => to,
             Err(Errno::INVAL) => at,
@@ -435,7 +451,7 @@ fn save_range(
             at = data;
             continue;
         }
-        let end = sys::seek(file, at as i64, libc::SEEK_HOLE)
+        let end = sys::seek_data_or_hole(file, at as i64, libc::SEEK_HOLE)
             .map_or(to, |hole| hole as u64)
             .min(to)
             .min(at + buffer.len() as u64);

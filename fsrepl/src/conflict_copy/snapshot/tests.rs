@@ -2,12 +2,14 @@
 //! comparison shares no code with the rollback.
 
 use super::{
-    Consistency, PreResyncSnapshot, Stage, UndoHeader, discard_snapshot, prepare_snapshot,
-    read_header, remove_discarded, roll_back,
+    Consistency, PreResyncSnapshot, Stage, UndoHeader, delete_discarded_snapshot, discard_snapshot,
+    prepare_snapshot, read_header, roll_back,
 };
 use crate::apply::META_DIR;
 use crate::resync::Plan;
-use crate::resync::tests::compare::{clear_flags, copy_flags, diff_trees};
+use crate::resync::tests::compare::{
+    clear_inode_flags_recursively, copy_inode_flags_recursively, diff_trees,
+};
 use crate::resync::tests::pair::Pair;
 use crate::resync::tests::workload::{Rng, Workload};
 use rustix::fd::{AsFd, OwnedFd};
@@ -62,7 +64,7 @@ fn copy_tree_to_temp_dir(root: &Path) -> tempfile::TempDir {
         .unwrap();
     assert!(copied.success());
     // `cp` does not copy inode flags.
-    copy_flags(root, temp.path());
+    copy_inode_flags_recursively(root, temp.path());
     temp
 }
 
@@ -74,7 +76,8 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
-        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(default_count)))
+        None => (0..number("UNDERSTUDY_SEEDS")
+            .unwrap_or(testbed::scale_case_count_to_tier(default_count)))
             .collect(),
     }
 }
@@ -91,7 +94,7 @@ struct Outcome {
 /// The replicas disconnect and one or both change. The resync is then interrupted one or more
 /// times, with optional restarts of the secondary. Save number `skipped_save` is omitted, unless it
 /// is 0.
-fn run_history_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
+fn run_random_changes_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
     let mut rng = Rng(seed);
     let mut pair = Pair::new(1024);
     let primary = Workload::new(&pair.primary_root, rng.next_u64());
@@ -165,7 +168,7 @@ fn run_history_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
         }
     }
     let differences = diff_trees(before.path(), &pair.secondary_root);
-    clear_flags(before.path());
+    clear_inode_flags_recursively(before.path());
     if !differences.is_empty() && skipped_save == 0 {
         eprintln!("{}", primary.history.borrow().join("\n"));
     }
@@ -175,7 +178,7 @@ fn run_history_and_roll_back(seed: u64, skipped_save: u64) -> Outcome {
 #[test]
 fn rollback_restores_the_original_tree() {
     for seed in select_seeds(120) {
-        let found = run_history_and_roll_back(seed, 0).differences;
+        let found = run_random_changes_and_roll_back(seed, 0).differences;
         assert!(
             found.is_empty(),
             "repeat with UNDERSTUDY_SEED={seed}:\n{}",
@@ -187,7 +190,7 @@ fn rollback_restores_the_original_tree() {
 /// A large file that is rewritten sequentially is saved ahead of the writes, and is restored after
 /// an interruption.
 #[test]
-fn sequentially_rewritten_file_is_saved_ahead() {
+fn sequential_rewrite_saves_following_range_in_advance() {
     use crate::resync::tests::workload::{create_file, fallocate, write};
     const MIB: u64 = 1 << 20;
     let mut pair = Pair::new(1024);
@@ -261,15 +264,15 @@ fn file_removed_during_resync_is_not_left_pending() {
 /// Negative control: omitting one save must cause a difference in some histories. It need not in
 /// all, because the unsaved object may never change.
 #[test]
-fn skipped_save_is_detected() {
+fn checker_detects_skipped_snapshot_save() {
     let (mut tried, mut found) = (0, 0);
     for seed in 0..12 {
-        let saves = run_history_and_roll_back(seed, 0).saves;
+        let saves = run_random_changes_and_roll_back(seed, 0).saves;
         for number in [1, 2, 3, saves / 3, saves / 2, saves.saturating_sub(1)] {
             if number > 0 {
                 tried += 1;
                 found += usize::from(
-                    !run_history_and_roll_back(seed, number)
+                    !run_random_changes_and_roll_back(seed, number)
                         .differences
                         .is_empty(),
                 );
@@ -318,6 +321,6 @@ fn resync_completes_after_snapshot_exceeds_budget() {
             <= 4096
     );
     discard_snapshot(&meta_dir).unwrap();
-    remove_discarded(&meta_dir).unwrap();
+    delete_discarded_snapshot(&meta_dir).unwrap();
     assert!(read_header(&meta_dir).unwrap().is_none());
 }

@@ -1,7 +1,9 @@
 //! Admits a primary: checks its greeting, records the session durably before accepting it, and
 //! preserves the local data that the primary's data will replace.
 
-use super::super::admission::{Admission, Local, Preserve, Sender, decide_admission, has_data};
+use super::super::admission::{
+    Admission, Local, Preserve, Sender, contains_application_data, decide_admission,
+};
 use super::{AdmittedPrimary, Secondary};
 use crate::activity_log::DirtySet;
 use crate::apply::{Exclude, read_directory};
@@ -22,7 +24,7 @@ use uuid::Uuid;
 
 impl Secondary {
     /// Decides whether to accept a connection, and returns the encoded response to its greeting.
-    pub(super) fn respond_to_greeting(
+    pub(super) fn respond_to_handshake(
         &self,
         from: SocketAddr,
         channel: Channel,
@@ -174,9 +176,9 @@ impl Secondary {
             has_data: self.has_data(),
             lost_power: identity
                 .as_ref()
-                .is_some_and(|local_identity| local_identity.has_lost_cache(&boot)),
+                .is_some_and(|local_identity| local_identity.has_lost_page_cache(&boot)),
             rebooted: identity.as_ref().is_some_and(|local_identity| {
-                local_identity.state_in_boot(&boot).cache_state() == Some(Cache::Lost)
+                local_identity.state_given_boot_id(&boot).page_cache_state() == Some(Cache::Lost)
             }),
             identity: identity.clone(),
         };
@@ -240,7 +242,7 @@ impl Secondary {
             let reason = "this data existed before the initial sync from the other node";
             // Record the intent to move the local files into a conflict copy before writing the
             // identity, because afterwards they count as a copy of the peer's data.
-            conflict_copy::record_move_intent(&self.meta_dir, generation, reason)
+            conflict_copy::record_conflict_copy_intent(&self.meta_dir, generation, reason)
                 .map_err(|err| record_failed(err.to_string()))?;
         }
         let local_identity = local
@@ -258,7 +260,7 @@ impl Secondary {
         .map_err(|err| record_failed(err.to_string()))?;
         let mut next = local_identity
             .cloned()
-            .unwrap_or_else(|| Identity::join(sender, &self.options.name, &boot));
+            .unwrap_or_else(|| Identity::for_joining_replica(sender, &self.options.name, &boot));
         next.session = welcome.session;
         // Record the need for a conflict copy in the same write as the new session number, which
         // overwrites the evidence of the conflict.
@@ -303,7 +305,7 @@ impl Secondary {
             return true;
         };
         use std::os::unix::ffi::OsStrExt;
-        has_data(names.iter().map(|entry| entry.name.as_bytes()))
+        contains_application_data(names.iter().map(|entry| entry.name.as_bytes()))
             || conflict_copy::has_recovered_files(&self.root)
     }
 
@@ -313,7 +315,7 @@ impl Secondary {
         let rejection = Some((from.ip(), reason.to_owned()));
         let mut last = self.last_rejection.lock();
         if *last != rejection
-            && let Some(suppressed) = self.rejection_log.try_log()
+            && let Some(suppressed) = self.rejection_log.try_acquire_permit()
         {
             *last = rejection;
             tracing::warn!(from = %from.ip(), reason, suppressed, "rejected a connection");
@@ -336,7 +338,7 @@ impl Secondary {
                 refusal.code.clone(),
                 Some(Cause::PrimaryRefused),
             );
-            self.status.set_line(StateLine {
+            self.status.set_state_line(StateLine {
                 state: State::Wait,
                 data,
                 reason,
@@ -360,7 +362,7 @@ fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
 
 impl Secondary {
     /// Moves or copies the data that the resync would overwrite into a conflict copy.
-    pub(super) fn preserve_replaced_data(
+    pub(super) fn save_conflict_copy_before_resync(
         self: &Arc<Secondary>,
         session: &Session,
         exclude: &Exclude,
@@ -374,12 +376,12 @@ impl Secondary {
                  was lost: correct the error, or empty the directory manually"
             )
         })?;
-        self.count_moved_in_background();
-        self.preserve_conflicts(session.objects(), exclude, compare, sender_dirty)
+        self.spawn_conflict_copy_measurement();
+        self.create_pending_conflict_copy(session.objects(), exclude, compare, sender_dirty)
     }
 
     /// Counts the content of moved conflict copies in the background, while the resync runs.
-    fn count_moved_in_background(self: &Arc<Secondary>) {
+    fn spawn_conflict_copy_measurement(self: &Arc<Secondary>) {
         if !conflict_copy::list_copies(&self.meta_dir)
             .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
         {
@@ -387,7 +389,7 @@ impl Secondary {
         }
         let secondary = self.clone();
         let count = move || {
-            match conflict_copy::count_moved_content(&secondary.meta_dir) {
+            match conflict_copy::complete_moved_copy_manifests(&secondary.meta_dir) {
                 Ok(()) => {
                     tracing::warn!(
                         "the directory's previous content was saved as a conflict copy; see \

@@ -27,20 +27,21 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
     let mut bulk_stall = StallDetector::new(timeout);
     crate::sys::set_timer_slack(keepalive.timer_slack());
     loop {
-        let (last_received, last_sent) = session.last_received_and_sent();
+        let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
-        if session.wait_for_end(
-            bulk_stall.next_check_in(now, keepalive.next_check_in(now, last_received, last_sent)),
-        ) {
+        if session.wait_for_end(bulk_stall.cap_delay_to_stall_deadline(
+            now,
+            keepalive.schedule_next_check(now, last_received, last_sent),
+        )) {
             return;
         }
         if !resync_reported && session.elapsed() > RETRY_REPORT_DELAY {
             resync_reported = true;
             secondary.publish_resync_status();
         }
-        let (last_received, last_sent) = session.last_received_and_sent();
+        let (last_received, last_sent) = session.last_receive_and_send_times();
         let now = session.elapsed();
-        match keepalive.tick(now, last_received, last_sent) {
+        match keepalive.check_peer_health(now, last_received, last_sent) {
             PeerHealth::Healthy => {}
             PeerHealth::KeepaliveDue => session.send_keepalive(),
             PeerHealth::Lost(silence) => {
@@ -65,20 +66,20 @@ fn monitor_session(secondary: &Secondary, session: &Session, timeout: Duration) 
         // Report an MTU black hole only if the bulk connection has stalled while the session's
         // small packets still arrive. If those are lost too, the primary ends the session.
         if bulk_stall
-            .tick(
+            .check_for_stall(
                 now,
-                keepalive.grace_start(),
+                keepalive.last_local_stall_end(),
                 stats.has_unacked,
                 stats.bytes_acked,
             )
             .is_none()
-            || !session.is_sent_data_acked()
+            || !session.is_sent_data_tcp_acked()
         {
             continue;
         }
         let (reason, _) = describe_mtu_black_hole("the primary");
         bulk.shutdown();
-        if session.was_in_sync() {
+        if session.has_been_in_sync() {
             // While in sync, only a verify sends large responses on this connection.
             tracing::warn!(
                 reason,

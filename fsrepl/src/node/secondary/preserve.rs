@@ -34,7 +34,7 @@ impl Secondary {
     /// # Errors
     /// Returns a message for the operator. The data is unchanged, the need for a conflict copy
     /// stays recorded on disk, and no operation of the session may be applied.
-    pub(super) fn preserve_conflicts(
+    pub(super) fn create_pending_conflict_copy(
         &self,
         objects: &Objects,
         exclude: &Exclude,
@@ -59,8 +59,8 @@ impl Secondary {
                     Compare::Attributes | Compare::Content => ConflictScope::Everything,
                 };
                 self.attempt_conflict_copy(|| {
-                    self.copy_conflicts(objects, exclude, scope, sender_dirty, provenance)?;
-                    Ok(crate::faults::step("conflict-copy-made")?)
+                    self.write_conflict_copy(objects, exclude, scope, sender_dirty, provenance)?;
+                    Ok(crate::faults::inject_at_disk_step("conflict-copy-made")?)
                 })?;
             }
             _ if identity.data_state() == DataState::Inconsistent => return Ok(()),
@@ -148,7 +148,7 @@ impl Secondary {
         )
     }
 
-    fn copy_conflicts(
+    fn write_conflict_copy(
         &self,
         objects: &Objects,
         exclude: &Exclude,
@@ -185,7 +185,7 @@ impl Secondary {
         {
             dirty = DirtySet::everything();
         }
-        let copy = conflict_copy::preserve_changes(
+        let copy = conflict_copy::save_changes_as_conflict_copy(
             objects,
             &self.meta_dir,
             (&dirty, exclude),

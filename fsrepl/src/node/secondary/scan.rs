@@ -76,7 +76,7 @@ impl Secondary {
         }
         let preserved = match found {
             Ok(findings) if findings.is_empty() => {
-                Marker::Unscanned.remove_for_spans(&self.meta_dir, spans);
+                Marker::Unscanned.remove_for_periods(&self.meta_dir, spans);
                 Ok(())
             }
             Ok(findings) => self
@@ -107,7 +107,7 @@ impl Secondary {
 
     /// Marks the objects that changed in `span` as dirty, so that the next session reverts them. No
     /// conflict copy is made.
-    pub fn rescan_after_exposure(&self, span: Span) {
+    pub fn rescan_after_unguarded_period(&self, span: Span) {
         if let Ok(findings) = self.find_modifications(&[span], false)
             && !findings.is_empty()
             && !self.stopping.load(SeqCst)
@@ -185,11 +185,15 @@ impl Secondary {
         out_of_band_keys.clone_from(&keys);
         // If this node is promoted before the modifications are undone, it sends them to the peer.
         let marked = Marker::Modified
-            .set_for_spans(&self.meta_dir, spans)
+            .create_for_periods(&self.meta_dir, spans)
             .map_err(io::Error::from)
-            .and_then(|()| self.activity_log.begin_op().mark_keys(keys.into_iter()));
+            .and_then(|()| {
+                self.activity_log
+                    .begin_op()
+                    .mark_regions_dirty(keys.into_iter())
+            });
         match marked {
-            Ok(()) => Marker::Unscanned.remove_for_spans(&self.meta_dir, spans),
+            Ok(()) => Marker::Unscanned.remove_for_periods(&self.meta_dir, spans),
             Err(error) => tracing::error!(
                 %error,
                 "failed to record the out-of-band modifications in the activity log"

@@ -24,7 +24,7 @@ impl Secondary {
     ///
     /// A long copy can outlast its session. The primary then repeats `request`, and the repetition
     /// waits for the first copy instead of making a second one.
-    pub(super) fn preserve_modified(
+    pub(super) fn save_conflict_copy_of_modified(
         &self,
         objects: &Objects,
         request: Timestamp,
@@ -57,7 +57,7 @@ impl Secondary {
             unmodified.get(index).is_some_and(|(first, _)| *first <= id)
         };
         let reason = "the other node's directory was modified while replication was stopped";
-        self.preserve_selected(&exclude, reason, |_, stat| {
+        self.save_conflict_copy_of_matching(&exclude, reason, |_, stat| {
             !objects
                 .table
                 .find_by_inode(stat.st_ino)
@@ -76,7 +76,9 @@ impl Secondary {
         let removed = exclusions::find_removed_patterns(&self.meta_dir, patterns)?;
         if !removed.is_empty() {
             let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
-            self.activity_log.begin_op().mark_keys(everything)?;
+            self.activity_log
+                .begin_op()
+                .mark_regions_dirty(everything)?;
         }
         Exclude::new(&removed).map_err(io::Error::other)
     }
@@ -84,14 +86,16 @@ impl Secondary {
     /// Saves a conflict copy of the local files that were excluded only by the `removed` patterns,
     /// then records the current patterns. Must be called before any operation from the primary is
     /// applied.
-    pub(super) fn preserve_newly_included(
+    pub(super) fn save_conflict_copy_of_newly_included(
         &self,
         removed: &Exclude,
         exclude: &Exclude,
     ) -> Result<(), String> {
         if !removed.is_empty() {
             let reason = "these local files are no longer excluded from replication";
-            self.preserve_selected(exclude, reason, |path, _| removed.is_path_excluded(path))?;
+            self.save_conflict_copy_of_matching(exclude, reason, |path, _| {
+                removed.is_path_excluded(path)
+            })?;
         }
         exclusions::record_patterns(&self.meta_dir, exclude.patterns());
         Ok(())
@@ -117,17 +121,17 @@ impl Secondary {
         }
         let lost_found = OsStr::from_bytes(LOST_FOUND.to_bytes());
         let reason = "these files were in lost+found, and the primary may lack them";
-        self.preserve_selected(exclude, reason, |path, _| path.starts_with(lost_found))
+        self.save_conflict_copy_of_matching(exclude, reason, |path, _| path.starts_with(lost_found))
     }
 
-    fn preserve_selected(
+    fn save_conflict_copy_of_matching(
         &self,
         exclude: &Exclude,
         reason: &str,
         is_selected: impl Fn(&Path, &Stat) -> bool,
     ) -> Result<(), String> {
         self.attempt_conflict_copy(|| {
-            let copy = conflict_copy::preserve_selected(
+            let copy = conflict_copy::save_matching_as_conflict_copy(
                 &self.root,
                 &self.meta_dir,
                 exclude,

@@ -6,7 +6,7 @@ use super::super::identity::boot_id;
 use super::super::options::Promotion;
 use super::{DIRECTORY_LOST, PrimaryShared};
 use crate::arbiter::ArbiterDecision;
-use crate::replica::mode::is_locally_detected;
+use crate::replica::mode::is_locally_detected_peer_loss;
 use crate::report::{Cause, DataState, Failure, FailureKind, State};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Instant;
@@ -17,14 +17,14 @@ impl PrimaryShared {
     /// generation.
     pub fn enter_degraded_mode(&self, reason: &str, code: &str) -> Result<(), Failure> {
         self.activity_log.set_out_of_sync();
-        faults::point("alone-before-identity");
+        faults::inject_at("alone-before-identity");
         let (joined, superseded) = self.request_permission_to_degrade(reason, code)?;
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
-            let next = joined.unwrap_or_else(|| identity.record_intent(Uuid::new_v4()));
+            let next = joined.unwrap_or_else(|| identity.record_generation_intent(Uuid::new_v4()));
             identity.begin_generation(next, &superseded, boot);
         })?;
-        faults::point("alone-after-identity");
+        faults::inject_at("alone-after-identity");
         self.request_flush_if_degraded();
         // Set the state first, so that an observer that sees I/O resumed also sees `ALONE`.
         self.status
@@ -45,12 +45,12 @@ impl PrimaryShared {
         reason: &str,
         code: &str,
     ) -> Result<(Option<Uuid>, Vec<Uuid>), Failure> {
-        if self.arbiter.must_record_generation_intent() {
+        if self.arbiter.requests_own_generation() {
             self.store_identity(|identity| {
-                identity.record_intent(Uuid::new_v4());
+                identity.record_generation_intent(Uuid::new_v4());
             })?;
         }
-        if self.arbiter.requires_consent() {
+        if self.arbiter.requires_consent_to_degrade() {
             *self.suspension.lock() = Some((Instant::now(), reason.to_owned()));
             self.status.set(
                 State::Prim,
@@ -67,7 +67,7 @@ impl PrimaryShared {
         match self.arbiter.request_degraded_mode(
             &identity,
             next,
-            is_locally_detected(code),
+            is_locally_detected_peer_loss(code),
             &|| self.is_stopping() || self.fenced.load(SeqCst),
         ) {
             ArbiterDecision::Granted { .. } | ArbiterDecision::Joined { .. }
@@ -103,7 +103,7 @@ impl PrimaryShared {
     /// Returns true if this replica must start a new generation before it may open a session.
     pub(super) fn needs_new_generation(&self) -> bool {
         let identity = self.identity.lock().clone();
-        self.is_new_generation_requested() || self.arbiter.has_leading_replica_advanced(&identity)
+        self.is_new_generation_requested() || self.arbiter.is_module_generation_ahead(&identity)
     }
 
     /// Returns true if a new generation was requested and has not been started yet.
@@ -119,7 +119,7 @@ impl PrimaryShared {
         self.store_identity(|identity| {
             identity.begin_generation(begin.generation, &begin.superseded, boot);
             if begin.accepted {
-                identity.mark_forced();
+                identity.mark_force_promoted();
             }
         })?;
         self.request_flush_if_degraded();

@@ -2,7 +2,7 @@
 //! that another thread holds while waiting for the secondary, and it does not send when the queue
 //! is full.
 
-use super::{PrimaryShared, RESYNC_STUCK, spawn_named};
+use super::{PrimaryShared, RESYNC_STUCK, spawn_named_thread};
 use crate::limits::{
     APPLY_STALL_TIMEOUT, FLUSH_STALL_TIMEOUT, RESYNC_STALL_TIMEOUT, RETRY_REPORT_DELAY,
 };
@@ -30,7 +30,7 @@ pub(super) fn spawn_session_monitor(
         // connection.
         links[1].shutdown();
     };
-    if let Err(err) = spawn_named("keepalive", monitor) {
+    if let Err(err) = spawn_named_thread("keepalive", monitor) {
         shared.primary.disconnect_peer(
             format!("failed to start the keepalive thread: {err}"),
             "internal",
@@ -47,19 +47,19 @@ fn monitor_session(
     let primary = &shared.primary;
     let timeout = shared.options.peer_timeout;
     let (started, mut resync_reason) = (Instant::now(), Some(resync_reason));
-    let mut keepalive = Keepalive::new(timeout, primary.now());
+    let mut keepalive = Keepalive::new(timeout, primary.time_since_start());
     crate::sys::set_timer_slack(keepalive.timer_slack());
-    let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.now());
+    let mut resync_watchdog = ResyncWatchdog::new(RESYNC_STALL_TIMEOUT, primary.time_since_start());
     let mut send_stalls = [StallDetector::new(timeout), StallDetector::new(timeout)];
     let mut apply_stall = StallDetector::new(APPLY_STALL_TIMEOUT.max(timeout));
     let mut flush_stall = StallDetector::new(FLUSH_STALL_TIMEOUT.max(timeout));
     let mut congested = false;
-    while primary.may_be_attached(epoch) {
-        let (last_received, last_sent) = primary.last_received_and_sent();
-        let now = primary.now();
+    while primary.may_be_connected_in_epoch(epoch) {
+        let (last_received, last_sent) = primary.last_receive_and_send_times();
+        let now = primary.time_since_start();
         std::thread::sleep(send_stalls.iter().fold(
-            keepalive.next_check_in(now, last_received, last_sent),
-            |pause, detector| detector.next_check_in(now, pause),
+            keepalive.schedule_next_check(now, last_received, last_sent),
+            |pause, detector| detector.cap_delay_to_stall_deadline(now, pause),
         ));
         // Hold the progress lock, so that the resync cannot complete and set `PRIM` before `ALONE`
         // is reported below.
@@ -74,9 +74,9 @@ fn monitor_session(
                 .set(State::Alone, DataState::Uptodate, resync_reason, "resync");
         }
         drop(running);
-        let (last_received, last_sent) = primary.last_received_and_sent();
-        let now = primary.now();
-        match keepalive.tick(now, last_received, last_sent) {
+        let (last_received, last_sent) = primary.last_receive_and_send_times();
+        let now = primary.time_since_start();
+        match keepalive.check_peer_health(now, last_received, last_sent) {
             PeerHealth::Healthy => {}
             PeerHealth::KeepaliveDue => primary.send_keepalive(),
             PeerHealth::Lost(_) if links[0].has_unread_bytes() => {}
@@ -112,7 +112,7 @@ fn monitor_session(
             shared,
             links,
             &mut send_stalls,
-            (now, keepalive.grace_start()),
+            (now, keepalive.last_local_stall_end()),
         )
         .filter(|_| is_receiving)
         {
@@ -123,11 +123,11 @@ fn monitor_session(
         // request is blocked behind resync data.
         let blocks_application =
             primary.has_blocked_requests() || shared.replicated_dir.objects.locks.has_waiters();
-        let is_waiting =
-            (progress.is_none() || blocks_application) && primary.is_behind(acknowledged);
-        if let Some(stalled_for) = apply_stall.tick(
+        let is_waiting = (progress.is_none() || blocks_application)
+            && primary.has_ops_submitted_after(acknowledged);
+        if let Some(stalled_for) = apply_stall.check_for_stall(
             now,
-            keepalive.grace_start(),
+            keepalive.last_local_stall_end(),
             is_waiting,
             acknowledged.wrapping_add(bytes_acked),
         ) {
@@ -139,9 +139,9 @@ fn monitor_session(
             primary.disconnect_peer(reason, PEER_STALLED);
         }
         let flush = primary.oldest_pending_flush();
-        if let Some(stalled_for) = flush_stall.tick(
+        if let Some(stalled_for) = flush_stall.check_for_stall(
             now,
-            keepalive.grace_start(),
+            keepalive.last_local_stall_end(),
             flush.is_some(),
             flush.unwrap_or_default(),
         ) {
@@ -164,7 +164,7 @@ fn detect_send_stall(
     let [ordered, bulk] = [links[0].send_stats()?, links[1].send_stats()?];
     let mut is_stalled = |index: usize, stats: TcpSendStats| {
         send_stalls[index]
-            .tick(now, grace_start, stats.has_unacked, stats.bytes_acked)
+            .check_for_stall(now, grace_start, stats.has_unacked, stats.bytes_acked)
             .is_some()
     };
     let (ordered_stalled, bulk_stalled) = (is_stalled(0, ordered), is_stalled(1, bulk));

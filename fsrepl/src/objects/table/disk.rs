@@ -13,7 +13,7 @@ impl Table {
     /// Makes all changes so far durable, together with the ID high-water mark `floor`. The mark
     /// never decreases, so a lower value is ignored.
     pub fn commit(&self, floor: ObjectId) -> io::Result<()> {
-        crate::faults::step("table-commit")?;
+        crate::faults::inject_at_disk_step("table-commit")?;
         self.write_pending(Some(floor))?;
         if self.count.load(Relaxed) > OBJECTS_IN_MEMORY {
             self.evict();
@@ -23,20 +23,20 @@ impl Table {
 
     /// Limits the pending changes and cached entries, without flushing to disk. Call it
     /// periodically.
-    pub fn maintain(&self) {
-        self.maintain_with_limits(OBJECTS_PENDING, 0);
+    pub fn write_back_and_evict(&self) {
+        self.write_back_and_evict_with_limits(OBJECTS_PENDING, 0);
     }
 
-    /// Keeps memory bounded even if [`Table::maintain`] does not run often enough.
+    /// Keeps memory bounded even if [`Table::write_back_and_evict`] does not run often enough.
     pub(super) fn enforce_memory_limit(&self) {
         let over_limit =
             self.count.load(Relaxed) > self.evict_threshold.load(Relaxed) + OBJECTS_IN_MEMORY;
         if over_limit || self.pending_count.load(Relaxed) > OBJECTS_PENDING_MAX {
-            self.maintain_with_limits(OBJECTS_PENDING_MAX, OBJECTS_IN_MEMORY);
+            self.write_back_and_evict_with_limits(OBJECTS_PENDING_MAX, OBJECTS_IN_MEMORY);
         }
     }
 
-    pub(super) fn maintain_with_limits(&self, pending: usize, slack: usize) {
+    pub(super) fn write_back_and_evict_with_limits(&self, pending: usize, slack: usize) {
         if self.store.is_none() {
             return;
         }
@@ -50,11 +50,11 @@ impl Table {
         }
     }
 
-    fn snapshot_metadata(&self) -> Meta {
+    fn current_metadata(&self) -> Meta {
         Meta {
             floor: self.id_high_water(),
             next: ObjectId(self.next.load(Relaxed)),
-            incarnation: self.incarnation(),
+            incarnation: self.primary_run_id(),
         }
     }
 
@@ -67,7 +67,7 @@ impl Table {
         if let Some(floor) = floor {
             self.reserve_ids_below(ObjectId(floor.0 + 1));
         }
-        let mut meta = self.snapshot_metadata();
+        let mut meta = self.current_metadata();
         meta.floor = meta.floor.max(floor.unwrap_or(meta.floor));
         let changes = {
             let mut changes = self.changes.lock();
@@ -151,10 +151,10 @@ impl Table {
     /// Evicts unused entries that are on disk, until at most three quarters of `OBJECTS_IN_MEMORY`
     /// remain.
     pub(super) fn evict(&self) {
-        self.evict_to(OBJECTS_IN_MEMORY / 4 * 3);
+        self.evict_down_to(OBJECTS_IN_MEMORY / 4 * 3);
     }
 
-    pub(super) fn evict_to(&self, max_entries: usize) {
+    pub(super) fn evict_down_to(&self, max_entries: usize) {
         if self.store.is_none() {
             return;
         }
@@ -175,7 +175,8 @@ impl Table {
                         || !entry.is_persistent()
                         || changes.has_change(id);
                     if !retain {
-                        evicted_epochs.save_epochs(id, (entry.names_epoch, entry.content_epoch));
+                        evicted_epochs
+                            .save_resync_epochs(id, (entry.names_epoch, entry.content_epoch));
                         dropped.push((entry.inode, id));
                     }
                     retain
@@ -200,7 +201,7 @@ impl Table {
     /// Removes all objects above `floor`, because the peer uses those IDs for different objects.
     /// The table must not be used concurrently. This becomes durable with the next
     /// [`Table::commit`].
-    pub fn remove_above(&self, floor: ObjectId) -> io::Result<()> {
+    pub fn remove_ids_above(&self, floor: ObjectId) -> io::Result<()> {
         let _writer = self.write_lock.lock();
         if let Some(store) = &self.store {
             store.remove_ids_above(floor)?;
@@ -216,7 +217,7 @@ impl Table {
         let _writer = self.write_lock.lock();
         self.floor.store(0, SeqCst);
         if let Some(store) = &self.store {
-            store.clear(&self.snapshot_metadata())?;
+            store.clear(&self.current_metadata())?;
             self.stored_count.store(0, Relaxed);
         }
         self.drop_matching(|id| id != ObjectId::ROOT);

@@ -88,12 +88,12 @@ fn only_committed_entries_survive_crash() {
         .map(|name| lookup_object_id(&objects, name))
         .collect();
     let incarnation = Uuid::from_u128(7);
-    objects.table.set_incarnation(incarnation);
+    objects.table.set_primary_run_id(incarnation);
     objects.table.commit(before[1]).unwrap();
     let next = objects.table.next_id();
     fixture.create_file("young");
     let uncommitted = lookup_object_id(&objects, "young");
-    objects.table.maintain_with_limits(0, 0);
+    objects.table.write_back_and_evict_with_limits(0, 0);
     let objects = fixture.crash_and_reopen(objects);
     assert_eq!(
         names
@@ -103,7 +103,10 @@ fn only_committed_entries_survive_crash() {
         before
     );
     assert_eq!(
-        (objects.table.id_high_water(), objects.table.incarnation()),
+        (
+            objects.table.id_high_water(),
+            objects.table.primary_run_id()
+        ),
         (before[1], incarnation)
     );
     assert_eq!(objects.table.next_id(), next);
@@ -262,7 +265,7 @@ fn remove_above_applies_to_memory_and_disk() {
     objects.table.commit(all[9]).unwrap();
     let pending = objects.table.insert_with_new_id(fake_entry(2000)).unwrap();
     let next = objects.table.next_id();
-    objects.table.remove_above(all[9]).unwrap();
+    objects.table.remove_ids_above(all[9]).unwrap();
     let check = |objects: &Objects| {
         assert_eq!(
             extract_raw_ids(
@@ -322,7 +325,7 @@ fn range_query_merges_memory_and_disk() {
     let uncommitted = table.insert_with_new_id(fake_entry(30_000)).unwrap();
     table.remove(all[3]);
     table.mark_excluded(all[4]);
-    table.maintain_with_limits(0, 0);
+    table.write_back_and_evict_with_limits(0, 0);
     table.remove(all[5]);
     for range in [
         (first, ObjectId(first.0 + 255)),
@@ -403,7 +406,7 @@ fn close_of_evicted_entry_invalidates_descriptor() {
     objects.table.commit(id).unwrap();
     let before = objects.table.get(id).unwrap().close_count;
     objects.table.drop_replaced_objects(&[id]);
-    objects.table.record_close(id);
+    objects.table.record_descriptor_close(id);
     assert_ne!(objects.table.get(id).unwrap().close_count, before);
 }
 
@@ -489,7 +492,7 @@ fn failed_write_keeps_cached_entries() {
     let old = table.insert_with_new_id(fake_entry(1)).unwrap();
     table.commit(old).unwrap();
     let uncommitted = table.insert_with_new_id(fake_entry(2)).unwrap();
-    table.maintain_with_limits(0, 0);
+    table.write_back_and_evict_with_limits(0, 0);
     table.remove(old);
     // Simulate a failed `write_pending`: the write has begun, and all non-durable data is lost.
     table.changes.lock().begin_write();
@@ -580,7 +583,7 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
                         if number % 3 == 0 {
                             let (inode, id) =
                                 owned.swap_remove((number as usize * 7919) % owned.len());
-                            table.unlink_inode(inode, id);
+                            table.record_last_unlink(inode, id);
                             table.remove(id);
                             assert!(
                                 table.get(id).is_none() && table.find_by_inode(inode).is_none()
@@ -604,7 +607,7 @@ fn concurrent_commits_and_evictions_lose_no_changes() {
             while !finished.load(SeqCst) {
                 table.evict_threshold.store(0, Relaxed);
                 table.write_pending(None).unwrap();
-                table.evict_to(0);
+                table.evict_down_to(0);
             }
         });
         let mut all: Vec<_> = workers
@@ -652,11 +655,11 @@ fn benchmark_object_table() {
     measure("100,000 look-ups in memory", &|objects| {
         (16..100_000).for_each(|id| assert!(objects.table.get(ObjectId(id)).is_some()));
     });
-    measure("trim", &|objects| objects.table.evict_to(0));
+    measure("trim", &|objects| objects.table.evict_down_to(0));
     measure("100,000 look-ups by id on disk", &|objects| {
         (16..100_000).for_each(|id| assert!(objects.table.get(ObjectId(id)).is_some()));
     });
-    objects.table.evict_to(0);
+    objects.table.evict_down_to(0);
     measure(
         "100,000 look-ups by inode on disk, in random order",
         &|objects| {
@@ -677,7 +680,7 @@ fn benchmark_object_table() {
                 .insert_with_new_id(fake_entry(inode(number)))
                 .unwrap();
             if number % 5000 == 0 {
-                objects.table.maintain();
+                objects.table.write_back_and_evict();
             }
         }
     });

@@ -32,10 +32,10 @@ impl Primary {
         link: &Link,
         reader: &mut FrameReader<Receiver>,
     ) -> Result<(), ReadError> {
-        reader.fill()?;
-        self.last_received.store(self.now_micros(), SeqCst);
+        reader.fill_buffer()?;
+        self.last_received.store(self.micros_since_start(), SeqCst);
         let mut completed = Vec::new();
-        let result = self.process_frames(link, reader, &mut completed);
+        let result = self.process_ack_frames(link, reader, &mut completed);
         // Complete the requests even after an invalid frame, because they are no longer tracked
         // anywhere else.
         for done in completed {
@@ -45,13 +45,13 @@ impl Primary {
         result
     }
 
-    fn process_frames(
+    fn process_ack_frames(
         &self,
         link: &Link,
         reader: &mut FrameReader<Receiver>,
         completed: &mut Vec<Completion>,
     ) -> Result<(), ReadError> {
-        while let Some(frame) = reader.next()? {
+        while let Some(frame) = reader.next_frame()? {
             let applied = frame.header.seq.get();
             match frame.header.kind {
                 kind::ACK if applied > self.counters.last_seq.load(SeqCst) => {

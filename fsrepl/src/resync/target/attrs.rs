@@ -16,7 +16,7 @@ impl ResyncTarget {
     pub fn apply_attributes(&self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
         let meta: SyncMeta = decode_body(op.body)?;
         let _guard = objects.locks.lock_one(op.object);
-        self.clear_locking_flags(objects, op.object)?;
+        self.clear_immutable_and_append_flags(objects, op.object)?;
         let object = with_context("resync", objects.get_or_open(op.object))?;
         with_context(
             "pre-resync snapshot",
@@ -34,7 +34,10 @@ impl ResyncTarget {
                 "pre-resync snapshot",
                 objects.snapshot_before_resize(&*object, stat.st_size as u64, size),
             )?;
-            with_context("resync", crate::faults::step("apply-truncate"))?;
+            with_context(
+                "resync",
+                crate::faults::inject_at_disk_step("apply-truncate"),
+            )?;
             with_context("truncate", rustix::fs::ftruncate(fd, size))?;
             was_truncated = true;
         }
@@ -65,7 +68,7 @@ impl ResyncTarget {
             .filter(|_| matches!(object.kind, Kind::File | Kind::Directory))
             && flags::set_flags(&object, expected)
         {
-            objects.close(op.object);
+            objects.close_cached_descriptor(op.object);
         }
         self.cleared_flags.lock().remove(&op.object.0);
         if object.kind != Kind::Directory {
@@ -76,7 +79,7 @@ impl ResyncTarget {
 
     /// Clears the immutable and append-only flags, which would block the resync. The flags are
     /// restored with the object's attributes.
-    pub(super) fn clear_locking_flags(
+    pub(super) fn clear_immutable_and_append_flags(
         &self,
         objects: &Objects,
         id: ObjectId,
@@ -97,7 +100,7 @@ impl ResyncTarget {
         // Mark the object durably first, so that its attributes are resent after an interruption.
         self.mark_dirty(std::iter::once((id, Kind::Special)))?;
         if flags::set_flags(&object, current & !flags::LOCKING) {
-            objects.close(id);
+            objects.close_cached_descriptor(id);
             self.cleared_flags.lock().entry(id.0).or_insert(current);
         }
         Ok(())
@@ -106,7 +109,10 @@ impl ResyncTarget {
     /// Restores the immutable and append-only flags that were cleared to apply an application's
     /// operation. The primary did not send the attributes of these objects, so the original flags
     /// were correct.
-    pub(super) fn restore_locking_flags(&self, objects: &Objects) -> Result<(), ApplyError> {
+    pub(super) fn restore_immutable_and_append_flags(
+        &self,
+        objects: &Objects,
+    ) -> Result<(), ApplyError> {
         for (id, current) in std::mem::take(&mut *self.cleared_flags.lock()) {
             let id = ObjectId(id);
             let _guard = objects.locks.lock_one(id);
@@ -117,7 +123,7 @@ impl ResyncTarget {
             // flags prevent setting it.
             with_context("resync", objects.write_mtime_locked(id))?;
             if flags::set_flags(&object, current) {
-                objects.close(id);
+                objects.close_cached_descriptor(id);
             }
         }
         Ok(())

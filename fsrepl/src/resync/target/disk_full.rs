@@ -14,7 +14,7 @@ use rustix::io::Errno;
 
 impl ResyncTarget {
     /// Runs `apply_op`, which applies `op`, unless an earlier operation has run out of space.
-    pub(super) fn defer_no_space_error(
+    pub(super) fn apply_deferring_no_space_error(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -35,7 +35,7 @@ impl ResyncTarget {
         if op.kind != kind::SYNC_NAMES {
             return Ok(());
         }
-        match self.park_surplus_entries(objects, op) {
+        match self.displace_surplus_entries(objects, op) {
             // The directory is missing, possibly because there was no space to create it.
             Err(error) if is_tree_mismatch(&error) => {
                 self.unlisted.clear();
@@ -55,7 +55,7 @@ impl ResyncTarget {
 
     /// Processes one batch of a directory listing by setting aside (parking) the entries that the
     /// primary does not have, without creating anything.
-    fn park_surplus_entries(
+    fn displace_surplus_entries(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -70,7 +70,7 @@ impl ResyncTarget {
             self.unlisted.remove(&create.name[..]);
         }
         if op.flags & op::MORE == 0 {
-            self.park_unlisted_entries(objects, &dir)?;
+            self.displace_unlisted_entries(objects, &dir)?;
             dir.invalidate_entries();
         }
         Ok(())
@@ -88,7 +88,10 @@ impl ResyncTarget {
                 .snapshot_writer()
                 .map_or(Ok(()), |snapshot| snapshot.abandon_to_free_space()),
         )?;
-        self.purge_parked_objects(objects)?;
-        with_context("delete", std::mem::take(&mut self.purger).wait())
+        self.purge_displaced_objects(objects)?;
+        with_context(
+            "delete",
+            std::mem::take(&mut self.purger).wait_for_removals(),
+        )
     }
 }

@@ -7,7 +7,9 @@
 //! closes the session if the same object is reported repeatedly.
 
 use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
-use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply, validate_name_in, with_context};
+use crate::apply::remote::{
+    ApplyError, FlushSet, Incoming, apply_incoming_op, validate_name_in, with_context,
+};
 use crate::id::ObjectId;
 use crate::objects::trees::open_file_or_dir;
 use crate::objects::{Kind, Objects, flags};
@@ -53,8 +55,8 @@ impl ResyncTarget {
             _ => vec![op.object],
         };
         let mut touched = FlushSet::Nothing;
-        self.defer_no_space_error(objects, op, |target| {
-            target.tolerate_mismatch(objects, &affected, |target| {
+        self.apply_deferring_no_space_error(objects, op, |target| {
+            target.run_tolerating_tree_mismatch(objects, &affected, |target| {
                 touched = target.try_apply_live_op(objects, op)?;
                 Ok(())
             })
@@ -64,7 +66,7 @@ impl ResyncTarget {
 
     /// Runs `operation` on objects that the primary considers in sync. If the local tree does not
     /// match, marks `affected` to be sent again instead of failing.
-    pub(super) fn tolerate_mismatch(
+    pub(super) fn run_tolerating_tree_mismatch(
         &mut self,
         objects: &Objects,
         affected: &[ObjectId],
@@ -91,7 +93,7 @@ impl ResyncTarget {
                 vec![kind]
             });
             self.mark_dirty(kinds.into_iter().map(|kind| (*id, kind)))?;
-            self.pending.lock().mark_suspect(*id);
+            self.pending.lock().mark_content_unknown(*id);
         }
         Ok(())
     }
@@ -110,14 +112,14 @@ impl ResyncTarget {
                 if let Some(live) = appends
                     && !rustix::fs::fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
                 {
-                    self.clear_locking_flags(objects, op.object)?;
+                    self.clear_immutable_and_append_flags(objects, op.object)?;
                 }
-                match apply(objects, op) {
+                match apply_incoming_op(objects, op) {
                     Err(ApplyError::System {
                         err: Errno::PERM, ..
                     }) => {
-                        self.clear_locking_flags(objects, op.object)?;
-                        apply(objects, op)
+                        self.clear_immutable_and_append_flags(objects, op.object)?;
+                        apply_incoming_op(objects, op)
                     }
                     other => other,
                 }
@@ -129,22 +131,25 @@ impl ResyncTarget {
                 }
                 Ok(outcome)
             }
-            kind::CREATE => match apply(objects, op) {
+            kind::CREATE => match apply_incoming_op(objects, op) {
                 Err(ApplyError::System {
                     err: Errno::PERM, ..
                 }) => {
-                    self.clear_locking_flags(objects, decode_body::<Create>(op.body)?.parent)?;
-                    apply(objects, op)
+                    self.clear_immutable_and_append_flags(
+                        objects,
+                        decode_body::<Create>(op.body)?.parent,
+                    )?;
+                    apply_incoming_op(objects, op)
                 }
                 other => other,
             },
             kind::RENAME => self.apply_rename(objects, op),
             kind::FLAGS => {
-                let outcome = apply(objects, op)?;
+                let outcome = apply_incoming_op(objects, op)?;
                 self.cleared_flags.lock().remove(&op.object.0);
                 Ok(outcome)
             }
-            _ => apply(objects, op),
+            _ => apply_incoming_op(objects, op),
         }
     }
 
@@ -159,7 +164,7 @@ impl ResyncTarget {
         objects: &Objects,
         op: &Incoming<'_>,
     ) -> Result<FlushSet, ApplyError> {
-        let mut outcome = apply(objects, op);
+        let mut outcome = apply_incoming_op(objects, op);
         if matches!(
             outcome,
             Err(ApplyError::System {
@@ -167,12 +172,12 @@ impl ResyncTarget {
                 ..
             })
         ) {
-            self.clear_locking_flags_of_entries(objects, &[&decode_body(op.body)?])?;
-            outcome = apply(objects, op);
+            self.clear_immutable_and_append_on_entries(objects, &[&decode_body(op.body)?])?;
+            outcome = apply_incoming_op(objects, op);
         }
         match outcome {
             Err(error) if is_not_empty_error(&error) => {
-                self.park_directory(objects, &decode_body(op.body)?)?;
+                self.displace_directory(objects, &decode_body(op.body)?)?;
                 Ok(FlushSet::Nothing)
             }
             other => other,
@@ -187,7 +192,7 @@ impl ResyncTarget {
         let Rename { from, to, .. } = decode_body(op.body)?;
         let is_suspect = [from.parent, to.parent]
             .iter()
-            .any(|dir| self.pending.lock().is_suspect(*dir));
+            .any(|dir| self.pending.lock().is_content_unknown(*dir));
         if is_suspect {
             // The entries of a suspect directory may differ from the primary's, so the name may
             // refer to a different object on this node. After the rename, that object would be
@@ -197,7 +202,7 @@ impl ResyncTarget {
                 err: Errno::STALE,
             });
         }
-        let mut outcome = apply(objects, op);
+        let mut outcome = apply_incoming_op(objects, op);
         if matches!(
             outcome,
             Err(ApplyError::System {
@@ -206,20 +211,20 @@ impl ResyncTarget {
             })
         ) && op.offset != 0
         {
-            self.park_directory_by_id(objects, ObjectId(op.offset))?;
-            outcome = apply(objects, op);
+            self.displace_directory_by_id(objects, ObjectId(op.offset))?;
+            outcome = apply_incoming_op(objects, op);
         }
         match outcome {
             Err(error) if is_not_empty_error(&error) => {
                 let rename: Rename = decode_body(op.body)?;
-                self.park_directory(objects, &rename.to)?;
-                apply(objects, op)
+                self.displace_directory(objects, &rename.to)?;
+                apply_incoming_op(objects, op)
             }
             Err(ApplyError::System {
                 err: Errno::PERM, ..
             }) => {
-                self.clear_locking_flags_of_entries(objects, &[&from, &to])?;
-                apply(objects, op)
+                self.clear_immutable_and_append_on_entries(objects, &[&from, &to])?;
+                apply_incoming_op(objects, op)
             }
             other => other,
         }
@@ -227,20 +232,20 @@ impl ResyncTarget {
 
     /// Clears immutable and append-only flags that are set on this node but not on the primary. The
     /// correct flags are restored with the object's attributes or at the end of the resync.
-    fn clear_locking_flags_of_entries(
+    fn clear_immutable_and_append_on_entries(
         &mut self,
         objects: &Objects,
         names: &[&Name],
     ) -> Result<(), ApplyError> {
         for name in names {
-            self.clear_locking_flags(objects, name.parent)?;
+            self.clear_immutable_and_append_flags(objects, name.parent)?;
             let dir = with_context("unlock", objects.get_or_open(name.parent))?;
             let path = validate_name_in(dir.id, &name.name)?;
             let Some(stat) = stat_entry(&*dir, &path)? else {
                 continue;
             };
             if let Some(id) = id_of_entry(objects, dir.as_fd(), &path, stat.st_ino) {
-                self.clear_locking_flags(objects, id)?;
+                self.clear_immutable_and_append_flags(objects, id)?;
             } else if let Some(object) =
                 with_context("unlock", open_file_or_dir(dir.as_fd(), &path))?
             {
@@ -259,7 +264,7 @@ impl ResyncTarget {
 
     /// Moves a directory whose surplus entries have not been compared yet to the parking directory,
     /// so that an UNLINK or RENAME can succeed.
-    fn park_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
+    fn displace_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
         let dir = with_context(
             "move to the staging directory",
             objects.get_or_open(name.parent),
@@ -269,7 +274,7 @@ impl ResyncTarget {
             "park",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
-        self.park_entry(objects, &dir, &path, stat.st_ino)?;
+        self.displace_entry(objects, &dir, &path, stat.st_ino)?;
         objects
             .times
             .set_pending_mtime(name.parent, name.parent_mtime);

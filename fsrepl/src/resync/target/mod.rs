@@ -16,12 +16,12 @@ pub use pending::PendingObjects;
 
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{
-    ApplyError, Incoming, create_object, validate_component, validate_name_in, with_context,
+    ApplyError, Incoming, create_object, validate_name_in, validate_path_component, with_context,
 };
 use crate::apply::{Exclude, META_DIR, read_directory};
-use crate::faults::point;
+use crate::faults::inject_at;
 use crate::id::ObjectId;
-use crate::objects::flags::retry_with_locking_flags_cleared;
+use crate::objects::flags::retry_with_immutable_and_append_cleared;
 use crate::objects::trees::{
     find_parent_and_name, list_names, open_directory, open_file_or_dir, remove_tree,
 };
@@ -98,7 +98,7 @@ impl Purger {
     }
 
     /// Waits until all removals have completed.
-    pub fn wait(mut self) -> Sys<()> {
+    pub fn wait_for_removals(mut self) -> Sys<()> {
         self.thread
             .take()
             .map_or(Ok(()), |thread| thread.join().unwrap_or(Err(Errno::IO)))
@@ -119,7 +119,7 @@ fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyE
     op::decode(bytes).map_err(ApplyError::ProtocolError)
 }
 
-fn parked_name(id: ObjectId) -> CString {
+fn displaced_entry_name(id: ObjectId) -> CString {
     CString::new(format!("i{}", id.0)).expect("the name contains no NUL byte")
 }
 
@@ -207,9 +207,9 @@ impl ResyncTarget {
                 rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
             // The object ID in the parked entry's name now belongs to another object or to none.
             if id_of_entry(objects, target.parked.as_fd(), name, inode)
-                .is_none_or(|id| parked_name(id) != *name)
+                .is_none_or(|id| displaced_entry_name(id) != *name)
             {
-                target.rename_to_anonymous(name)?;
+                target.rename_displaced_to_anonymous(name)?;
             }
         }
         Ok(target)
@@ -223,7 +223,9 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         crate::objects::credentials::switch_to_root();
         self.names_complete |= op.kind == kind::SYNC_PURGE;
-        self.defer_no_space_error(objects, op, |target| target.dispatch_resync_op(objects, op))
+        self.apply_deferring_no_space_error(objects, op, |target| {
+            target.dispatch_resync_op(objects, op)
+        })
     }
 
     fn dispatch_resync_op(
@@ -234,18 +236,20 @@ impl ResyncTarget {
         match op.kind {
             // A missing directory is handled like any other unconfirmed object: the primary resends
             // it, or reports that it has been removed there too.
-            kind::SYNC_NAMES => self.tolerate_mismatch(objects, &[op.object], |target| {
-                target.apply_directory_listing(objects, op)
-            }),
-            kind::PARK => self.apply_park(objects, op),
-            kind::PLACE => self.apply_place(objects, op),
+            kind::SYNC_NAMES => {
+                self.run_tolerating_tree_mismatch(objects, &[op.object], |target| {
+                    target.apply_directory_listing(objects, op)
+                })
+            }
+            kind::PARK => self.apply_displace_op(objects, op),
+            kind::PLACE => self.apply_move_into_synced_dir(objects, op),
             kind::SYNC_PURGE => {
-                point("purge-before");
-                self.purge_parked_objects(objects)?;
-                point("purge-after");
+                inject_at("purge-before");
+                self.purge_displaced_objects(objects)?;
+                inject_at("purge-after");
                 Ok(())
             }
-            kind::SYNC_META => self.tolerate_mismatch(objects, &[op.object], |target| {
+            kind::SYNC_META => self.run_tolerating_tree_mismatch(objects, &[op.object], |target| {
                 target.apply_attributes(objects, op)
             }),
             kind::SYNC_GONE => {
@@ -263,8 +267,8 @@ impl ResyncTarget {
     /// deletion, which may still be running.
     pub fn complete_resync(mut self, objects: &Objects) -> Result<Purger, ApplyError> {
         self.check_deferred_error()?;
-        self.purge_parked_objects(objects)?;
-        self.restore_locking_flags(objects)?;
+        self.purge_displaced_objects(objects)?;
+        self.restore_immutable_and_append_flags(objects)?;
         let still_pending = self.pending.lock().pending_ids();
         if !still_pending.is_empty() {
             // A pending object may itself be one that the primary no longer has, so wait until the
@@ -308,7 +312,7 @@ impl ResyncTarget {
         if op.flags & op::FIRST != 0 {
             self.begin_directory_comparison(objects, op.object, &dir)?;
         }
-        self.save_changing_entries(objects, &dir, &part.entries)?;
+        self.save_changing_entries_to_snapshot(objects, &dir, &part.entries)?;
         let unknown_objects = part
             .entries
             .iter()
@@ -316,10 +320,10 @@ impl ResyncTarget {
         self.mark_dirty(unknown_objects.map(|(id, create)| (*id, Kind::from_mode(create.mode))))?;
         for (id, create) in &part.entries {
             self.unlisted.remove(&create.name[..]);
-            self.place_object(objects, &dir, *id, create, 0)?;
+            self.create_or_link_object_in_dir(objects, &dir, *id, create, 0)?;
         }
         if op.flags & op::MORE == 0 {
-            self.park_unlisted_entries(objects, &dir)?;
+            self.displace_unlisted_entries(objects, &dir)?;
             dir.invalidate_entries();
             objects.times.set_pending_mtime(op.object, op.mtime);
             self.pending.lock().mark_resolved(op.object);
@@ -329,7 +333,7 @@ impl ResyncTarget {
 
     /// Moves the entries that the primary has not listed to the parking directory, after the last
     /// batch of the directory listing.
-    fn park_unlisted_entries(
+    fn displace_unlisted_entries(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -337,18 +341,18 @@ impl ResyncTarget {
         let surplus: Vec<CString> = self
             .unlisted
             .keys()
-            .filter_map(|name| validate_component(name).ok())
+            .filter_map(|name| validate_path_component(name).ok())
             .collect();
         with_context(
             "pre-resync snapshot",
             objects.snapshot_before_name_changes(dir, surplus.iter().map(CString::as_c_str)),
         )?;
         for (name, _) in std::mem::take(&mut self.unlisted) {
-            let path = validate_component(&name)?;
+            let path = validate_path_component(&name)?;
             // The entry may have been moved in the meantime, when its object was placed under
             // another name.
             if let Some(stat) = stat_entry(dir, &path)? {
-                self.park_entry(objects, dir, &path, stat.st_ino)?;
+                self.displace_entry(objects, dir, &path, stat.st_ino)?;
             }
         }
         Ok(())
@@ -356,7 +360,7 @@ impl ResyncTarget {
 
     /// Saves the entries that are about to change in the pre-resync snapshot. Saving them together
     /// needs only one flush.
-    fn save_changing_entries(
+    fn save_changing_entries_to_snapshot(
         &self,
         objects: &Objects,
         dir: &OpenObject,
@@ -386,7 +390,7 @@ impl ResyncTarget {
         dir: &OpenObject,
     ) -> Result<(), ApplyError> {
         if flags::get_flags(dir).unwrap_or(0) & flags::LOCKING != 0 {
-            self.clear_locking_flags(objects, id)?;
+            self.clear_immutable_and_append_flags(objects, id)?;
         }
         let present = with_context("resync", read_directory(dir))?;
         self.unlisted = present
@@ -412,9 +416,9 @@ impl ResyncTarget {
             Kind::Directory => Aspect::Entries,
             Kind::Symlink | Kind::Special => Aspect::Attrs,
         };
-        with_context("resync", crate::faults::step("resync-mark"))?;
+        with_context("resync", crate::faults::inject_at_disk_step("resync-mark"))?;
         let op = activity_log.begin_op();
-        op.mark_keys(objects.map(|(id, kind)| RegionKey::for_object(aspect(kind), id)))
+        op.mark_regions_dirty(objects.map(|(id, kind)| RegionKey::for_object(aspect(kind), id)))
             .map_err(|err| {
                 tracing::error!(%err, "failed to write the activity log");
                 ApplyError::System {
@@ -426,7 +430,7 @@ impl ResyncTarget {
 
     /// Places object `id` under its name in `dir`, displacing any existing entry. For
     /// `misplaced_ancestor`, see [`ResyncTarget::move_directory`].
-    fn place_object(
+    fn create_or_link_object_in_dir(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -444,9 +448,9 @@ impl ResyncTarget {
         }
         if self.has_object(objects, id, create)? {
             if let Some(stat) = present {
-                self.park_entry(objects, dir, &path, stat.st_ino)?;
+                self.displace_entry(objects, dir, &path, stat.st_ino)?;
             }
-            return self.place_existing_object(
+            return self.move_or_link_existing_object(
                 objects,
                 dir,
                 id,
@@ -458,10 +462,10 @@ impl ResyncTarget {
         self.mark_dirty(std::iter::once((id, expected_kind)))?;
         if let Some(stat) = present {
             if self.try_adopt_existing_entry(objects, dir, id, create, &path, &stat)? {
-                self.pending.lock().mark_suspect(id);
+                self.pending.lock().mark_content_unknown(id);
                 return Ok(());
             }
-            self.park_entry(objects, dir, &path, stat.st_ino)?;
+            self.displace_entry(objects, dir, &path, stat.st_ino)?;
         }
         self.pending.lock().mark_created(id);
         create_object(objects, dir, id, create)
@@ -497,7 +501,7 @@ impl ResyncTarget {
             Ok((stat, target))
                 if stat.st_nlink > 0
                     && kind == Kind::from_mode(expected.mode)
-                    && has_same_target(expected, &stat, target.as_deref()) =>
+                    && has_same_symlink_target_or_device(expected, &stat, target.as_deref()) =>
             {
                 return Ok(true);
             }
@@ -508,7 +512,7 @@ impl ResyncTarget {
         Ok(false)
     }
 
-    fn place_existing_object(
+    fn move_or_link_existing_object(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -517,8 +521,8 @@ impl ResyncTarget {
         path: &CStr,
         misplaced_ancestor: u64,
     ) -> Result<(), ApplyError> {
-        with_context("resync", crate::faults::step("resync-place"))?;
-        let parked_as = parked_name(id);
+        with_context("resync", crate::faults::inject_at_disk_step("resync-place"))?;
+        let parked_as = displaced_entry_name(id);
         if kind == Kind::Directory {
             self.move_directory(objects, dir, id, path, misplaced_ancestor)?;
         } else if let Some(stat) = stat_entry(&self.parked, &parked_as)?
@@ -543,7 +547,7 @@ impl ResyncTarget {
             )?;
             with_context(
                 "place",
-                retry_with_locking_flags_cleared(&fds, || {
+                retry_with_immutable_and_append_cleared(&fds, || {
                     rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
             )?;
@@ -565,7 +569,10 @@ impl ResyncTarget {
                     )?;
                     with_context(
                         "place",
-                        retry_with_locking_flags_cleared(&[opened.as_fd(), dir.as_fd()], link),
+                        retry_with_immutable_and_append_cleared(
+                            &[opened.as_fd(), dir.as_fd()],
+                            link,
+                        ),
                     )?;
                 }
                 other => with_context("move into place", other)?,
@@ -590,7 +597,7 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         match self.rename_directory(objects, id, dir.as_fd(), path) {
             Err(Errno::INVAL) if misplaced_ancestor != 0 => {
-                self.park_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
+                self.displace_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
                 with_context(
                     "place",
                     self.rename_directory(objects, id, dir.as_fd(), path),
@@ -617,18 +624,22 @@ impl ResyncTarget {
         objects.snapshot_before_clearing_flags([opened.as_fd(), old_parent.as_fd(), dir])?;
         // Preserve the old parent's modification time: if the name is excluded, the parent may
         // already have its final time.
-        let _times_guard = objects.times.pause_writeback();
+        let _times_guard = objects.times.pause_mtime_writeback();
         let time = mtime(&rustix::fs::fstat(&old_parent)?);
-        retry_with_locking_flags_cleared(&[opened.as_fd(), old_parent.as_fd(), dir], || {
+        retry_with_immutable_and_append_cleared(&[opened.as_fd(), old_parent.as_fd(), dir], || {
             rustix::fs::renameat(&old_parent, &*name, dir, path)?;
             set_mtime(old_parent.as_fd(), time)
         })
     }
 
-    fn park_directory_by_id(&mut self, objects: &Objects, id: ObjectId) -> Result<(), ApplyError> {
+    fn displace_directory_by_id(
+        &mut self,
+        objects: &Objects,
+        id: ObjectId,
+    ) -> Result<(), ApplyError> {
         with_context(
             "park",
-            self.rename_directory(objects, id, self.parked.as_fd(), &parked_name(id)),
+            self.rename_directory(objects, id, self.parked.as_fd(), &displaced_entry_name(id)),
         )
     }
 
@@ -659,7 +670,7 @@ impl ResyncTarget {
         } else {
             None
         };
-        let matches = has_same_target(create, stat, target.as_deref());
+        let matches = has_same_symlink_target_or_device(create, stat, target.as_deref());
         if matches {
             let handle = with_context("resync", sys::name_to_handle(dir.as_fd(), path))?;
             objects
@@ -671,7 +682,7 @@ impl ResyncTarget {
 
     /// Moves an entry of `dir` to the parking directory. An object with an ID is parked under that
     /// ID.
-    fn park_entry(
+    fn displace_entry(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -679,29 +690,29 @@ impl ResyncTarget {
         inode: u64,
     ) -> Result<(), ApplyError> {
         let parked_as = match id_of_entry(objects, dir.as_fd(), path, inode) {
-            Some(id) => parked_name(id),
-            None => self.next_anonymous_name(),
+            Some(id) => displaced_entry_name(id),
+            None => self.next_anonymous_displaced_name(),
         };
-        self.park_entry_as(objects, dir, path, &parked_as)
+        self.displace_entry_as(objects, dir, path, &parked_as)
     }
 
-    fn next_anonymous_name(&mut self) -> CString {
+    fn next_anonymous_displaced_name(&mut self) -> CString {
         self.name_counter += 1;
         CString::new(format!("x{}", self.name_counter)).expect("the name contains no NUL byte")
     }
 
     /// Renames a parked entry to an anonymous name, because its current name belongs to another
     /// object.
-    fn rename_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
-        let other = self.next_anonymous_name();
+    fn rename_displaced_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
+        let other = self.next_anonymous_displaced_name();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
-        retry_with_locking_flags_cleared(&fds, || {
+        retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::renameat(&self.parked, parked_as, &self.parked, &*other)
         })
     }
 
-    fn park_entry_as(
+    fn displace_entry_as(
         &mut self,
         objects: &Objects,
         dir: &OpenObject,
@@ -716,7 +727,7 @@ impl ResyncTarget {
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
             with_context(
                 "move to the staging directory",
-                self.rename_to_anonymous(parked_as),
+                self.rename_displaced_to_anonymous(parked_as),
             )?;
         }
         with_context(
@@ -736,20 +747,20 @@ impl ResyncTarget {
             "pre-resync snapshot",
             objects.snapshot_before_clearing_flags(fds.iter().copied()),
         )?;
-        let mut moved = retry_with_locking_flags_cleared(&fds, || {
-            crate::faults::step("resync-park")?;
+        let mut moved = retry_with_immutable_and_append_cleared(&fds, || {
+            crate::faults::inject_at_disk_step("resync-park")?;
             rustix::fs::renameat(dir, path, &self.parked, parked_as)
         });
         if matches!(moved, Err(Errno::NOSPC | Errno::DQUOT)) {
             self.reclaim_space(objects)?;
-            moved = retry_with_locking_flags_cleared(&fds, || {
+            moved = retry_with_immutable_and_append_cleared(&fds, || {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
         with_context("move to the staging directory", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
-        match retry_with_locking_flags_cleared(&fds, || {
+        match retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::unlinkat(dir, path, AtFlags::empty())
         }) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
@@ -758,18 +769,22 @@ impl ResyncTarget {
     }
 
     /// Handles PARK: the primary moved an object to a directory that is not in sync yet.
-    fn apply_park(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    fn apply_displace_op(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
         let name: Name = decode_body(op.body)?;
-        self.tolerate_mismatch(objects, &[name.parent], |target| {
+        self.run_tolerating_tree_mismatch(objects, &[name.parent], |target| {
             let dir = with_context(
                 "move to the staging directory",
                 objects.get_or_open(name.parent),
             )?;
-            target.park_entry_as(
+            target.displace_entry_as(
                 objects,
                 &dir,
                 &validate_name_in(dir.id, &name.name)?,
-                &parked_name(op.object),
+                &displaced_entry_name(op.object),
             )?;
             dir.invalidate_entries();
             objects
@@ -780,12 +795,16 @@ impl ResyncTarget {
     }
 
     /// Handles PLACE: an object was moved into a directory that is in sync.
-    fn apply_place(&mut self, objects: &Objects, op: &Incoming<'_>) -> Result<(), ApplyError> {
+    fn apply_move_into_synced_dir(
+        &mut self,
+        objects: &Objects,
+        op: &Incoming<'_>,
+    ) -> Result<(), ApplyError> {
         let create: Create = decode_body(op.body)?;
-        self.tolerate_mismatch(objects, &[create.parent], |target| {
+        self.run_tolerating_tree_mismatch(objects, &[create.parent], |target| {
             let dir = with_context("move into place", objects.get_or_open(create.parent))?;
             with_context("move into place", objects.check_ctime(&*dir))?;
-            target.place_object(objects, &dir, op.object, &create, op.offset)?;
+            target.create_or_link_object_in_dir(objects, &dir, op.object, &create, op.offset)?;
             dir.invalidate_entries();
             objects
                 .times
@@ -796,7 +815,7 @@ impl ResyncTarget {
 
     /// Deletes all objects in the parking directory. Once every entry is at its correct path, these
     /// are objects that the primary does not have.
-    fn purge_parked_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
+    fn purge_displaced_objects(&mut self, objects: &Objects) -> Result<(), ApplyError> {
         let mut names = with_context("delete", list_names(&self.parked))?;
         names.retain(|name| !self.purger.in_progress.contains(name));
         if names.is_empty() {
@@ -816,12 +835,12 @@ impl ResyncTarget {
                 objects.record_removal(id, stat.st_ino);
             }
         }
-        self.move_parked_to_snapshot(objects, &mut names)?;
+        self.move_displaced_to_snapshot(objects, &mut names)?;
         if names.is_empty() {
             return Ok(());
         }
-        let old_name = self.next_anonymous_name();
-        match self.rotate_parking_dir(&old_name) {
+        let old_name = self.next_anonymous_displaced_name();
+        match self.rotate_displaced_dir(&old_name) {
             // The parked objects may occupy the space that is needed, so remove them synchronously.
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never_cancelled = AtomicBool::new(false);
@@ -839,7 +858,7 @@ impl ResyncTarget {
 
     /// Moves parked objects into the pre-resync snapshot instead of removing them. The objects that
     /// the snapshot does not take remain in `names`.
-    fn move_parked_to_snapshot(
+    fn move_displaced_to_snapshot(
         &mut self,
         objects: &Objects,
         names: &mut Vec<CString>,
@@ -858,17 +877,17 @@ impl ResyncTarget {
             }
         }
         self.purger
-            .enqueue(move |stop| snapshot.charge_trees_to_budget(&taken, stop))
+            .enqueue(move |stop| snapshot.count_trees_against_space_limit(&taken, stop))
     }
 
     /// Creates a new parking directory and moves the old one into it as `old_name`.
-    fn rotate_parking_dir(&mut self, old_name: &CStr) -> Sys<()> {
-        crate::faults::step("resync-purge")?;
+    fn rotate_displaced_dir(&mut self, old_name: &CStr) -> Sys<()> {
+        crate::faults::inject_at_disk_step("resync-purge")?;
         rustix::fs::mkdirat(&self.meta_dir, PARKED_TEMP, Mode::RWXU)?;
         let next = open_directory(&self.meta_dir, PARKED_TEMP)?;
-        crate::faults::step("resync-purge")?;
+        crate::faults::inject_at_disk_step("resync-purge")?;
         rustix::fs::renameat(&self.meta_dir, PARKED, &next, old_name)?;
-        crate::faults::step("resync-purge")?;
+        crate::faults::inject_at_disk_step("resync-purge")?;
         rustix::fs::renameat(&self.meta_dir, PARKED_TEMP, &self.meta_dir, PARKED)?;
         self.parked = next;
         Ok(())
@@ -877,7 +896,11 @@ impl ResyncTarget {
 
 /// Returns true if a symlink has the expected target or a device node has the expected device
 /// number. Files and directories always match.
-fn has_same_target(expected: &Create, stat: &Stat, target: Option<&CStr>) -> bool {
+fn has_same_symlink_target_or_device(
+    expected: &Create,
+    stat: &Stat,
+    target: Option<&CStr>,
+) -> bool {
     match Kind::from_mode(stat.st_mode) {
         Kind::Symlink => expected
             .target

@@ -26,14 +26,14 @@ impl PendingObjects {
     }
 
     /// Records that the object's content is unknown.
-    pub fn mark_suspect(&mut self, id: ObjectId) {
+    pub fn mark_content_unknown(&mut self, id: ObjectId) {
         self.empty.remove(id);
         self.suspect.insert(id);
         self.unreported.insert(id);
     }
 
     /// Returns true if the object's content is unknown or the object may be missing.
-    pub fn is_suspect(&self, id: ObjectId) -> bool {
+    pub fn is_content_unknown(&self, id: ObjectId) -> bool {
         self.suspect.contains(id)
     }
 
@@ -49,7 +49,10 @@ impl PendingObjects {
     /// full.
     pub fn take_unreported(&mut self) -> Vec<CreatedRange> {
         let mut ranges = Vec::new();
-        for (first, last) in self.unreported.take_runs(RESYNC_CREATED_RANGES / 2) {
+        for (first, last) in self
+            .unreported
+            .take_consecutive_ranges(RESYNC_CREATED_RANGES / 2)
+        {
             for id in (first.0..=last.0).map(ObjectId) {
                 let empty = self.empty.contains(id);
                 match ranges.last_mut() {
@@ -85,7 +88,7 @@ mod tests {
     fn objects_are_reported_once_and_pending_until_resolved() {
         let mut pending = PendingObjects::default();
         (1..=5).for_each(|id| pending.mark_created(ObjectId(id)));
-        pending.mark_suspect(ObjectId(3));
+        pending.mark_content_unknown(ObjectId(3));
         let range = |first, last, empty| CreatedRange {
             first: ObjectId(first),
             last: ObjectId(last),

@@ -32,33 +32,35 @@ const FLAGS: IFlags = IFlags::IMMUTABLE
     .union(IFlags::NOATIME);
 
 /// Returns the inode flags, like lsattr(1).
-fn read_flags(path: &Path) -> Option<IFlags> {
+fn read_inode_flags(path: &Path) -> Option<IFlags> {
     Some(ioctl_getflags(fs::File::open(path).unwrap()).ok()? & FLAGS)
 }
 
 /// Clears the inode flags below `root`, so that the tree can be removed.
-pub fn clear_flags(root: &Path) {
+pub fn clear_inode_flags_recursively(root: &Path) {
     let _ = fs::File::open(root)
         .map(|file| ioctl_getflags(&file).map(|flags| ioctl_setflags(&file, flags - FLAGS)));
     for entry in fs::read_dir(root).into_iter().flatten().flatten() {
         let kind = entry.file_type().unwrap();
         if kind.is_dir() || kind.is_file() {
-            clear_flags(&entry.path());
+            clear_inode_flags_recursively(&entry.path());
         }
     }
 }
 
 /// Recursively copies the inode flags from `from` to `to`.
-pub fn copy_flags(from: &Path, to: &Path) {
+pub fn copy_inode_flags_recursively(from: &Path, to: &Path) {
     for entry in fs::read_dir(from).into_iter().flatten().flatten() {
         let kind = entry.file_type().unwrap();
         if kind.is_dir() || kind.is_file() {
-            copy_flags(&entry.path(), &to.join(entry.file_name()));
+            copy_inode_flags_recursively(&entry.path(), &to.join(entry.file_name()));
         }
     }
     let file = fs::File::open(to).unwrap();
     ioctl_getflags(&file)
-        .and_then(|present| ioctl_setflags(&file, (present - FLAGS) | read_flags(from).unwrap()))
+        .and_then(|present| {
+            ioctl_setflags(&file, (present - FLAGS) | read_inode_flags(from).unwrap())
+        })
         .unwrap();
 }
 
@@ -136,7 +138,7 @@ fn scan_tree(root: &Path, exclude: &Exclude) -> BTreeMap<PathBuf, EntryState> {
             content,
             xattrs: read_xattrs(&path),
             flags: (kind == "file" || directory)
-                .then(|| read_flags(&path))
+                .then(|| read_inode_flags(&path))
                 .flatten(),
         };
         seen.insert(name, state);

@@ -2,8 +2,8 @@
 
 use super::pair::Pair;
 use super::workload::{
-    create_file, create_file_with_content, link, lookup_path, mkdir, remove, rename, set_flags,
-    set_or_remove_xattr, write,
+    create_file, create_file_with_content, link, lookup_path, mkdir, remove, rename,
+    set_inode_flags, set_or_remove_xattr, write,
 };
 use crate::limits::MAX_STAGED_RENAME_BYTES;
 use crate::op::kind;
@@ -48,7 +48,7 @@ fn rename_from_excluded_name_replicates_the_file() {
     let v = &pair.primary;
     create_file_with_content(v, "x.tmp", &vec![7; 3 << 20]).unwrap();
     set_or_remove_xattr(v, "x.tmp", "user.one", Some(b"value")).unwrap();
-    set_flags(v, "x.tmp", 0x40).unwrap();
+    set_inode_flags(v, "x.tmp", 0x40).unwrap();
     rename(v, "x.tmp", "x", 0).unwrap();
     write(v, "x", 5, b"and then").unwrap();
     // A target name that does not exist yet, and an object that is not a regular file.

@@ -135,7 +135,7 @@ impl Model {
                 .cursors
                 .count_bytes_before_cursor(ID, *at, data.len())
                 .map(|sent| Op::Write(*at, data[..sent].to_vec())),
-            _ => self.cursors.record_layout_change(ID).then_some(op),
+            _ => self.cursors.record_size_or_hole_change(ID).then_some(op),
         };
         replicated.into_iter().for_each(|op| self.queue_op(op));
     }
@@ -185,7 +185,7 @@ impl Model {
             .min(data + CHUNK);
         self.send_primary_bytes(data, until);
         self.examined += until - from;
-        file.record_sent(until);
+        file.record_sent_until(until);
     }
 
     fn compare_range(&mut self, file: &mut FileSync, (from, to): Range) {
@@ -205,7 +205,7 @@ impl Model {
             }
         }
         self.examined += until - from;
-        if !file.record_compared(until, unsure) {
+        if !file.record_compared_until(until, unsure) {
             return;
         }
         for (at, end, hole) in differing {
@@ -229,7 +229,7 @@ impl Model {
     }
 
     /// Runs one pass over the file. Returns true if the pass completed.
-    fn run_pass(&mut self) -> bool {
+    fn run_resync_pass(&mut self) -> bool {
         let (fully_dirty, size) = (self.fully_dirty, self.primary.len() as u64);
         let marked = || {
             self.marks
@@ -326,7 +326,7 @@ impl Model {
     }
 }
 
-fn run_history(seed: u64) {
+fn run_random_file_resync(seed: u64) {
     let mut rng = Rng(seed);
     let size = rng.next_below(MAX_FILE_SIZE) as usize;
     let mut model = Model {
@@ -348,7 +348,7 @@ fn run_history(seed: u64) {
     for _ in 0..3 {
         (0..model.rng.next_below(12)).for_each(|_| model.run_random_op());
         let mut passes = 0;
-        while !model.run_pass() {
+        while !model.run_resync_pass() {
             passes += 1;
             assert!(passes < 100, "the resync does not converge");
             if model.rng.one_in(2) {
@@ -382,6 +382,10 @@ fn run_history(seed: u64) {
 }
 
 #[test]
-fn both_files_are_equal_in_the_end() {
-    for_each_seed("both_files_are_equal_in_the_end", 500, run_history);
+fn files_are_equal_after_resync_with_random_writes() {
+    for_each_seed(
+        "files_are_equal_after_resync_with_random_writes",
+        500,
+        run_random_file_resync,
+    );
 }

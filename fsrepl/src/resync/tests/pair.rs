@@ -1,8 +1,8 @@
 //! Two replicas connected by an in-memory queue that stands in for the ordered stream.
 
-use super::compare::{clear_flags, diff_trees_excluding};
+use super::compare::{clear_inode_flags_recursively, diff_trees_excluding};
 use crate::activity_log::{ActivityLog, DirtySet, Limits};
-use crate::apply::remote::{ApplyError, Incoming, apply};
+use crate::apply::remote::{ApplyError, Incoming, apply_incoming_op};
 use crate::apply::{Completion, Exclude, META_DIR, ReplicatedDir, ReplicationSink, ResyncState};
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::objects::Objects;
@@ -119,7 +119,7 @@ impl Pipe {
             let outcome = match (op.kind, &mut state.target) {
                 (30..=34 | 36, Some(target)) => target.apply_resync_op(objects, &op),
                 (_, Some(target)) => target.apply_live_op(objects, &op).map(drop),
-                (_, None) => apply(objects, &op).map(drop),
+                (_, None) => apply_incoming_op(objects, &op).map(drop),
             };
             state.error = outcome.err();
         }
@@ -127,7 +127,7 @@ impl Pipe {
 }
 
 impl ResyncStream for Arc<Pipe> {
-    fn push(&self, op: &Op<'_>, _: bool) -> Option<Seq> {
+    fn send_op(&self, op: &Op<'_>, _: bool) -> Option<Seq> {
         let mut state = self.state.lock();
         state.session?;
         if state.cut_at.is_some_and(|cut| state.seq >= cut) || state.error.is_some() {
@@ -251,7 +251,7 @@ impl BulkChannel for TestBulkChannel<'_> {
                 ranges,
             } => QueryResult::Blocks(digest::compute_digests(objects, *direct, *block, ranges)),
             QueryRequest::Data(id, from) => {
-                QueryResult::Data(verify::build_data_response(objects, *id, *from))
+                QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
             }
         };
         self.responses.push_back(QueryResponse {
@@ -286,7 +286,7 @@ impl Drop for Pair {
     fn drop(&mut self) {
         [&self.primary_root, &self.secondary_root]
             .into_iter()
-            .for_each(|root| clear_flags(root));
+            .for_each(|root| clear_inode_flags_recursively(root));
     }
 }
 
@@ -322,7 +322,9 @@ fn create_replica(
     resync_state.supports_staging.store(true, SeqCst);
     let objects = Objects::new(dir).unwrap();
     if sink.is_none() {
-        objects.init_unnamed_dir(open_directory(&meta_dir)).unwrap();
+        objects
+            .init_unlinked_files_dir(open_directory(&meta_dir))
+            .unwrap();
     }
     Arc::new(ReplicatedDir {
         writeback_error: Default::default(),
@@ -345,7 +347,7 @@ fn clear_activity_log(activity_log: &ActivityLog, seq: Seq, id_high_water: Objec
     activity_log.set_in_sync(seq);
     for _ in 0..crate::limits::ACTIVITY_LOG_IDLE_CUTS + 2 {
         activity_log.end_epoch(id_high_water);
-        activity_log.advance_stable(u64::MAX).unwrap();
+        activity_log.advance_stable_seq(u64::MAX).unwrap();
     }
     activity_log.set_out_of_sync();
     assert!(
@@ -510,7 +512,7 @@ impl Pair {
         target
             .complete_resync(&self.secondary.objects)
             .unwrap()
-            .wait()
+            .wait_for_removals()
             .unwrap();
         drop(state);
         self.id_high_water = ObjectId(self.primary.objects.table.next_id().0 - 1);
@@ -561,7 +563,7 @@ impl Pair {
             .table
             .reserve_ids_below(ObjectId(self.id_high_water.0 + 1));
         objects
-            .init_unnamed_dir(open_directory(&self.secondary_root.join(META_DIR)))
+            .init_unlinked_files_dir(open_directory(&self.secondary_root.join(META_DIR)))
             .unwrap();
         objects.reset_staging_dir().unwrap();
         objects

@@ -16,7 +16,8 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     };
     match number("UNDERSTUDY_SEED") {
         Some(seed) => vec![seed],
-        None => (0..number("UNDERSTUDY_SEEDS").unwrap_or(testbed::cases_for_tier(default_count)))
+        None => (0..number("UNDERSTUDY_SEEDS")
+            .unwrap_or(testbed::scale_case_count_to_tier(default_count)))
             .collect(),
     }
 }
@@ -43,7 +44,7 @@ impl Drop for HistoryPrinter {
     }
 }
 
-fn run_history(seed: u64, scenario: Scenario) {
+fn run_random_resync_scenario(seed: u64, scenario: Scenario) {
     let mut rng = Rng(seed);
     let slots = [16, 64, 1024][rng.next_below(3) as usize];
     let mut pair = Pair::with_exclusions(slots, scenario.exclude);
@@ -138,13 +139,15 @@ pub fn for_each_seed(
 }
 
 fn run_scenario_for_all_seeds(test_name: &str, default_count: u64, scenario: Scenario) {
-    for_each_seed(test_name, default_count, |seed| run_history(seed, scenario));
+    for_each_seed(test_name, default_count, |seed| {
+        run_random_resync_scenario(seed, scenario)
+    });
 }
 
 #[test]
-fn changes_on_one_side() {
+fn resync_converges_after_changes_on_one_side() {
     run_scenario_for_all_seeds(
-        "changes_on_one_side",
+        "resync_converges_after_changes_on_one_side",
         500,
         Scenario {
             live_ops: false,
@@ -156,9 +159,9 @@ fn changes_on_one_side() {
 }
 
 #[test]
-fn changes_on_both_sides() {
+fn resync_converges_after_changes_on_both_sides() {
     run_scenario_for_all_seeds(
-        "changes_on_both_sides",
+        "resync_converges_after_changes_on_both_sides",
         500,
         Scenario {
             live_ops: false,
@@ -170,9 +173,9 @@ fn changes_on_both_sides() {
 }
 
 #[test]
-fn application_runs_during_resync() {
+fn resync_converges_while_application_writes() {
     run_scenario_for_all_seeds(
-        "application_runs_during_resync",
+        "resync_converges_while_application_writes",
         500,
         Scenario {
             live_ops: true,
@@ -201,10 +204,10 @@ fn interrupted_sessions_converge() {
 /// `x.tmp` to `x` was refused, and the contents of a directory that had been excluded by name were
 /// never replicated.
 #[test]
-fn renames_across_exclusion_boundary() {
+fn resync_converges_after_renames_across_exclusions() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
     run_scenario_for_all_seeds(
-        "renames_across_exclusion_boundary",
+        "resync_converges_after_renames_across_exclusions",
         500,
         Scenario {
             live_ops: false,
@@ -219,10 +222,10 @@ fn renames_across_exclusion_boundary() {
 /// again if the session broke before its content arrived. The secondary kept the old content and
 /// was reported as in sync.
 #[test]
-fn renames_across_exclusion_boundary_during_resync() {
+fn resync_converges_with_concurrent_renames_across_exclusions() {
     let exclude = &["/a/**", "/**/f", "/c/*/d"];
     run_scenario_for_all_seeds(
-        "renames_across_exclusion_boundary_during_resync",
+        "resync_converges_with_concurrent_renames_across_exclusions",
         320,
         Scenario {
             live_ops: true,

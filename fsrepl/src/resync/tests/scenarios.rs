@@ -3,8 +3,8 @@
 use super::pair::{Pair, SessionStats};
 use super::workload::{
     DEFAULT_ACL, NO_CHANGES, create_file, create_file_with_content, create_object, encode_acl,
-    fallocate, link, lookup_path, mkdir, remove, rename, set_flags, set_or_remove_xattr, setattr,
-    write,
+    fallocate, link, lookup_path, mkdir, remove, rename, set_inode_flags, set_or_remove_xattr,
+    setattr, write,
 };
 use crate::apply::SetAttrRequest;
 use crate::op::kind;
@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 
 const SLOTS: usize = 1024;
 
-fn run_idle_session(pair: &mut Pair, plan: Plan) -> SessionStats {
+fn run_resync_without_live_ops(pair: &mut Pair, plan: Plan) -> SessionStats {
     let stats = pair.run_session(plan, &|| (), None).unwrap();
     assert_eq!(stats.mismatches, 0);
     pair.disconnect_replicas();
@@ -27,7 +27,7 @@ fn run_idle_session(pair: &mut Pair, plan: Plan) -> SessionStats {
 fn create_disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
     let mut pair = Pair::new(SLOTS);
     prepare(&pair);
-    run_idle_session(&mut pair, Plan::compare_everything());
+    run_resync_without_live_ops(&mut pair, Plan::compare_everything());
     pair.assert_equal("after the first session");
     pair
 }
@@ -36,7 +36,7 @@ fn create_disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
 fn resync_and_compare(pair: &mut Pair) -> SessionStats {
     let plan = pair.build_resync_plan();
     assert!(!plan.dirty.is_everything());
-    let stats = run_idle_session(pair, plan);
+    let stats = run_resync_without_live_ops(pair, plan);
     pair.assert_equal("after the second session");
     stats
 }
@@ -62,7 +62,7 @@ fn rename_resends_no_content_or_entries() {
 /// Without dirty directories, no operation is sent before the first query, so that query must not
 /// wait for one.
 #[test]
-fn session_without_dirty_directories_queries_immediately() {
+fn resync_without_dirty_directories_sends_first_query_immediately() {
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "slot", b"before").unwrap()
     });
@@ -221,7 +221,7 @@ fn recreated_objects_are_sent_in_full() {
 }
 
 #[test]
-fn operations_on_recreated_objects_keep_the_session() {
+fn operations_on_recreated_objects_do_not_abort_resync() {
     let mut pair = create_pair_with_lost_directory();
     let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
@@ -309,15 +309,15 @@ fn untracked_change_needs_a_full_comparison() {
         .unwrap();
     create_file(&pair.primary, "new").unwrap();
     let plan = pair.build_resync_plan();
-    run_idle_session(&mut pair, plan);
+    run_resync_without_live_ops(&mut pair, plan);
     assert_eq!(pair.diff_replicas().len(), 1, "{:?}", pair.diff_replicas());
     // Size and modification time are equal, so only a content comparison finds the change.
     let mut plan = Plan::compare_everything();
     plan.hash = false;
-    assert_eq!(run_idle_session(&mut pair, plan).content, 0);
+    assert_eq!(run_resync_without_live_ops(&mut pair, plan).content, 0);
     assert_eq!(pair.diff_replicas().len(), 1);
     assert_eq!(
-        run_idle_session(&mut pair, Plan::compare_everything()).content,
+        run_resync_without_live_ops(&mut pair, Plan::compare_everything()).content,
         10_000
     );
     pair.assert_equal("after a full comparison");
@@ -436,7 +436,7 @@ fn live_unlink_removes_entry_immutable_on_secondary() {
                 .get_or_open(lookup_path(&pair.secondary, name).unwrap())
                 .unwrap();
             assert!(flags::set_flags(&live, flags::LOCKING));
-            pair.secondary.objects.close(live.id);
+            pair.secondary.objects.close_cached_descriptor(live.id);
         }
         write(&pair.primary, "other", 0, b"OTHER").unwrap();
         let (plan, volume, step) = (
@@ -506,7 +506,7 @@ fn objects_created_under_stale_default_acl_are_resynced() {
 /// such files can be matched only by name. Their directory must therefore be listed although it is
 /// not dirty.
 #[test]
-fn clean_parent_of_file_above_high_water_is_listed() {
+fn resync_lists_clean_parent_of_file_without_shared_id() {
     let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
         create_file_with_content(&pair.primary, "dir/file", b"file").unwrap();
@@ -529,7 +529,7 @@ fn live_rename_does_not_move_a_stale_object() {
             .for_each(|dir| mkdir(&pair.primary, dir).unwrap());
         create_file_with_content(&pair.primary, "from/name", b"old").unwrap();
     });
-    set_flags(&pair.secondary, "from", LOCKING).unwrap();
+    set_inode_flags(&pair.secondary, "from", LOCKING).unwrap();
     write(&pair.primary, "other", 0, b"OTHER").unwrap();
     let (plan, volume, step) = (pair.build_resync_plan(), pair.primary.clone(), Cell::new(0));
     let between = || {
@@ -549,7 +549,7 @@ fn live_rename_does_not_move_a_stale_object() {
 /// the first pass, which then completed the second pass prematurely, so that a range was never
 /// sent.
 #[test]
-fn data_shifted_between_two_passes_is_sent() {
+fn data_shifted_between_resync_passes_is_sent() {
     const BLOCK: u64 = 4096;
     for (at, shifts) in (0..80).map(|n| (n / 2, n % 2 == 0)) {
         let mut pair = create_disconnected_pair(|pair| {

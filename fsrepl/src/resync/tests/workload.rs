@@ -201,7 +201,7 @@ pub fn set_or_remove_xattr(
 
 /// Sets inode flags like chattr(1). The root is rejected, because it contains the metadata
 /// directory.
-pub fn set_flags(volume: &ReplicatedDir, path: &str, flags: u32) -> Sys<()> {
+pub fn set_inode_flags(volume: &ReplicatedDir, path: &str, flags: u32) -> Sys<()> {
     let id = lookup_path(volume, path)?;
     if id == ObjectId::ROOT {
         return Err(Errno::INVAL);
@@ -434,7 +434,7 @@ impl Workload {
                 let flags = [0, 0, 0x10, 0x20, 0x40, 0x80][rng.next_below(6) as usize];
                 (
                     format!("flags {path} {flags:x}"),
-                    set_flags(volume, &path, flags),
+                    set_inode_flags(volume, &path, flags),
                 )
             }
             16..=18 => {

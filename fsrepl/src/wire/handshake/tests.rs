@@ -62,12 +62,12 @@ fn handshake_with_versions(near: VersionRange, far: VersionRange) -> (Outcome, O
     let ((_a, near), (_b, far)) = run_handshake(
         move |s| {
             DeadlineStream::run_with_deadline(s, generous_deadline(), |s| {
-                connect_on(s, near, &auth_with_keys(&[1]), Channel::Bulk, b"I am A")
+                run_connector_handshake(s, near, &auth_with_keys(&[1]), Channel::Bulk, b"I am A")
             })
         },
         |s| {
             DeadlineStream::run_with_deadline(s, generous_deadline(), |s| {
-                accept_on(s, far, &auth_with_keys(&[1]), respond_to_hello)
+                run_acceptor_handshake(s, far, &auth_with_keys(&[1]), respond_to_hello)
             })
         },
     );
@@ -142,8 +142,8 @@ fn frames_directly_after_the_handshake_are_not_lost() {
     );
     let mut reader = FrameReader::new(b, far.expect("accepts").opener);
     let mut got = Vec::new();
-    while reader.fill().is_ok() {
-        while let Some(frame) = reader.next().expect("opens") {
+    while reader.fill_buffer().is_ok() {
+        while let Some(frame) = reader.next_frame().expect("opens") {
             got.push(frame.body.to_vec());
         }
     }
@@ -265,7 +265,7 @@ fn refusal_reason_reaches_the_connector_sanitized() {
 }
 
 #[test]
-fn hellos_are_bounded_at_both_ends() {
+fn oversized_hello_is_rejected_on_both_sides() {
     let largest = vec![7; limits::MAX_HELLO_BYTES];
     let (a, b) = (largest.clone(), largest.clone());
     let ((_a, near), (_b, far)) = run_handshake(
@@ -472,13 +472,14 @@ fn replayed_connector_is_rejected() {
         },
         |s| {
             let mut tap = Tap(s, Vec::new());
-            let outcome = accept_on(&mut tap, VERSIONS, &auth_with_keys(&[1]), respond_to_hello);
+            let outcome =
+                run_acceptor_handshake(&mut tap, VERSIONS, &auth_with_keys(&[1]), respond_to_hello);
             recording = tap.1;
             outcome
         },
     );
     far.expect("accepts");
-    let again = accept_on(
+    let again = run_acceptor_handshake(
         &mut Playback(&recording, 0),
         VERSIONS,
         &auth_with_keys(&[1]),
@@ -508,10 +509,10 @@ proptest! {
             all.extend_from_slice(&random);
             all
         };
-        let far = accept_on(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, panic_on_hello);
+        let far = run_acceptor_handshake(&mut Playback(&bytes(super::CONNECTOR_MAGIC), 0), VERSIONS, &auth, panic_on_hello);
         prop_assert!(far.is_err());
         let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
-        prop_assert!(connect_on(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());
+        prop_assert!(run_connector_handshake(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());
         prop_assert!(connector.1 <= super::GREETING_LEN + 32, "a hello was sent to an unauthenticated acceptor");
     }
 }

@@ -45,7 +45,7 @@ impl SerdeOptions {
     }
 
     /// Lists the options that affect the format. Values that are Rust paths are omitted.
-    fn describe(&self) -> String {
+    fn describe_format_options(&self) -> String {
         let describe = |(key, value): (&String, &String)| match key.as_str() {
             "rename" | "rename_all" | "rename_all_fields" | "flatten" => None,
             "tag" | "content" | "alias" => Some(format!(" #{key}={value}")),
@@ -108,7 +108,7 @@ fn describe_fields(fields: &Fields, rule: Option<&str>) -> String {
             Some(ident) => serialised_name(ident, &options, rule),
             None => "_".into(),
         };
-        Some(name + &options.describe())
+        Some(name + &options.describe_format_options())
     };
     let list = Vec::from_iter(fields.iter().filter_map(describe)).join(", ");
     match fields {
@@ -139,7 +139,7 @@ impl Visit<'_> for Inventory {
         let has_names = matches!(item.fields, Fields::Named(_)) && !options.has("transparent");
         if derives_serde(&item.attrs) && has_names {
             let fields = describe_fields(&item.fields, options.get("rename_all"));
-            let line = format!("struct {fields}{}", options.describe());
+            let line = format!("struct {fields}{}", options.describe_format_options());
             self.serialised.push(line);
         }
     }
@@ -164,10 +164,10 @@ impl Visit<'_> for Inventory {
             let rule = options.get("rename_all");
             let fields =
                 describe_fields(&variant.fields, rule.or(container.get("rename_all_fields")));
-            (!options.has("skip")).then(|| name + &fields + &options.describe())
+            (!options.has("skip")).then(|| name + &fields + &options.describe_format_options())
         };
         let variants = Vec::from_iter(item.variants.iter().filter_map(describe)).join(" | ");
-        let line = format!("enum [{variants}]{}", container.describe());
+        let line = format!("enum [{variants}]{}", container.describe_format_options());
         self.serialised.push(line);
     }
 }
@@ -233,7 +233,7 @@ fn names_exposed_through_debug_are_unchanged() {
 }
 
 #[test]
-fn only_renames_that_change_the_format_are_detected() {
+fn inventory_detects_only_renames_that_change_the_format() {
     let describe = |item: &str| {
         let source = format!("#[derive(serde::Serialize)] {item}");
         let mut inventory = Inventory::default();

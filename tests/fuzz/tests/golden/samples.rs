@@ -186,7 +186,7 @@ fn from_hex(text: &str) -> Result<Vec<u8>> {
 }
 
 #[test]
-fn samples_are_encoded_again_unchanged() {
+fn golden_samples_reencode_unchanged() {
     let mut failures = String::new();
     for (name, round_trip) in FORMATS {
         let samples = read_golden(&format!("samples/{name}.txt"));

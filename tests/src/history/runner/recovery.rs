@@ -2,7 +2,7 @@
 //! both nodes are in sync.
 
 use super::History;
-use crate::engine::{DEFAULT_TIMEOUT, OutputEvent, wait_for};
+use crate::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};
 use crate::history::node::{Guarantee, Node, StartOutcome};
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ impl History {
     /// sync.
     pub(super) fn recover_until_in_sync(&mut self) {
         if !self.linked {
-            self.set_link(true);
+            self.set_link_up(true);
         }
         for attempt in 0.. {
             self.detect_crashes();
@@ -84,7 +84,7 @@ impl History {
         if secondary_first {
             self.start_secondary(secondary_points);
         }
-        let start = self.nodes[primary].mount_command(self.nodes[secondary].address);
+        let start = self.nodes[primary].primary_engine_command(self.nodes[secondary].address);
         let start = self.configure_engine_faults(primary, start, primary_points);
         self.nodes[primary].engine = Some(start.spawn());
         self.log("start the primary");
@@ -151,7 +151,7 @@ impl History {
     /// Waits until the pair is in sync. Returns false if an engine has crashed at its fail point.
     pub(super) fn wait_in_sync(&mut self) -> bool {
         let (primary, secondary) = (self.primary, self.secondary());
-        let outcome = wait_for(SYNC_TIMEOUT, || {
+        let outcome = poll_until_some(SYNC_TIMEOUT, || {
             if !self.nodes[primary].is_up() || !self.nodes[secondary].is_up() {
                 return Some(false);
             }
@@ -214,7 +214,7 @@ pub(super) fn last_reported_state(node: &Node) -> Option<(String, String)> {
 /// Waits for the primary to start. Returns `None` if the secondary dies first.
 fn wait_primary_started(nodes: &mut [Node; 2], primary: usize) -> Option<StartOutcome> {
     let secondary = 1 - primary;
-    let settled = wait_for(DEFAULT_TIMEOUT, || {
+    let settled = poll_until_some(DEFAULT_TIMEOUT, || {
         let ready = nodes[primary]
             .engine()
             .events_since(0)

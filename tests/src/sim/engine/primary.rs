@@ -144,7 +144,7 @@ impl World {
 
     /// Treats the early-acknowledged (write-behind) operations numbered below `before` as fully
     /// acknowledged, so that losing them from now on counts as data loss.
-    pub(super) fn guarantee_early_acks(&mut self, node: usize, before: u32) {
+    pub(super) fn mark_early_acks_as_guaranteed(&mut self, node: usize, before: u32) {
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -157,7 +157,7 @@ impl World {
         }
     }
 
-    pub(super) fn primary_tick(&mut self, node: usize, now: Moment) {
+    pub(super) fn handle_primary_tick(&mut self, node: usize, now: Moment) {
         let profile = self.config.policy.profile;
         self.step_engine_arbitration(node, ArbitrationEvent::Tick);
         let Some(primary) = self.primary(node) else {
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    pub(super) fn on_accept(&mut self, node: usize, session: u32) {
+    pub(super) fn handle_secondary_accepted_session(&mut self, node: usize, session: u32) {
         let is_expected = self.primary(node).is_some_and(|primary| {
             primary.mode == Mode::Alone
                 && !primary.quiescing
@@ -227,7 +227,7 @@ impl World {
         };
         match (frame, primary.mode) {
             (Frame::Inconsistent, Mode::Syncing) => self.send_frame(node, Frame::Copy(has)),
-            (Frame::Copied, Mode::Syncing) => self.begin_mirroring(node),
+            (Frame::Copied, Mode::Syncing) => self.record_mirroring_and_finish_resync(node),
             (Frame::InSync, Mode::FinishingSync) => {
                 primary.mode = Mode::Mirror;
                 self.report_to_daemon(node);
@@ -250,14 +250,14 @@ impl World {
                 self.try_finish_quiesce(node);
             }
             (Frame::LeaveAcked, Mode::Mirror) if primary.leaving => self.exit_cleanly(node),
-            (Frame::Leaving, _) => self.lose_secondary(node, "was stopped"),
+            (Frame::Leaving, _) => self.handle_secondary_loss(node, "was stopped"),
             _ => {}
         }
     }
 
     /// Records that the secondary may have all acknowledged writes. This must be durable before the
     /// secondary records that it is in sync.
-    fn begin_mirroring(&mut self, node: usize) {
+    fn record_mirroring_and_finish_resync(&mut self, node: usize) {
         let boot = self.hosts[node].boot_id();
         let side = if self.config.durable {
             Side::DiskPrimary
@@ -274,7 +274,7 @@ impl World {
     }
 
     /// Handles the loss of the secondary.
-    pub(super) fn lose_secondary(&mut self, node: usize, reason: &str) {
+    pub(super) fn handle_secondary_loss(&mut self, node: usize, reason: &str) {
         let session = self
             .engine(node)
             .map_or(0, |engine| std::mem::take(&mut engine.session));
@@ -305,7 +305,9 @@ impl World {
     fn suspend_and_arbitrate(&mut self, node: usize) {
         let fresh = self.random_uuid();
         let mut next = fresh;
-        if !self.update_identity(node, |identity| next = identity.record_intent(fresh)) {
+        if !self.update_identity(node, |identity| {
+            next = identity.record_generation_intent(fresh)
+        }) {
             return;
         }
         let host = &self.hosts[node];
@@ -325,7 +327,7 @@ impl World {
             .as_ref()
             .map_or(Moment::ZERO, |engine| engine.silence);
         let request = LeadRequest::new(kind, profile, ConsentRequest { from, next }, now, false);
-        let request = self.with_fencing(node, request, since_contact);
+        let request = self.add_fencing_to_request(node, request, since_contact);
         if let Some(primary) = self.primary(node) {
             primary.arbitration = Some(request);
         }
@@ -364,8 +366,8 @@ impl World {
                 }
             }
             None => {
-                let (requester, run) = self.engine_requester(node);
-                self.send_arbitration(node, requester, run, send);
+                let (requester, run) = self.engine_process_and_run_id(node);
+                self.send_arbitration_messages(node, requester, run, send);
             }
         }
     }
@@ -432,14 +434,14 @@ impl World {
     /// Flushes the data, records a clean shutdown and exits.
     fn exit_cleanly(&mut self, node: usize) {
         self.hosts[node].disk.data.flush();
-        if !self.update_identity(node, Identity::close_after_flush) {
+        if !self.update_identity(node, Identity::record_clean_close) {
             return;
         }
         if self
             .engine(node)
             .is_some_and(|engine| !engine.fails_requests)
         {
-            self.guarantee_early_acks(node, u32::MAX);
+            self.mark_early_acks_as_guaranteed(node, u32::MAX);
         }
         self.remove_engine(node);
         self.send_to_daemon(node, Input::EngineExited(None));

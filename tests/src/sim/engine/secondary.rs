@@ -5,7 +5,7 @@ use super::{EngineRole, Frame, World};
 use crate::sim::queue::Body;
 use cluster::controller::EngineReport;
 use cluster::replica::{Identity, Side};
-use cluster::replica::{Relation, Replica, compare_histories};
+use cluster::replica::{Relation, Replica, compare_generation_histories};
 
 #[derive(Clone, Debug)]
 pub(in crate::sim) struct Secondary {
@@ -54,7 +54,7 @@ impl World {
         }
     }
 
-    fn with_secondary(&mut self, node: usize, change: impl FnOnce(&mut Secondary)) {
+    fn update_secondary_state(&mut self, node: usize, change: impl FnOnce(&mut Secondary)) {
         if let Some(secondary) = self.secondary(node) {
             change(secondary);
         }
@@ -73,7 +73,7 @@ impl World {
 
     pub(super) fn handle_frame_on_secondary(&mut self, node: usize, frame: Frame) {
         match frame {
-            Frame::Begin(sender) => self.admit_primary(node, &sender),
+            Frame::Begin(sender) => self.accept_or_refuse_primary(node, &sender),
             Frame::Copy(has) => {
                 let data = &mut self.hosts[node].disk.data;
                 data.applied = has;
@@ -84,8 +84,10 @@ impl World {
             Frame::Done(sender) => self.complete_resync(node, &sender),
             Frame::Leave => {
                 self.hosts[node].disk.data.flush();
-                if self.update_identity(node, Identity::close_after_flush) {
-                    self.with_secondary(node, |secondary| secondary.primary_stopped_cleanly = true);
+                if self.update_identity(node, Identity::record_clean_close) {
+                    self.update_secondary_state(node, |secondary| {
+                        secondary.primary_stopped_cleanly = true
+                    });
                     self.report_to_daemon(node);
                     self.send_frame(node, Frame::LeaveAcked);
                 }
@@ -96,24 +98,25 @@ impl World {
 
     /// Decides whether the local data may be overwritten. If so, the copy is inconsistent until the
     /// resync completes.
-    fn admit_primary(&mut self, node: usize, sender: &Identity) {
+    fn accept_or_refuse_primary(&mut self, node: usize, sender: &Identity) {
         let theirs = &Replica::from_identity(sender, &sender.boot_id, self.config.durable);
         let preserves_conflicts = self
             .secondary(node)
             .is_some_and(|secondary| secondary.preserves_conflicts);
-        let may_overwrite = match compare_histories(&self.hosts[node].disk.replica, theirs) {
-            Relation::Behind | Relation::Same | Relation::Empty => true,
-            Relation::Diverged { .. } => preserves_conflicts,
-            Relation::Ahead | Relation::Unrelated => false,
-        };
+        let may_overwrite =
+            match compare_generation_histories(&self.hosts[node].disk.replica, theirs) {
+                Relation::Behind | Relation::Same | Relation::Empty => true,
+                Relation::Diverged { .. } => preserves_conflicts,
+                Relation::Ahead | Relation::Unrelated => false,
+            };
         if !may_overwrite {
-            self.with_secondary(node, |secondary| secondary.has_refused = true);
+            self.update_secondary_state(node, |secondary| secondary.has_refused = true);
             return self.end_session(node);
         }
         let boot = self.hosts[node].boot_id();
         let follow = |identity: &mut Option<Identity>| {
             identity
-                .get_or_insert_with(|| Identity::join(sender, "simulated", &boot))
+                .get_or_insert_with(|| Identity::for_joining_replica(sender, "simulated", &boot))
                 .begin_receiving(boot);
         };
         // The deliberate defect `inconsistency_unrecorded` skips the update only for an existing
@@ -127,7 +130,7 @@ impl World {
             .engine
             .as_ref()
             .map_or(0, |engine| engine.session);
-        self.with_secondary(node, |secondary| {
+        self.update_secondary_state(node, |secondary| {
             (secondary.has_refused, secondary.primary_stopped_cleanly) = (false, false)
         });
         self.report_to_daemon(node);
@@ -135,7 +138,7 @@ impl World {
         let old = self.hosts[node].disk.data.applied;
         let broken = self
             .ledger
-            .begin_overwrite(node, old, theirs, preserves_conflicts);
+            .record_replica_overwrite(node, old, theirs, preserves_conflicts);
         self.report_violation(node, broken);
         // Model a partial resync, in which a random part of the old data is gone.
         let chance = u128::from(self.rng.next_u64()) << 64 | u128::from(self.rng.next_u64());
@@ -173,14 +176,14 @@ impl World {
             let broken = self.ledger.record_in_sync(node, data);
             self.report_violation(node, broken);
         }
-        self.with_secondary(node, |secondary| secondary.in_sync = true);
+        self.update_secondary_state(node, |secondary| secondary.in_sync = true);
         self.report_to_daemon(node);
         self.send_frame(node, Frame::InSync);
     }
 
     /// Notifies the primary that the operator has stopped this secondary, so that it continues
     /// degraded immediately.
-    pub(in crate::sim) fn send_leaving(&mut self, node: usize) {
+    pub(in crate::sim) fn send_shutdown_notice(&mut self, node: usize) {
         if self.secondary(node).is_some() {
             self.send_frame(node, Frame::Leaving);
         }

@@ -6,7 +6,7 @@ use super::{DatabaseCluster, WAIT_TIMEOUT};
 use std::fs::File;
 use std::net::Ipv4Addr;
 use std::process::{Child, Command, Stdio};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::sql::find_postgresql_program;
 
@@ -108,7 +108,7 @@ impl DatabaseCluster<'_> {
             count.and_then(|count| count.parse().ok()).expect(&output)
         };
         let target = commits() + COMMITS_BEFORE_FAULT;
-        wait_for(WAIT_TIMEOUT, || (commits() >= target).then_some(()))
+        poll_until_some(WAIT_TIMEOUT, || (commits() >= target).then_some(()))
             .expect("the benchmark commits no transactions");
     }
 
@@ -118,7 +118,7 @@ impl DatabaseCluster<'_> {
         let Some((benchmark, mut process)) = self.product.benchmark.zip(process) else {
             return;
         };
-        wait_for(WAIT_TIMEOUT, || {
+        poll_until_some(WAIT_TIMEOUT, || {
             process.try_wait().expect("poll the benchmark")
         })
         .expect("the benchmark did not notice the loss of its server");

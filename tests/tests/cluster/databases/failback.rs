@@ -72,7 +72,7 @@ fn run_failback_test(name: &'static str, product: Product) {
             clients.reset_latency();
             cluster.site.power_on(0);
             let started_at = Instant::now();
-            cluster.site.wait_roles(1);
+            cluster.site.wait_in_sync_with_primary(1);
             let resync_time = started_at.elapsed();
             // Every client must still be connected.
             clients.wait_for_acks_from_each_client(STEP_TRANSACTIONS, WAIT_TIMEOUT);
@@ -97,7 +97,7 @@ fn run_failback_test(name: &'static str, product: Product) {
                 degraded.longest_latency.as_secs_f64(),
                 clients.progress().longest_gap.as_secs_f64(),
             );
-            cluster.swap(1, clients);
+            cluster.switch_over_with_clients(1, clients);
             // The database must also work on the original node.
             let clients = cluster.start_clients();
             clients.wait_for_acks_from_each_client(STEP_TRANSACTIONS, WAIT_TIMEOUT);

@@ -7,7 +7,7 @@ use rustix::process::Signal;
 use tests::cluster::MODULE;
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
-use tests::mysql::with_mysql;
+use tests::mysql::run_if_mysql_installed;
 use tests::rng::{Rng, choose_and_print_seed};
 
 const NAME: &str = "c-mysql-hung";
@@ -20,7 +20,7 @@ const SHORTER_WAITS: [(&str, &str); 2] = [
 
 #[test]
 fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
-    with_mysql(|flavor| {
+    run_if_mysql_installed(|flavor| {
         run_scenario(NAME, ROUND_TIMEOUT, move |lab| {
             let product = mysql_product();
             let cluster = DatabaseCluster::start_with(lab, &product, WITH_WITNESS, &SHORTER_WAITS);
@@ -37,7 +37,7 @@ fn hung_mysql_is_detected_forced_to_stop_and_restarted() {
             send_signal(hung, Signal::STOP);
             let acknowledged = clients.join();
             cluster.wait_until_available();
-            cluster.site.wait_roles(0);
+            cluster.site.wait_in_sync_with_primary(0);
             assert_ne!(find_server(), hung);
             let log = primary.run_cli(["log", MODULE]);
             for expected in [

@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tests::cluster::{MODULE, Setup, Site};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::hosts::Host;
 use tests::lab::{Lab, run_scenario};
-use tests::mysql::with_mysql;
+use tests::mysql::run_if_mysql_installed;
 use tests::rng::{Rng, choose_and_print_seed};
 use tests::sql::{COUNT_ROWS, CREATE_TABLE, Clients, assert_no_rows_lost};
 use tests::tree::Ignore;
@@ -99,7 +99,8 @@ impl DatabaseCluster<'_> {
         edits: &[(&str, &str)],
     ) -> DatabaseCluster<'a> {
         let dirs = (product.directories)(&lab.dir);
-        let mut site = Site::for_template(lab, setup, dirs.clone(), Box::new(product.on_boot));
+        let mut site =
+            Site::create_without_module(lab, setup, dirs.clone(), Box::new(product.on_boot));
         for node in &site.nodes {
             for dir in &dirs {
                 node.host.run([
@@ -118,7 +119,7 @@ impl DatabaseCluster<'_> {
         let address = site.host_address(101);
         let mut settings = vec![format!("address={address}/24"), "unit=none".to_owned()];
         settings.extend((product.settings)(&dirs));
-        site.create_from_template_with_edits(product.template, &settings, edits);
+        site.create_module_from_edited_template(product.template, &settings, edits);
         let cluster = DatabaseCluster {
             site,
             product,
@@ -151,7 +152,7 @@ impl DatabaseCluster<'_> {
             .take()
             .expect("stdin is piped")
             .write_all(statements.as_bytes());
-        if wait_for(timeout, || child.try_wait().expect("wait for a shell")).is_none() {
+        if poll_until_some(timeout, || child.try_wait().expect("wait for a shell")).is_none() {
             let _ = child.kill();
         }
         let output = child.wait_with_output().expect("read the shell's output");
@@ -169,7 +170,7 @@ impl DatabaseCluster<'_> {
     /// Waits until the database responds, and returns how long that took.
     fn wait_until_available(&self) -> Duration {
         let started_at = Instant::now();
-        let served = wait_for(WAIT_TIMEOUT, || {
+        let served = poll_until_some(WAIT_TIMEOUT, || {
             self.try_run_sql(self.product.probe_sql, PROBE_TIMEOUT)
         });
         assert!(
@@ -246,16 +247,16 @@ impl DatabaseCluster<'_> {
     }
 
     /// Switches the module over from `primary` under load.
-    fn swap_under_load(&self, primary: usize, rng: &mut Rng) {
+    fn switch_over_under_load(&self, primary: usize, rng: &mut Rng) {
         let benchmark = self.start_benchmark();
         let clients = self.start_and_warm_up_clients(rng);
         self.wait_for_benchmark_commits();
-        self.swap(primary, clients);
+        self.switch_over_with_clients(primary, clients);
         self.verify_benchmark(benchmark);
     }
 
     /// Switches the module over from `primary` while `clients` are running.
-    fn swap(&self, primary: usize, clients: Clients) {
+    fn switch_over_with_clients(&self, primary: usize, clients: Clients) {
         self.site.nodes[primary].run_cli(["swap", MODULE, "--no-wait"]);
         let acknowledged = clients.join();
         let outage = self.wait_until_available();
@@ -265,7 +266,7 @@ impl DatabaseCluster<'_> {
             outage.as_secs_f64()
         );
         self.assert_transactions_present(&acknowledged);
-        self.site.wait_roles(1 - primary);
+        self.site.wait_in_sync_with_primary(1 - primary);
     }
 
     /// Stops the module and checks that both copies are equal, first with `verify` and then with
@@ -274,7 +275,7 @@ impl DatabaseCluster<'_> {
         // `verify` exits with 0 only if there are no differences.
         self.site.nodes[primary].run_cli(["verify", MODULE]);
         self.site.nodes[0].run_cli(["stop", MODULE]);
-        self.site.stop_everywhere();
+        self.site.stop_module_on_both_nodes();
         // Ignore differences in holes. The kernel reports an allocated but unwritten range as a
         // hole until it is read, and a database server reads its log when it starts.
         self.site.assert_trees_equal_except(
@@ -299,7 +300,7 @@ fn run_failover_test(name: &'static str, product: Product) {
             (benchmark.prepare)(&cluster.site.hub, cluster.address);
             // Switch over first, so that the host that is killed below became primary by a
             // switchover.
-            cluster.swap_under_load(primary, &mut rng);
+            cluster.switch_over_under_load(primary, &mut rng);
             primary = 1;
         }
         let mut outages = Vec::new();
@@ -307,11 +308,11 @@ fn run_failover_test(name: &'static str, product: Product) {
             outages.push(cluster.kill_primary_host_under_load(primary, round % 3 == 2, &mut rng));
             cluster.site.power_on(primary);
             primary = 1 - primary;
-            cluster.site.wait_roles(primary);
+            cluster.site.wait_in_sync_with_primary(primary);
         }
         outages.sort();
         eprintln!("{name}: available again after {outages:.2?}");
-        cluster.swap_under_load(primary, &mut rng);
+        cluster.switch_over_under_load(primary, &mut rng);
         cluster.stop_and_compare_copies(1 - primary);
     });
 }
@@ -323,7 +324,7 @@ fn postgresql_loses_nothing_under_pgbench() {
 
 #[test]
 fn mysql_loses_nothing_under_sysbench() {
-    with_mysql(|_| {
+    run_if_mysql_installed(|_| {
         if testbed::run_checked(Command::new("sysbench").arg("--version"), "").is_err() {
             return testbed::skip("sysbench is not installed: run tests/setup");
         }

@@ -16,7 +16,7 @@ pub fn postgresql_product() -> Product {
         template: "postgresql",
         user: "postgres",
         directories: |lab| vec![lab.join("db")],
-        on_boot: mount_empty_run,
+        on_boot: mount_empty_run_dir,
         settings: |dirs| {
             let options = "-c listen_addresses=* -c unix_socket_directories=/run -c \
                  shared_buffers=64MB -c max_wal_size=2GB";
@@ -40,7 +40,7 @@ pub fn postgresql_product() -> Product {
                 "trust",
                 "--no-instructions",
             ]));
-            let rules = host.external_path(&dirs[0].join("pg_hba.conf"));
+            let rules = host.path_from_test_process(&dirs[0].join("pg_hba.conf"));
             fs::write(
                 &rules,
                 fs::read_to_string(&rules).expect("read a file")
@@ -118,7 +118,8 @@ pub fn mariadb_product() -> Product {
     }
 }
 
-/// Returns the test definition of MySQL. Use it only inside [`tests::mysql::with_mysql`].
+/// Returns the test definition of MySQL. Use it only inside
+/// [`tests::mysql::run_if_mysql_installed`].
 pub fn mysql_product() -> Product {
     Product {
         template: "mysql",
@@ -138,7 +139,7 @@ pub fn mysql_product() -> Product {
 }
 
 fn set_up_mysql_host(flavor: Flavor, host: &Host) {
-    mount_empty_run(host);
+    mount_empty_run_dir(host);
     flavor.prepare_host(host);
 }
 
@@ -204,7 +205,7 @@ pub fn firebird_product() -> Product {
         initialise: |host, dirs| {
             fs::copy(
                 Path::new(FIREBIRD).join("system/security3.fdb"),
-                host.external_path(&dirs[1].join("security3.fdb")),
+                host.path_from_test_process(&dirs[1].join("security3.fdb")),
             )
             .expect("copy the security database (run tests/setup if it is missing)");
             // Create the user and the database in embedded mode, which needs no server.
@@ -257,13 +258,13 @@ const FIREBIRD: &str = "/var/lib/firebird/3.0";
 const SHOP: &str = "/var/lib/firebird/3.0/data/shop.fdb";
 
 /// Mounts an empty `/run`, as after a boot.
-fn mount_empty_run(host: &Host) {
+fn mount_empty_run_dir(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "-o", "mode=1777", "tmpfs", "/run"]);
 }
 
 /// Gives each host its own Firebird configuration, which accepts remote clients.
 fn set_up_firebird_host(host: &Host) {
-    mount_empty_run(host);
+    mount_empty_run_dir(host);
     let config_dir = host.dir.join("etc");
     if !config_dir.exists() {
         host.run([

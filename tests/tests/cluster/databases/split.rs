@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::time::Duration;
 use testbed::sql::AS_POSTGRES;
 use tests::cluster::{MODULE, Setup};
-use tests::engine::wait_for;
+use tests::engine::poll_until_some;
 use tests::lab::run_scenario;
 use tests::sql::find_postgresql_program;
 
@@ -32,7 +32,7 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         for (host_number, place) in [(1, "a"), (2, "b")] {
             let statement =
                 format!("INSERT INTO orders SELECT '{place}', n FROM generate_series(1, 3000) n;");
-            let done = wait_for(WAIT_TIMEOUT, || {
+            let done = poll_until_some(WAIT_TIMEOUT, || {
                 cluster.try_run_sql_at(site.host_address(host_number), &statement, WAIT_TIMEOUT)
             });
             assert!(
@@ -41,7 +41,7 @@ fn lost_transactions_are_readable_from_conflict_copy() {
             );
         }
         site.set_network_cut(0, false);
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, \
              count(*) FROM orders GROUP BY place) c;";
         // Avoid the virtual address, because the hub's ARP entry may still point to the other node.

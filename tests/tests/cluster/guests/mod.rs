@@ -37,7 +37,7 @@ enum Launcher {
 }
 
 /// Mounts an empty /run, as after a boot.
-fn mount_empty_run(host: &Host) {
+fn mount_empty_run_dir(host: &Host) {
     host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
 }
 
@@ -74,7 +74,7 @@ exec libvirtd -d
 "#;
 
 fn set_up_host(host: &Host, launcher: Launcher) {
-    mount_empty_run(host);
+    mount_empty_run_dir(host);
     if matches!(launcher, Launcher::Libvirt) {
         let libvirt_dir = host.dir.join("libvirt");
         fs::create_dir_all(&libvirt_dir).expect("create the libvirt directories");
@@ -89,7 +89,7 @@ fn set_up_host(host: &Host, launcher: Launcher) {
 }
 
 /// Checks the file system in `image` and returns the number of lines, read without a guest.
-fn count_ledger_lines(image: &Path) -> u64 {
+fn count_guest_written_lines(image: &Path) -> u64 {
     run_program("/sbin/e2fsck", ["-fn".as_ref(), image.as_os_str()]);
     let text = run_program(
         "/sbin/debugfs",
@@ -151,7 +151,7 @@ fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor
         "agent=yes".into(),
         "strict=yes".into(),
     ];
-    site.create_from_template("kvm", &settings);
+    site.create_module_from_template("kvm", &settings);
     monitor.wait_for_boot(1, "a");
     monitor
 }
@@ -167,21 +167,21 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
             ..Setup::default()
         };
         let mut site =
-            Site::for_template(lab, setup, vec![lab.dir.join("data")], Box::new(on_boot));
+            Site::create_without_module(lab, setup, vec![lab.dir.join("data")], Box::new(on_boot));
         let monitor = start_guest(&mut site, &lab.dir, launcher);
         monitor.wait_for_acks("a", LINES_PER_STEP);
         site.power_off(0);
         monitor.wait_for_boot(2, "b");
         monitor.wait_for_acks("b", LINES_PER_STEP);
         site.power_on(0);
-        site.wait_roles(1);
+        site.wait_in_sync_with_primary(1);
         monitor.wait_for_acks("b", LINES_PER_STEP);
         site.nodes[1].send_local_module_request("swap");
         monitor.wait_for_boot(3, "a");
-        site.wait_roles(0);
+        site.wait_in_sync_with_primary(0);
         let acknowledged = monitor.wait_for_acks("a", LINES_PER_STEP);
         site.nodes[0].run_cli(["verify", MODULE]);
-        site.stop_everywhere();
+        site.stop_module_on_both_nodes();
         // Ranges that a guest zeroes are allocated but unwritten, so whether they appear as holes
         // depends on the page cache.
         site.assert_trees_equal_except(
@@ -192,7 +192,8 @@ fn run_guest_failover(name: &'static str, launcher: Launcher) {
             },
         );
         assert!(
-            count_ledger_lines(&site.nodes[1].backing_dir().join("disk.raw")) >= acknowledged,
+            count_guest_written_lines(&site.nodes[1].backing_dir().join("disk.raw"))
+                >= acknowledged,
             "acknowledged lines are missing"
         );
     });

@@ -127,7 +127,7 @@ impl SimFarm {
             return;
         };
         if let Some((plan, _)) = self.loading[index].take_if(|(_, ready)| *ready <= now) {
-            node.record_loaded_plan(plan, now);
+            node.record_loaded_filter_plan(plan, now);
         }
         for action in node.tick(now) {
             match action {
@@ -163,7 +163,7 @@ impl SimFarm {
     }
 
     /// Returns the total number of accepted buckets, and whether any bucket is accepted twice.
-    fn count_accepted_buckets(&self, nodes: &[&Membership]) -> (u32, bool) {
+    fn count_accepted_hash_buckets(&self, nodes: &[&Membership]) -> (u32, bool) {
         let mut ranges: Vec<(u32, u32)> = nodes
             .iter()
             .filter_map(|node| node.loaded_plan())
@@ -178,7 +178,8 @@ impl SimFarm {
     }
 
     fn assert_no_bucket_accepted_twice(&self) {
-        let (_, overlaps) = self.count_accepted_buckets(&self.live_nodes().collect::<Vec<_>>());
+        let (_, overlaps) =
+            self.count_accepted_hash_buckets(&self.live_nodes().collect::<Vec<_>>());
         let maps: Vec<_> = self
             .live_nodes()
             .map(|node| {
@@ -200,10 +201,10 @@ impl SimFarm {
             .iter()
             .map(|member| self.nodes[usize::from(*member)].as_ref().unwrap())
             .collect();
-        let first = nodes[0].map().expect("a map must exist");
+        let first = nodes[0].membership_map().expect("a map must exist");
         assert_eq!(first.live_members(), members.iter().copied().collect());
         for node in &nodes {
-            assert_eq!(node.map(), Some(first), "server {}", node.me);
+            assert_eq!(node.membership_map(), Some(first), "server {}", node.me);
             assert_eq!(node.loaded_plan().unwrap().stamp, first.stamp);
         }
         assert_eq!(
@@ -213,7 +214,7 @@ impl SimFarm {
                 .count(),
             1
         );
-        assert_eq!(self.count_accepted_buckets(&nodes), (BUCKETS, false));
+        assert_eq!(self.count_accepted_hash_buckets(&nodes), (BUCKETS, false));
     }
 
     fn arp_responders(&self) -> Vec<Member> {
@@ -269,7 +270,7 @@ fn crashed_server_is_replaced_within_deadline() {
         farm.kill_server(dead);
         let died = farm.now;
         let count = farm.live_nodes().count();
-        while farm.count_accepted_buckets(&farm.live_nodes().collect::<Vec<_>>())
+        while farm.count_accepted_hash_buckets(&farm.live_nodes().collect::<Vec<_>>())
             != (BUCKETS, false)
             || farm.arp_responders().len() != 1
         {
@@ -310,7 +311,7 @@ fn leaving_server_is_replaced_immediately() {
     let bytes = farm.nodes[0]
         .as_mut()
         .unwrap()
-        .begin_leaving(farm.now)
+        .begin_leaving_farm(farm.now)
         .encode();
     for to in [1, 2] {
         farm.in_flight.push((farm.now, 0, to, bytes.clone()));
@@ -402,10 +403,20 @@ fn partial_partition_does_not_flap() {
     farm.check_overlap = false;
     farm.cut_link(0, 1);
     farm.run_for(SETTLE_TIME);
-    let epoch = farm.nodes[2].as_ref().unwrap().map().unwrap().stamp;
+    let epoch = farm.nodes[2]
+        .as_ref()
+        .unwrap()
+        .membership_map()
+        .unwrap()
+        .stamp;
     farm.run_for(SETTLE_TIME);
     assert_eq!(
-        farm.nodes[2].as_ref().unwrap().map().unwrap().stamp,
+        farm.nodes[2]
+            .as_ref()
+            .unwrap()
+            .membership_map()
+            .unwrap()
+            .stamp,
         epoch,
         "the map keeps changing"
     );
@@ -438,7 +449,7 @@ fn local_pause_does_not_drop_peers() {
     farm.assert_converged(&[1, 2]);
     paused.tick(farm.now);
     assert_eq!(
-        paused.map().unwrap().live_members().count(),
+        paused.membership_map().unwrap().live_members().count(),
         3,
         "the paused server must not drop its peers"
     );
@@ -484,7 +495,7 @@ fn delayed_heartbeat_from_earlier_run_is_ignored() {
     farm.start_server(1);
     farm.run_for(SETTLE_TIME);
     let node = farm.nodes[0].as_mut().unwrap();
-    let map = node.map().cloned();
+    let map = node.membership_map().cloned();
     node.on_heartbeat(
         FarmHeartbeat {
             leaving: true,
@@ -494,7 +505,7 @@ fn delayed_heartbeat_from_earlier_run_is_ignored() {
     )
     .unwrap();
     assert!(node.is_connected(1, now + SETTLE_TIME));
-    assert_eq!(node.map().cloned(), map);
+    assert_eq!(node.membership_map().cloned(), map);
 }
 
 #[derive(Clone, Debug)]
@@ -519,7 +530,7 @@ fn arbitrary_fault(servers: Member) -> impl Strategy<Value = Fault> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(testbed::cases_for_tier(30) as u32))]
+    #![proptest_config(ProptestConfig::with_cases(testbed::scale_case_count_to_tier(30) as u32))]
 
     /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
     /// and the farm converges.

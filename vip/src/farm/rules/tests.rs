@@ -63,7 +63,7 @@ fn make_filter_plan(
         .map(|member| (member, vec![[2, 0, 0, 0, 0, member]; 2]))
         .collect();
     Plan::new(
-        &farm.build_share_table(),
+        &farm.build_bucket_assignment_table(),
         &map,
         history,
         0,

@@ -41,11 +41,11 @@ pub struct Certificate {
 
 /// Derives the authority's key, which is the same on all nodes.
 fn derive_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
-    let ring = keys.ring();
+    let ring = keys.key_ring();
     // About one value in four billion is not a valid P-256 key.
     for round in 0..8 {
         let secret = ring
-            .first()
+            .key_for_new_connections()
             .derive_secret(&format!("{AUTHORITY_KEY_CONTEXT} {round}"));
         let Ok(private) = agreement::PrivateKey::from_private_key(&agreement::ECDH_P256, &secret)
         else {
@@ -63,7 +63,7 @@ fn derive_authority_key(keys: &SharedKeys) -> CertResult<KeyPair> {
 }
 
 /// Returns the year, month and day of `time`.
-fn to_ymd(time: SystemTime) -> CertResult<(i32, u8, u8)> {
+fn to_year_month_day(time: SystemTime) -> CertResult<(i32, u8, u8)> {
     let text = humantime::format_rfc3339_seconds(time).to_string();
     Ok((
         text[..4].parse()?,
@@ -141,8 +141,8 @@ pub fn issue_node_certificate(
     leaf.use_authority_key_identifier_extension = true;
     let moment = |(year, month, day)| rcgen::date_time_ymd(year, month, day);
     (leaf.not_before, leaf.not_after) = (
-        moment(to_ymd(now - BACKDATE)?),
-        moment(to_ymd(now + VALIDITY - BACKDATE)?),
+        moment(to_year_month_day(now - BACKDATE)?),
+        moment(to_year_month_day(now + VALIDITY - BACKDATE)?),
     );
     let certificate = leaf.signed_by(&key, &issuer)?.into();
     let mut named = None;
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn one_authority_for_all_nodes_of_a_cluster() {
+    fn all_nodes_derive_the_same_certificate_authority() {
         let keys: SharedKeys = KeyRing::new(vec![Key::generate().unwrap()]).unwrap().into();
         let one = issue_node_certificate(
             &keys,

@@ -139,7 +139,7 @@ impl IntoResponse for HttpFailure {
     }
 }
 
-fn http_refusal(
+fn build_http_failure(
     status: StatusCode,
     operation: &str,
     reason: impl Into<String>,
@@ -164,7 +164,7 @@ fn json_response(response: &impl Serialize) -> HttpResult {
 }
 
 fn not_found_failure() -> HttpFailure {
-    http_refusal(
+    build_http_failure(
         StatusCode::NOT_FOUND,
         "cannot find the requested resource",
         "the console has no such URL or object",
@@ -186,7 +186,7 @@ fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpFailure> {
 }
 
 /// Returns all addresses and names by which a browser can reach this node.
-fn reachable_names(node: &Node) -> BTreeSet<String> {
+fn list_reachable_host_names(node: &Node) -> BTreeSet<String> {
     let local = &node.cluster.nodes[usize::from(node.local_id.0)];
     let mut all: BTreeSet<String> = local
         .networks
@@ -275,7 +275,7 @@ impl Console {
     ///
     /// These addresses have a separate certificate, so a new address can be added without
     /// interrupting pages that use the node's own address.
-    pub async fn serve_virtual_addresses(self: Arc<Console>, routes: Router) {
+    pub async fn listen_on_virtual_addresses(self: Arc<Console>, routes: Router) {
         let tls = RustlsConfig::from_config(self.tls.get_inner());
         let mut open: BTreeMap<IpAddr, tokio::task::JoinHandle<_>> = BTreeMap::new();
         let mut issued_for = None;
@@ -284,7 +284,7 @@ impl Console {
             // Do not regenerate the certificate on every configuration reload, because that
             // disconnects open pages in browsers where the user accepted it manually.
             let wanted = Some((
-                reachable_names(&self.node),
+                list_reachable_host_names(&self.node),
                 self.certificate.read().fingerprint(),
             ));
             if issued_for != wanted {
@@ -326,7 +326,7 @@ impl Console {
     /// not trigger a renewal, because that would disconnect open pages in browsers where the user
     /// accepted the certificate manually.
     pub async fn renew_certificate(self: Arc<Console>) {
-        let key = || self.node.keys.ring().first().id;
+        let key = || self.node.keys.key_ring().key_for_new_connections().id;
         let (mut issued_at, mut key_id) = (SystemTime::now(), key());
         loop {
             tokio::time::sleep(limits::RELOAD_INTERVAL).await;
@@ -361,10 +361,12 @@ impl Console {
     }
 
     /// Sends the console's user accounts to nodes that may have an older version of them.
-    pub async fn push_users(self: Arc<Console>) {
+    pub async fn push_user_accounts_to_peers(self: Arc<Console>) {
         loop {
             if self.node.console.needs_push.load(SeqCst) {
-                let _ = self.run_blocking(operator::push_users).await;
+                let _ = self
+                    .run_blocking(operator::send_console_users_to_peers)
+                    .await;
             }
             let _ = tokio::time::timeout(
                 limits::RELOAD_INTERVAL,
@@ -434,7 +436,7 @@ async fn run_with_permit<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, HttpFailure> {
     let busy = || {
-        http_refusal(
+        build_http_failure(
             StatusCode::SERVICE_UNAVAILABLE,
             "the console is busy",
             "too many concurrent requests",
@@ -455,7 +457,7 @@ async fn run_with_permit<T: Send + 'static>(
 }
 
 fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Error + Send + Sync>> {
-    let names: Vec<String> = reachable_names(node).into_iter().collect();
+    let names: Vec<String> = list_reachable_host_names(node).into_iter().collect();
     let nodes: Vec<&str> = node
         .cluster
         .nodes
@@ -476,84 +478,84 @@ fn issue_certificate(node: &Node) -> Result<Certificate, Box<dyn std::error::Err
 fn build_api_routes() -> ApiRouter {
     let (viewer, operator, admin) = (Some(Role::Viewer), Some(Role::Operator), Some(Role::Admin));
     ApiRouter::default()
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/login",
             None,
             "Returns a session token for a name and password, or for a login link",
             log_in,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/me",
             viewer,
             "Returns the current user and the console URLs of all nodes",
             get_current_user,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/certificate",
             viewer,
             "Returns the fingerprint of this node's certificate",
             get_certificate_fingerprint,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/status",
             viewer,
             "Returns the cluster status as soon as its number differs from `after`",
             poll_status,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/events",
             viewer,
             "Returns the events of all nodes, oldest first",
             list_events,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/modules/{module}/sides",
             viewer,
             "Describes each node's data before the first start",
-            inspect_first_start,
+            get_node_data_before_first_start,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/modules/{module}/{verb}",
             operator,
             "Runs a module command; `promote` requires the admin role",
             run_module_command,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/modules/{module}/kept",
             viewer,
             "Lists the conflict copies on all nodes",
             list_conflict_copies,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/modules/{module}/lag",
             viewer,
             "Returns the replication lag: acknowledged writes that are still in flight",
             get_replication_lag,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/modules/{module}/whose",
             viewer,
             "Returns the farm server to which a client is assigned",
-            find_client_owner,
+            find_server_assigned_to_client,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/templates",
             admin,
             "Lists the module templates and their parameters",
             list_templates,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/modules",
             admin,
@@ -561,42 +563,42 @@ fn build_api_routes() -> ApiRouter {
             create_module,
         )
         // Configuration files contain secrets.
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/differences",
             admin,
             "Returns the differences between the nodes' configurations",
             get_config_differences,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/users",
             admin,
             "Lists the console's users",
             list_users,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/users",
             admin,
             "Adds or updates a user",
-            set_user,
+            add_or_update_user,
         )
-        .route(
+        .add_route(
             &Method::DELETE,
             "/api/v1/users/{name}",
             admin,
             "Removes a user",
             remove_user,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/notices",
             operator,
             "Sends a test notification on all channels",
-            test_notifications,
+            send_test_notifications,
         )
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/support",
             admin,
@@ -616,7 +618,8 @@ pub fn build_router(console: Arc<Console>) -> Router {
 }
 
 fn build_openapi_description() -> Value {
-    setup::add_setup_routes(build_api_routes().for_other_server()).build_openapi_document()
+    setup::add_setup_routes(build_api_routes().into_empty_router_keeping_openapi())
+        .build_openapi_document()
 }
 
 fn add_static_page_routes<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S>) -> Router {
@@ -633,7 +636,7 @@ fn add_static_page_routes<S: SessionAuth>(routes: Router<Arc<S>>, console: Arc<S
     }
     routes
         .fallback(async || not_found_failure())
-        .method_not_allowed_fallback(requests::reject_unknown_method)
+        .method_not_allowed_fallback(requests::method_not_allowed_failure)
         .layer(axum::middleware::map_response(add_security_headers))
         .layer(DefaultBodyLimit::max(limits::MAX_BODY_BYTES))
         .with_state(console)
@@ -668,7 +671,7 @@ fn require_role(principal: &AuthenticatedUser, role: Role) -> Result<(), HttpFai
         principal.name,
         needed.as_str().unwrap_or_default()
     );
-    Err(http_refusal(
+    Err(build_http_failure(
         StatusCode::FORBIDDEN,
         "permission denied",
         reason,
@@ -688,7 +691,10 @@ async fn log_in(
     let users = node.console.users();
     let found = match given.link {
         // Link tokens cannot be guessed, so they are not rate-limited.
-        Some(secret) => node.console.login.redeem_link_token(&secret, node.now()),
+        Some(secret) => node
+            .console
+            .login
+            .redeem_login_link_token(&secret, node.time_since_daemon_start()),
         None => check_password(&console, from, users.clone(), given.name, given.password).await?,
     };
     start_session(found, from, &node.keys, &users)
@@ -704,7 +710,7 @@ fn start_session(
         tracing::warn!(%from, "failed login at the console");
         let hint = "check the name and password; a link works once and expires after ten \
              minutes, and `understudy console` creates a new one";
-        http_refusal(
+        build_http_failure(
             StatusCode::UNAUTHORIZED,
             "cannot log in",
             "the name, password or login link is not valid",
@@ -731,7 +737,7 @@ async fn check_password(
 ) -> Result<Option<AuthenticatedUser>, HttpFailure> {
     let node = console.node.clone();
     let verified = run_with_permit(&console.login_permits, move || {
-        let (login, now) = (&node.console.login, node.now());
+        let (login, now) = (&node.console.login, node.time_since_daemon_start());
         let wait = login.remaining_backoff(from, now);
         if !wait.is_zero() {
             return Err(wait);
@@ -744,7 +750,7 @@ async fn check_password(
     });
     verified.await?.map_err(|wait| {
         let reason = format!("too many failed attempts from {from}");
-        http_refusal(
+        build_http_failure(
             StatusCode::TOO_MANY_REQUESTS,
             "cannot log in",
             reason,
@@ -849,7 +855,7 @@ fn collect_cluster_events(node: &Arc<Node>, only: Option<&str>, count: u64) -> V
 
 /// Describes each node's data before the module's first start. File names are application data, so
 /// they are shown only to administrators, who have root-equivalent access anyway.
-async fn inspect_first_start(
+async fn get_node_data_before_first_start(
     Call {
         console,
         principal,
@@ -888,9 +894,9 @@ async fn list_conflict_copies(
             module: Some(path_params.module.clone()),
         })
         .await?;
-    let module = status
-        .module(&path_params.module)
-        .ok_or_else(|| operator::unknown_module_failure(&console.node, &path_params.module))?;
+    let module = status.module(&path_params.module).ok_or_else(|| {
+        operator::build_unknown_module_failure(&console.node, &path_params.module)
+    })?;
     let mut kept = module.kept.clone();
     if principal.role < Role::Admin {
         kept.iter_mut().for_each(|tree| tree.renamed_in.clear());
@@ -966,7 +972,7 @@ async fn get_replication_lag(
     })
 }
 
-async fn find_client_owner(
+async fn find_server_assigned_to_client(
     Call {
         console,
         path_params,
@@ -1113,7 +1119,7 @@ async fn list_users(
     })
 }
 
-async fn set_user(
+async fn add_or_update_user(
     Call {
         console,
         principal,
@@ -1121,7 +1127,7 @@ async fn set_user(
         ..
     }: Call<NoParams, NewUser>,
 ) -> Result<UsersChanged, HttpFailure> {
-    change_users(&console, &principal, move |users| {
+    update_users_on_all_nodes(&console, &principal, move |users| {
         users.add_or_update(
             &new.name,
             new.role,
@@ -1139,7 +1145,7 @@ async fn remove_user(
         ..
     }: Call<UserParam, NoParams>,
 ) -> Result<UsersChanged, HttpFailure> {
-    change_users(&console, &principal, move |users| {
+    update_users_on_all_nodes(&console, &principal, move |users| {
         users.user.retain(|user| user.name != path_params.name);
         Ok(())
     })
@@ -1148,7 +1154,7 @@ async fn remove_user(
 
 /// Changes the users on this node and then on the others. An unreachable node is updated when it
 /// returns.
-async fn change_users(
+async fn update_users_on_all_nodes(
     console: &Arc<Console>,
     principal: &AuthenticatedUser,
     change: impl FnOnce(&mut Users) -> Result<(), String> + Send + 'static,
@@ -1167,7 +1173,7 @@ async fn change_users(
             ?names,
             "the console's users were changed"
         );
-        Ok(operator::push_users(node))
+        Ok(operator::send_console_users_to_peers(node))
     });
     let unreachable = changed.await?.map_err(|reason: String| {
         Failure::new(
@@ -1183,7 +1189,7 @@ async fn change_users(
     })
 }
 
-async fn test_notifications(
+async fn send_test_notifications(
     Call { console, .. }: Call<NoParams, NoParams>,
 ) -> Result<NotifyTestResponse, HttpFailure> {
     let results = console
@@ -1239,7 +1245,7 @@ async fn collect_support_bundles(
 /// Removes the fields that the page never shows and those that change continuously, so that the
 /// feed reports only real changes.
 fn strip_volatile_fields(mut status: status::ClusterStatus) -> status::ClusterStatus {
-    operator::status::clear_heartbeat_jitter(&mut status.nodes);
+    operator::status::zero_heartbeat_age_of_healthy_links(&mut status.nodes);
     status
         .modules
         .iter_mut()

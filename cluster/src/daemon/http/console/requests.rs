@@ -2,8 +2,8 @@
 //! the routes and the OpenAPI description are generated from these declarations.
 
 use super::{
-    Console, HttpFailure, HttpResult, http_refusal, json_response, not_found_failure, parse_body,
-    require_role,
+    Console, HttpFailure, HttpResult, build_http_failure, json_response, not_found_failure,
+    parse_body, require_role,
 };
 use crate::api::console::ErrorResponse;
 use crate::login::{AuthenticatedUser, Role};
@@ -56,7 +56,7 @@ pub trait SessionAuth: Send + Sync + 'static {
         let principal = session.and_then(|session| self.authenticate(session));
         let hint = "log in; running `understudy console` as root creates a login link";
         let principal = principal.ok_or_else(|| {
-            http_refusal(
+            build_http_failure(
                 StatusCode::UNAUTHORIZED,
                 "access denied",
                 "authentication is required",
@@ -100,7 +100,7 @@ impl<S: SessionAuth> Default for ApiRouter<S> {
 impl<S: SessionAuth> ApiRouter<S> {
     /// Returns a router that has no routes but keeps the OpenAPI description built so far, so that
     /// one document can also cover the routes of another server.
-    pub fn for_other_server<O: SessionAuth>(self) -> ApiRouter<O> {
+    pub fn into_empty_router_keeping_openapi<O: SessionAuth>(self) -> ApiRouter<O> {
         ApiRouter {
             routes: Router::new(),
             paths: self.paths,
@@ -110,7 +110,7 @@ impl<S: SessionAuth> ApiRouter<S> {
     }
 
     /// Adds a route. `role` is the minimum role, or `None` if no login is needed.
-    pub fn route<P, T, A, F>(
+    pub fn add_route<P, T, A, F>(
         mut self,
         method: &Method,
         path: &'static str,
@@ -264,7 +264,7 @@ async fn parse_input<T: DeserializeOwned>(
     }
     let body = Bytes::from_request(request, &()).await;
     let body = body.map_err(|cause| {
-        http_refusal(
+        build_http_failure(
             cause.status(),
             "cannot read the request",
             cause.body_text(),
@@ -303,8 +303,8 @@ fn to_openapi_parameters(schema: &schemars::Schema, location: &str) -> Vec<Value
 }
 
 /// The response for an existing path that was requested with the wrong method.
-pub async fn reject_unknown_method() -> HttpFailure {
-    http_refusal(
+pub async fn method_not_allowed_failure() -> HttpFailure {
+    build_http_failure(
         StatusCode::METHOD_NOT_ALLOWED,
         "invalid request",
         "the HTTP method is not allowed for this URL",

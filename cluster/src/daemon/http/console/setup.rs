@@ -61,7 +61,7 @@ fn setup_failure(err: impl std::fmt::Display) -> Failure {
     Failure::new(FailureKind::Failed, FAILED_OPERATION, err.to_string(), hint)
 }
 
-fn invalid_input(reason: impl Into<String>) -> Failure {
+fn invalid_input_error(reason: impl Into<String>) -> Failure {
     Failure::new(
         FailureKind::Usage,
         FAILED_OPERATION,
@@ -143,8 +143,8 @@ pub fn serve_setup_console(
     let _entered = runtime.enter();
     // These two routes are described as part of the daemon's API.
     let entry = ApiRouter::default()
-        .route(&Method::POST, "/api/v1/login", None, "", log_in)
-        .route(
+        .add_route(&Method::POST, "/api/v1/login", None, "", log_in)
+        .add_route(
             &Method::GET,
             "/api/v1/me",
             Some(Role::Admin),
@@ -170,7 +170,7 @@ pub fn serve_setup_console(
     );
     let url = format!(
         "https://{address}/#{}",
-        console.login.create_link_token(Duration::ZERO)
+        console.login.create_login_link_token(Duration::ZERO)
     );
     on_link(&ConsoleLink {
         schema: SCHEMA,
@@ -192,7 +192,7 @@ pub fn serve_setup_console(
                 hint,
             ));
         }
-        console.state.lock().poll_invitation();
+        console.state.lock().process_invitation_events();
     };
     // Stop listening to free the port. Existing connections stay open, so the browser learns the
     // fingerprint of the daemon's certificate over a connection that it already trusts.
@@ -209,13 +209,13 @@ pub fn serve_setup_console(
 
 impl State {
     /// Processes the invitation's events and expires it on time, whether or not a page is polling.
-    fn poll_invitation(&mut self) {
+    fn process_invitation_events(&mut self) {
         let Some((host, since)) = &self.inviting else {
             return;
         };
         let progress_report = &mut self.progress_report;
         let outcome = host.wait_for_join(Duration::ZERO, |event: &InvitationEvent| {
-            progress_report.trouble = event.failed_attempt().map(|(_, _, text)| text)
+            progress_report.trouble = event.failed_attempt_details().map(|(_, _, text)| text)
         });
         match outcome {
             Err(failure)
@@ -259,40 +259,40 @@ impl SessionAuth for SetupConsole {
 pub(super) fn add_setup_routes(before: ApiRouter<SetupConsole>) -> ApiRouter<SetupConsole> {
     let admin = Some(Role::Admin);
     before
-        .route(
+        .add_route(
             &Method::GET,
             "/api/v1/setup",
             admin,
             "Setup, without a daemon: returns the progress",
             get_setup_progress,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/setup/init",
             admin,
             "Setup, without a daemon: creates a cluster on this server",
-            handle_init,
+            create_cluster,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/setup/invite",
             admin,
             "Setup, without a daemon: invites a machine, cancelling any previous invitation",
-            handle_invite,
+            create_invitation,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/setup/join",
             admin,
             "Setup, without a daemon: joins a cluster with an invitation",
-            handle_join,
+            join_existing_cluster,
         )
-        .route(
+        .add_route(
             &Method::POST,
             "/api/v1/setup/start",
             admin,
             "Completes the setup and starts the daemon or the witness",
-            handle_start,
+            finish_setup_and_start_daemon,
         )
 }
 
@@ -309,7 +309,7 @@ async fn log_in(
     let found = input.link.and_then(|token| {
         console
             .login
-            .redeem_link_token(&token, console.began.elapsed())
+            .redeem_login_link_token(&token, console.began.elapsed())
     });
     start_session(found, from, &console.keys, &Users::default())
 }
@@ -350,7 +350,7 @@ async fn run_setup_command<T: Send + 'static>(
     let permits = console.permits.clone();
     let done = run_with_permit(&permits, move || {
         let mut state = console.state.lock();
-        state.poll_invitation();
+        state.process_invitation_events();
         if !steps.contains(&state.progress_report.step) {
             return Err(Failure::new(
                 FailureKind::Refused,
@@ -364,7 +364,7 @@ async fn run_setup_command<T: Send + 'static>(
     Ok(done.await??)
 }
 
-async fn handle_init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure> {
+async fn create_cluster(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpFailure> {
     run_setup_command(call, "init", &[Step::Server], |console, state, new| {
         // Validate now, because a wrong address could not be corrected from the browser later.
         if let Some(address) = new.addresses.iter().find(|&&address| {
@@ -373,7 +373,7 @@ async fn handle_init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpF
                 || address.is_multicast()
                 || TcpListener::bind((address, 0)).is_err()
         }) {
-            return Err(invalid_input(format!(
+            return Err(invalid_input_error(format!(
                 "{address} is not an address of this server that other servers can reach"
             )));
         }
@@ -382,7 +382,7 @@ async fn handle_init(call: SetupCall<NewCluster>) -> Result<SetupProgress, HttpF
     .await
 }
 
-async fn handle_invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
+async fn create_invitation(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFailure> {
     run_setup_command(
         call,
         "invite",
@@ -394,7 +394,7 @@ async fn handle_invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFai
                 state.progress_report.invitation,
                 state.progress_report.trouble,
             ) = (None, None, None);
-            let host = Host::open(
+            let host = Host::open_invitation(
                 &console.config,
                 &console.run,
                 if witness {
@@ -408,7 +408,7 @@ async fn handle_invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFai
             state.progress_report.invitation = Some(Invitation {
                 witness,
                 to: host.display_address(),
-                code: host.code().to_string(),
+                code: host.invitation_code().to_string(),
             });
             state.inviting = Some((host, Instant::now()));
             Ok(())
@@ -417,7 +417,7 @@ async fn handle_invite(call: SetupCall<Invite>) -> Result<SetupProgress, HttpFai
     .await
 }
 
-async fn handle_join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
+async fn join_existing_cluster(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure> {
     run_setup_command(
         call,
         "join",
@@ -433,13 +433,13 @@ async fn handle_join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure
                 .as_ref()
                 .is_some_and(|name| !config::is_valid_name(name))
             {
-                return Err(invalid_input(
+                return Err(invalid_input_error(
                     "a server name may contain only letters, digits, `.`, `_` and `-`",
                 ));
             }
             let (to, code) = (
-                invite::parse_host_address(&to).map_err(invalid_input)?,
-                code.parse().map_err(invalid_input)?,
+                invite::parse_host_address(&to).map_err(invalid_input_error)?,
+                code.parse().map_err(invalid_input_error)?,
             );
             state.joined = Some(guest::join_cluster(&JoinOptions {
                 to,
@@ -456,7 +456,9 @@ async fn handle_join(call: SetupCall<Join>) -> Result<SetupProgress, HttpFailure
     .await
 }
 
-async fn handle_start(call: SetupCall<NoParams>) -> Result<SetupComplete, HttpFailure> {
+async fn finish_setup_and_start_daemon(
+    call: SetupCall<NoParams>,
+) -> Result<SetupComplete, HttpFailure> {
     let already_started = || {
         Failure::new(
             FailureKind::Refused,

@@ -7,7 +7,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Instant;
 
 /// Returns limiters with few connection slots, so that they are quickly exhausted.
-fn build_small_limiters() -> ConnectionSlots {
+fn build_small_connection_limiters() -> ConnectionSlots {
     ConnectionSlots {
         public: PortSlots::new(4, 2),
         ..ConnectionSlots::default()
@@ -42,7 +42,7 @@ fn is_rejected(mut client: TcpStream) -> bool {
 
 #[test]
 fn slow_client_loses_only_its_oldest_connection() {
-    let limiters = build_small_limiters();
+    let limiters = build_small_connection_limiters();
     let (_http, source, address) = start_public_server(&limiters);
     source.set_serving("pg", true);
     let mut other = connect_from("127.0.0.7", address);
@@ -82,7 +82,7 @@ fn slow_client_loses_only_its_oldest_connection() {
 /// health checks succeeded.
 #[test]
 fn host_with_many_addresses_cannot_lock_out_balancer() {
-    let limiters = build_small_limiters();
+    let limiters = build_small_connection_limiters();
     let (_http, source, address) = start_public_server(&limiters);
     source.set_serving("pg", true);
     assert!(!is_rejected(connect_from("127.0.0.9", address)));

@@ -1,7 +1,7 @@
 //! Tests of TLS and the bearer token, with self-signed certificates.
 
 use super::super::tls::TlsEndpoint;
-use super::{ConnectionSlots, FakeSource, connect, read_response, serve};
+use super::{ConnectionSlots, FakeSource, connect, read_response, serve_plain_and_tls};
 use crate::config::{Http, Tls};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -91,7 +91,7 @@ fn metrics_and_status_require_token() {
     let address = listener.local_addr().unwrap();
     let source = Arc::new(FakeSource::default());
     source.set_serving("pg", true);
-    let _http = serve(
+    let _http = serve_plain_and_tls(
         vec![],
         Some((vec![listener], protected)),
         source,
@@ -171,7 +171,7 @@ fn reload_accepts_renewed_and_ignores_broken_files() {
 }
 
 #[test]
-fn error_names_unusable_file() {
+fn tls_error_message_names_the_unusable_file() {
     assert!(
         TlsEndpoint::from_config(&Http::default())
             .unwrap()

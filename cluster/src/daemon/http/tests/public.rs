@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 const PATHS: [&str; 2] = ["/health/pg", "/var/modules/pg/ready.txt"];
 
 #[test]
-fn health_is_exactly_ok_or_not_found() {
+fn health_endpoint_returns_only_200_or_404() {
     let (_http, source, address) = start_public_server(&ConnectionSlots::default());
     for serves in [false, true, false] {
         source.set_serving("pg", serves);

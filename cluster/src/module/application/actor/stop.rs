@@ -3,12 +3,12 @@
 use super::{Actor, ApplicationStage, ProcessPurpose};
 use crate::config::Launch;
 use crate::module::application::{
-    ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_sessions_and_holders,
+    ActorMessage, AppEvent, ApplicationSpec, StartRecord, kill_sessions_and_directory_users,
 };
 use crate::module::output::log_message;
 use crate::module::process::{ProcessExit, ProcessIdentity, signal_process, signal_session};
 use crate::module::{CallContext, limits};
-use fsrepl::node::holders::describe_holders;
+use fsrepl::node::holders::describe_processes;
 use rustix::process::Signal;
 use std::ffi::OsString;
 use std::thread;
@@ -21,12 +21,12 @@ impl Actor {
         end: ProcessExit,
         description: &str,
     ) {
-        if purpose == ProcessPurpose::Force && self.is_unit() {
+        if purpose == ProcessPurpose::Force && self.is_systemd_unit() {
             return self.stop_killed_unit();
         }
         if end.success() {
             self.stop_issued = true;
-            return self.poll_stopped();
+            return self.check_if_application_stopped();
         }
         if self.forced {
             self.log(format!("{description}; killing the remaining processes"));
@@ -99,7 +99,7 @@ impl Actor {
             (None, None) => {}
         }
         self.stop_issued = true;
-        self.poll_stopped();
+        self.check_if_application_stopped();
     }
 
     pub(super) fn find_process(&self, purpose: ProcessPurpose) -> Option<ProcessIdentity> {
@@ -143,9 +143,9 @@ impl Actor {
                     signal_session(leader, Signal::KILL);
                 }
                 self.stop_issued = true;
-                self.poll_stopped();
+                self.check_if_application_stopped();
             }
-            Some(_) => self.run_forced_stop(context),
+            Some(_) => self.run_forced_stop_command(context),
         }
     }
 
@@ -164,7 +164,7 @@ impl Actor {
         }
     }
 
-    fn run_forced_stop(&mut self, context: &CallContext) {
+    fn run_forced_stop_command(&mut self, context: &CallContext) {
         match self.launch_method() {
             Some(Launch::Scripts { stop, .. }) => {
                 self.run_stop_command(
@@ -198,12 +198,12 @@ impl Actor {
             // that hold the directories.
             return self.start_killing_remaining_processes(true);
         }
-        self.verify_unit_after_sweep = self.is_unit();
+        self.verify_unit_after_sweep = self.is_systemd_unit();
         if was_forced || matches!(self.launch_method(), Some(Launch::Run(_)) | None) {
             return self.start_killing_remaining_processes(true);
         }
         self.wake_at = Some(Instant::now() + limits::FORCE_STOP_TIMEOUT);
-        self.run_forced_stop(context);
+        self.run_forced_stop_command(context);
     }
 
     /// Starts a thread that kills the remaining processes of the sessions and the scope. With
@@ -237,11 +237,13 @@ impl Actor {
             .name("app-kill".to_owned())
             .spawn(work)
         {
-            self.on_sweep_finished(Some(format!("failed to start the kill thread: {error}")));
+            self.on_remaining_processes_killed(Some(format!(
+                "failed to start the kill thread: {error}"
+            )));
         }
     }
 
-    pub(super) fn on_sweep_finished(&mut self, survivors: Option<String>) {
+    pub(super) fn on_remaining_processes_killed(&mut self, survivors: Option<String>) {
         self.sweeping = false;
         self.output.drain();
         let Some(survivors) = survivors else {
@@ -279,9 +281,10 @@ fn kill_remaining_processes(
     } else {
         &[]
     };
-    let survivors = kill_sessions_and_holders(leaders, directories, &*spec.spared, &spec.log);
+    let survivors =
+        kill_sessions_and_directory_users(leaders, directories, &*spec.spared, &spec.log);
     if !survivors.is_empty() {
-        return Some(describe_holders(&survivors));
+        return Some(describe_processes(&survivors));
     }
     match (unit, &spec.systemd) {
         (Some(unit), Some(systemd)) => {
