@@ -32,7 +32,6 @@ use rustix::fs::AtFlags;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::SeqCst;
 
 /// A directory entry involved in a rename or link: the parent directory and the name.
 type EntryRef<'a> = (ObjectId, &'a OsStr);
@@ -152,20 +151,17 @@ impl ReplicatedDir {
 
     /// Returns the regions to mark dirty for a file that moves from an excluded to a replicated
     /// name, and whether its transfer must be deferred to a resync. It is deferred if the file
-    /// exceeds `MAX_STAGED_RENAME_BYTES` or the secondary does not support staging (receiving a
-    /// file outside the tree and naming it afterwards).
+    /// exceeds `MAX_STAGED_RENAME_BYTES`.
     pub(super) fn plan_newly_included_transfer(&self, id: ObjectId) -> Sys<(Vec<RegionKey>, bool)> {
         let stat = self.objects.stat(id)?;
-        let can_stage = self.resync_state.supports_staging.load(SeqCst);
         let keys = vec![
             RegionKey::for_object(Aspect::Content, id),
             RegionKey::for_object(Aspect::Attrs, id),
         ];
         Ok((
             keys,
-            !can_stage
-                || Kind::from_mode(stat.st_mode) == Kind::File
-                    && stat.st_size as u64 > MAX_STAGED_RENAME_BYTES,
+            Kind::from_mode(stat.st_mode) == Kind::File
+                && stat.st_size as u64 > MAX_STAGED_RENAME_BYTES,
         ))
     }
 
@@ -213,8 +209,6 @@ impl ReplicatedDir {
                         let (keys, needs_resync) = self.plan_newly_included_transfer(found.0)?;
                         crossing.dirty_keys.extend(keys);
                         crossing.needs_resync |= needs_resync;
-                    } else {
-                        crossing.needs_resync |= !self.resync_state.supports_staging.load(SeqCst);
                     }
                 }
                 (false, _) if is_file(found) => {}

@@ -190,9 +190,6 @@ pub struct ResyncState {
     /// Held while a directory is moved to another parent and while the resync lists a directory, so
     /// the holder sees stable directory locations. Taken before object locks.
     moves: Mutex<()>,
-    /// True if the secondary can receive a file in its staging directory ([`ObjectId::STAGING`])
-    /// before the file gets a name in the tree.
-    pub supports_staging: AtomicBool,
     /// Unnamed files that are being linked and have a copy in the staging directory of the current
     /// session's secondary. No other lock is taken while this one is held.
     pub staged: Mutex<FxHashSet<ObjectId>>,

@@ -18,7 +18,6 @@ use rustix::io::Errno;
 use std::cell::Cell;
 use std::ffi::OsStr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
 
 impl ReplicatedDir {
     /// Creates an unnamed regular file that inherits its group, ACL and flags from `parent`.
@@ -65,8 +64,7 @@ impl ReplicatedDir {
         if self.objects.get_or_open(id).is_ok_and(is_locked) {
             return done(Err(Errno::PERM));
         }
-        if self.resync_state.supports_staging.load(SeqCst)
-            && self.is_excluded_entry((parent, name)) == Ok(false)
+        if self.is_excluded_entry((parent, name)) == Ok(false)
             && self.copy_tmpfile_to_secondary_staging(id) != Ok(true)
         {
             // Staging failed. If the cause was a read error, it is reported when the link below

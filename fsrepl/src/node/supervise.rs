@@ -519,11 +519,6 @@ impl Supervisor {
         *shared.bulk.lock() = None;
         let (link, sealer, reader) = connected.ordered;
         let links = [link.clone(), connected.bulk.link()];
-        shared
-            .replicated_dir
-            .resync_state
-            .supports_staging
-            .store(connected.version >= crate::wire::STAGING_VERSION, SeqCst);
         let primary = &shared.primary;
         if let Err(err) =
             primary.attach_connection(self.epoch, connected.version, link, sealer, reader)

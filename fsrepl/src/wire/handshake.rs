@@ -28,12 +28,9 @@ use zeroize::Zeroizing;
 
 /// The protocol versions that this build supports.
 const VERSIONS: VersionRange = VersionRange {
-    oldest: 1,
-    newest: 3,
+    oldest: 4,
+    newest: 4,
 };
-/// The first protocol version in which the secondary receives unnamed files in a staging directory
-/// ([`crate::id::ObjectId::STAGING`]) until they are given a name.
-pub const STAGING_VERSION: u16 = 2;
 /// The first version in which the secondary preserves write order across the directories of a
 /// module ([`crate::op::kind::AFTER`]).
 pub const WRITE_ORDER_VERSION: u16 = 3;

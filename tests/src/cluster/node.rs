@@ -30,8 +30,6 @@ pub struct Node {
     pub has_small_disk: bool,
     /// The number of boots so far, from which the boot ID is derived.
     pub boots: u32,
-    /// True if the node supports only the previous protocol version.
-    pub uses_old_protocol: bool,
     /// If set, the daemon's standard error goes here instead of to the lab's log file.
     pub log: Option<fn() -> Stdio>,
     daemon: Option<Child>,
@@ -57,7 +55,6 @@ impl Node {
             data: data.to_owned(),
             has_small_disk: false,
             boots,
-            uses_old_protocol: false,
             log: None,
             daemon: None,
         }
@@ -101,9 +98,6 @@ impl Node {
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
         );
-        if self.uses_old_protocol {
-            command.env("UNDERSTUDY_TEST_PROTOCOL_VERSION", "1");
-        }
         for dir in ["config", "state", "run"] {
             command.arg(format!("--{dir}")).arg(self.dir_path(dir));
         }

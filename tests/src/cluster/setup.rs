@@ -55,8 +55,6 @@ pub struct Setup {
     pub resync_max_rate: Option<&'static str>,
     /// The number of identical modules, each with its own directory, address and port.
     pub modules: usize,
-    /// The index of a node that supports only the previous protocol version.
-    pub old_protocol_node: Option<usize>,
 }
 
 impl Setup {
@@ -80,7 +78,6 @@ impl Setup {
         transport: None,
         resync_max_rate: None,
         modules: 1,
-        old_protocol_node: None,
     };
 }
 

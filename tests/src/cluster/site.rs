@@ -128,8 +128,7 @@ impl Site {
                 host.create_small_disk("data", "ext4", megabytes);
             }
             let mut node = Node::new(NAMES[number - 1], host, &data, 1);
-            (node.has_small_disk, node.uses_old_protocol) =
-                (small.is_some(), setup.old_protocol_node == Some(number - 1));
+            node.has_small_disk = small.is_some();
             node
         });
         let (lab, witness, from_template) = (lab.clone(), None, false);
@@ -415,12 +414,8 @@ impl Site {
             attach_host_to_network(&self.lab, &self.hub, &host, network, node_index);
         }
         (self.on_boot)(&host);
-        let (boots, uses_old_protocol) = (
-            self.nodes[node_index].boots + 1,
-            self.nodes[node_index].uses_old_protocol,
-        );
+        let boots = self.nodes[node_index].boots + 1;
         self.nodes[node_index] = Node::new(NAMES[node_index], host, &self.data, boots);
-        self.nodes[node_index].uses_old_protocol = uses_old_protocol;
         if !self.from_template {
             self.configure_node(&self.nodes[node_index]);
         }

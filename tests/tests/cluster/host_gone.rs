@@ -52,15 +52,3 @@ fn failover_with_etcd() {
         },
     );
 }
-
-/// Simulates a failover in the middle of a rolling upgrade.
-#[test]
-fn failover_from_the_previous_protocol_version() {
-    run_primary_host_loss(
-        "c-gone-older",
-        Setup {
-            old_protocol_node: Some(0),
-            ..Setup::default()
-        },
-    );
-}

@@ -308,14 +308,3 @@ fn write_behind_does_not_block_failover() {
         site.assert_trees_equal();
     });
 }
-
-#[test]
-fn secondary_with_older_protocol_disables_write_behind() {
-    fail_over_and_switch_back(
-        "c-two-older",
-        Setup {
-            old_protocol_node: Some(1),
-            ..WRITE_BEHIND
-        },
-    );
-}

@@ -45,15 +45,3 @@ fn swap_over_plain_sockets_loses_nothing() {
         },
     );
 }
-
-/// The nodes run different protocol versions, as during a rolling upgrade.
-#[test]
-fn swap_works_with_previous_protocol_version() {
-    swap_under_load(
-        "c-swap-older",
-        Setup {
-            old_protocol_node: Some(1),
-            ..Setup::default()
-        },
-    );
-}

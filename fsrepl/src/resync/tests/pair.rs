@@ -319,7 +319,6 @@ fn create_replica(
         Limits { slots },
     );
     let resync_state = ResyncState::default();
-    resync_state.supports_staging.store(true, SeqCst);
     let objects = Objects::new(dir).unwrap();
     if sink.is_none() {
         objects

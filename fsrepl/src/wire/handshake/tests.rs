@@ -496,7 +496,7 @@ proptest! {
     fn hostile_peer_fails_without_receiving_a_hello(
         random in proptest::collection::vec(any::<u8>(), 0..600),
         status in 0u8..6, mode in 0u8..3, channel in 0u8..4,
-        newest in 0u16..3, public in any::<[u8; 32]>(), known in any::<bool>(), zero in any::<bool>(),
+        newest in VERSIONS.oldest - 1..=VERSIONS.newest + 1, public in any::<[u8; 32]>(), known in any::<bool>(), zero in any::<bool>(),
         keyed in any::<bool>(), raw in any::<bool>(),
     ) {
         let auth = if keyed { auth_with_keys(&[1]) } else { Auth::Insecure };
