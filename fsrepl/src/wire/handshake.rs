@@ -1,24 +1,25 @@
-//! The handshake on a new TCP connection, modelled on Noise NNpsk0.
+//! The handshake on a new TCP connection (ADR 69).
 //!
 //! 1. Plaintext greetings negotiate the version, mode, channel and key.
-//! 2. An ephemeral X25519 agreement, mixed with the shared key, yields the connection's keys.
-//! 3. Each side proves that it derived the same keys, before any application data is sent or
-//!    trusted.
-//! 4. Both sides exchange an encrypted hello.
+//! 2. A Noise NNpsk0 key exchange, with both greetings as its prologue, authenticates both sides
+//!    and yields the secrets of the frames.
+//! 3. Both sides exchange an encrypted hello.
+//!
+//! The **acceptor** is the Noise initiator. The first Noise message depends on the nonce in the
+//! connector's greeting, and the second on the acceptor's ephemeral key, so neither can be
+//! replayed. Each side has therefore authenticated its peer before it sends or reads a hello.
 //!
 //! Nothing is read beyond the last byte of the handshake.
 
+mod noise;
 #[cfg(test)]
 mod tests;
 
 use super::WireError;
 use super::frame::{Header, LENGTH_LEN, Opener, Sealer};
 use super::keys::{Auth, Hex, Key};
-use crate::wire::frame::hkdf_expand;
 use crate::{faults, limits};
-use aws_lc_rs::agreement::{self, EphemeralPrivateKey, UnparsedPublicKey, X25519};
-use aws_lc_rs::rand::{self, SystemRandom};
-use aws_lc_rs::{constant_time, digest, hkdf};
+use snow::HandshakeState;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -47,7 +48,7 @@ fn advertised_versions() -> VersionRange {
 const HELLO: u8 = 1;
 const REFUSAL: u8 = 2;
 
-/// The purpose of a connection. Each channel derives different keys.
+/// The purpose of a connection. The handshake authenticates it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Channel {
@@ -117,6 +118,8 @@ pub enum HandshakeError {
     Closed,
     #[error("the system's random number generator failed")]
     Random,
+    #[error("the key exchange failed: {0}")]
+    KeyExchange(snow::Error),
     #[error(transparent)]
     Wire(#[from] WireError),
     #[error("the connection failed during the handshake: {0}")]
@@ -131,6 +134,16 @@ impl From<io::Error> for HandshakeError {
             | io::ErrorKind::ConnectionReset
             | io::ErrorKind::BrokenPipe => HandshakeError::Closed,
             _ => HandshakeError::Io(error),
+        }
+    }
+}
+
+impl From<snow::Error> for HandshakeError {
+    fn from(error: snow::Error) -> Self {
+        match error {
+            snow::Error::Rng => HandshakeError::Random,
+            snow::Error::Dh => HandshakeError::Malformed("invalid ephemeral key"),
+            _ => HandshakeError::KeyExchange(error),
         }
     }
 }
@@ -207,25 +220,25 @@ fn run_connector_handshake<S: Read + Write>(
     hello: &[u8],
 ) -> Result<Established, HandshakeError> {
     check_hello_size(hello)?;
-    let (key, ephemeral) = (preferred_key(auth), generate_ephemeral_key(auth)?);
+    let key = preferred_key(auth);
     let ours = Greeting {
         key_id: key.as_ref().map_or([0; 16], |k| k.id),
         channel: channel as u8,
-        ..build_greeting(CONNECTOR_MAGIC, versions, auth, &ephemeral)
+        ..build_greeting(CONNECTOR_MAGIC, versions, auth)?
     };
     stream.write_all(ours.as_bytes())?;
 
     let theirs = read_greeting(stream, ACCEPTOR_MAGIC)?;
     let version = check_acceptor_greeting(&ours, &theirs)?;
-    let schedule = derive_key_schedule(key.as_ref(), ephemeral, &theirs.public, &ours, &theirs)?;
-    if !schedule.verify_proof(Side::Acceptor, &read_array(stream)?) {
-        // A valid proof is never zero, so this signals to the acceptor that its proof was rejected.
-        stream.write_all(&[0; 32])?;
+    let mut exchange = KeyExchange::new(Side::Connector, key.as_ref(), &ours, &theirs)?;
+    if !exchange.verify_message(&read_array(stream)?) {
+        // Zeros are never a valid message, so the acceptor reports the mismatch too.
+        stream.write_all(&[0; noise::MESSAGE_LEN])?;
         return Err(key_mismatch_error(&ours));
     }
 
-    let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Connector, &ours);
-    let mut message = schedule.derive_proof(Side::Connector).to_vec();
+    let mut message = exchange.create_message()?.to_vec();
+    let (mut sealer, mut opener) = exchange.into_ciphers(auth);
     sealer.seal(&mut Header::new(HELLO), hello, &[], &mut message)?;
     stream.write_all(&message)?;
     let peer_hello = match read_hello(stream, &mut opener)? {
@@ -250,11 +263,10 @@ fn run_acceptor_handshake<S: Read + Write>(
     respond: impl FnOnce(Channel, &[u8]) -> Result<Vec<u8>, String>,
 ) -> Result<Established, HandshakeError> {
     let theirs = read_greeting(stream, CONNECTOR_MAGIC)?;
-    let ephemeral = generate_ephemeral_key(auth)?;
     let mut ours = Greeting {
         key_id: theirs.key_id,
         channel: theirs.channel,
-        ..build_greeting(ACCEPTOR_MAGIC, versions, auth, &ephemeral)
+        ..build_greeting(ACCEPTOR_MAGIC, versions, auth)?
     };
     let (key, channel, version) = match check_connector_greeting(versions, auth, &theirs) {
         Ok(negotiated) => negotiated,
@@ -266,15 +278,13 @@ fn run_acceptor_handshake<S: Read + Write>(
             return Err(error);
         }
     };
-    let schedule = derive_key_schedule(key.as_ref(), ephemeral, &theirs.public, &theirs, &ours)?;
-    let mut message = ours.as_bytes().to_vec();
-    message.extend_from_slice(schedule.derive_proof(Side::Acceptor).as_ref());
-    stream.write_all(&message)?;
-    if !schedule.verify_proof(Side::Connector, &read_array(stream)?) {
+    let mut exchange = KeyExchange::new(Side::Acceptor, key.as_ref(), &theirs, &ours)?;
+    stream.write_all(&[ours.as_bytes(), &exchange.create_message()?].concat())?;
+    if !exchange.verify_message(&read_array(stream)?) {
         return Err(key_mismatch_error(&theirs));
     }
 
-    let (mut sealer, mut opener) = create_ciphers(auth, &schedule, Side::Acceptor, &theirs);
+    let (mut sealer, mut opener) = exchange.into_ciphers(auth);
     let (HELLO, peer_hello) = read_hello(stream, &mut opener)? else {
         return Err(HandshakeError::Malformed("expected a hello"));
     };
@@ -388,17 +398,14 @@ fn preferred_key(auth: &Auth) -> Option<Key> {
     }
 }
 
-fn generate_ephemeral_key(auth: &Auth) -> Result<EphemeralKey, HandshakeError> {
-    EphemeralKey::new(matches!(auth, Auth::Keys(_))).ok_or(HandshakeError::Random)
-}
-
 fn build_greeting(
     magic: [u8; 8],
     versions: VersionRange,
     auth: &Auth,
-    ephemeral: &EphemeralKey,
-) -> Greeting {
-    Greeting {
+) -> Result<Greeting, HandshakeError> {
+    let mut nonce = [0; 32];
+    aws_lc_rs::rand::fill(&mut nonce).map_err(|_| HandshakeError::Random)?;
+    Ok(Greeting {
         magic,
         oldest: versions.oldest.into(),
         newest: versions.newest.into(),
@@ -407,47 +414,9 @@ fn build_greeting(
         } else {
             MODE_INSECURE
         },
-        public: ephemeral.public,
+        nonce,
         ..Greeting::default()
-    }
-}
-
-fn derive_key_schedule(
-    key: Option<&Key>,
-    ours: EphemeralKey,
-    peer: &[u8; 32],
-    connector: &Greeting,
-    acceptor: &Greeting,
-) -> Result<KeySchedule, HandshakeError> {
-    KeySchedule::new(
-        key.map_or(&[0; 32], Key::secret),
-        ours,
-        peer,
-        connector,
-        acceptor,
-    )
-    .ok_or(HandshakeError::Malformed("invalid ephemeral key"))
-}
-
-/// Creates the sealer and opener for the side `local`.
-fn create_ciphers(
-    auth: &Auth,
-    schedule: &KeySchedule,
-    local: Side,
-    connector: &Greeting,
-) -> (Sealer, Opener) {
-    let peer = if local == Side::Connector {
-        Side::Acceptor
-    } else {
-        Side::Connector
-    };
-    match auth {
-        Auth::Insecure => (Sealer::insecure(), Opener::insecure()),
-        Auth::Keys(_) => {
-            let secret = |end| Some(schedule.derive_frame_secret(end, connector.channel));
-            (Sealer::new(secret(local)), Opener::new(secret(peer)))
-        }
-    }
+    })
 }
 
 fn check_hello_size(hello: &[u8]) -> Result<(), HandshakeError> {
@@ -604,8 +573,8 @@ struct Greeting {
     pub reserved: u8,
     /// The ID of the key that the connector chose.
     pub key_id: [u8; 16],
-    /// The sender's ephemeral X25519 public key, or random bytes in insecure mode.
-    pub public: [u8; 32],
+    /// Random bytes. The connector's nonce prevents a replay of the first Noise message.
+    pub nonce: [u8; 32],
 }
 
 /// The size of a greeting on the wire.
@@ -645,12 +614,6 @@ impl std::fmt::Display for VersionRange {
     }
 }
 
-// The key schedule, which derives a connection's keys from the shared key and the ephemeral
-// agreement.
-//
-// One HKDF extraction uses the shared key as salt and the agreed secret as input, so both are
-// required. Every output is bound to both greetings, to the side that uses it and to its purpose.
-
 /// A side of the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Side {
@@ -658,111 +621,57 @@ enum Side {
     Acceptor,
 }
 
-impl Side {
-    fn label(self) -> &'static [u8] {
-        match self {
-            Side::Connector => b"connector",
-            Side::Acceptor => b"acceptor",
-        }
-    }
-}
+/// The local side of the Noise key exchange.
+struct KeyExchange(HandshakeState);
 
-/// The local ephemeral key pair.
-struct EphemeralKey {
-    /// `None` in insecure mode.
-    private: Option<EphemeralPrivateKey>,
-    pub public: [u8; 32],
-}
-
-impl EphemeralKey {
-    /// Generates a key pair. In insecure mode, generates only a random value, which makes each
-    /// transcript unique.
-    pub fn new(keyed: bool) -> Option<Self> {
-        let mut public = [0; 32];
-        if !keyed {
-            rand::fill(&mut public).ok()?;
-            return Some(EphemeralKey {
-                private: None,
-                public,
-            });
-        }
-        let private = EphemeralPrivateKey::generate(&X25519, &SystemRandom::new()).ok()?;
-        public.copy_from_slice(private.compute_public_key().ok()?.as_ref());
-        Some(EphemeralKey {
-            private: Some(private),
-            public,
-        })
-    }
-
-    /// Computes the shared secret. Returns `None` if the peer's public key is invalid.
-    fn compute_shared_secret(self, peer: &[u8; 32]) -> Option<Zeroizing<[u8; 32]>> {
-        let mut shared = Zeroizing::new([0; 32]);
-        if let Some(private) = self.private {
-            agreement::agree_ephemeral(
-                private,
-                UnparsedPublicKey::new(&X25519, peer),
-                (),
-                |secret| {
-                    shared.copy_from_slice(secret);
-                    Ok(())
-                },
-            )
-            .ok()?;
-        }
-        Some(shared)
-    }
-}
-
-/// The key schedule of one connection.
-struct KeySchedule {
-    prk: hkdf::Prk,
-    transcript: digest::Digest,
-}
-
-impl KeySchedule {
-    /// Creates the schedule. `secret` is the shared key, or zeros in insecure mode, and `peer` is
-    /// the peer's ephemeral public key.
-    pub fn new(
-        secret: &[u8; 32],
-        ours: EphemeralKey,
-        peer: &[u8; 32],
+impl KeyExchange {
+    /// Starts the exchange and binds it to both greetings. `key` is `None` in insecure mode, which
+    /// runs the same exchange with an all-zero key.
+    fn new(
+        local: Side,
+        key: Option<&Key>,
         connector: &Greeting,
         acceptor: &Greeting,
-    ) -> Option<Self> {
-        let shared = ours.compute_shared_secret(peer)?;
-        let mut transcript = digest::Context::new(&digest::SHA256);
-        transcript.update(b"understudy handshake 1");
-        transcript.update(connector.as_bytes());
-        transcript.update(acceptor.as_bytes());
-        Some(KeySchedule {
-            prk: hkdf::Salt::new(hkdf::HKDF_SHA256, secret).extract(shared.as_ref()),
-            transcript: transcript.finish(),
-        })
+    ) -> Result<Self, HandshakeError> {
+        let prologue = [connector.as_bytes(), acceptor.as_bytes()].concat();
+        let builder = noise::configure_exchange(key.map_or(&[0; 32], Key::secret), &prologue)?;
+        Ok(KeyExchange(match local {
+            Side::Acceptor => builder.build_initiator()?,
+            Side::Connector => builder.build_responder()?,
+        }))
     }
 
-    /// Returns the value with which `end` proves that it holds the key.
-    pub fn derive_proof(&self, end: Side) -> Zeroizing<[u8; 32]> {
-        hkdf_expand(
-            &self.prk,
-            &[b"understudy proof ", end.label(), self.transcript.as_ref()],
-        )
+    /// Returns the local Noise message.
+    fn create_message(&mut self) -> Result<[u8; noise::MESSAGE_LEN], HandshakeError> {
+        let mut message = [0; noise::MESSAGE_LEN];
+        self.0.write_message(&[], &mut message)?;
+        Ok(message)
     }
 
-    /// Returns true if `received` is the proof of `end`. The comparison takes constant time.
-    pub fn verify_proof(&self, end: Side, received: &[u8; 32]) -> bool {
-        constant_time::verify_slices_are_equal(self.derive_proof(end).as_ref(), received).is_ok()
+    /// Processes the peer's Noise message. Returns true if it proves that the peer has the same key
+    /// and the same greetings.
+    #[must_use]
+    fn verify_message(&mut self, message: &[u8; noise::MESSAGE_LEN]) -> bool {
+        self.0.read_message(message, &mut []).is_ok()
     }
 
-    /// Returns the secret for the frames that `end` sends on `channel`.
-    pub fn derive_frame_secret(&self, end: Side, channel: u8) -> Zeroizing<[u8; 32]> {
-        hkdf_expand(
-            &self.prk,
-            &[
-                b"understudy frames ",
-                end.label(),
-                &[channel],
-                self.transcript.as_ref(),
-            ],
-        )
+    /// Creates the ciphers for the frames, after both messages have been processed.
+    fn into_ciphers(mut self, auth: &Auth) -> (Sealer, Opener) {
+        assert!(
+            self.0.is_handshake_finished(),
+            "the key exchange is incomplete"
+        );
+        if matches!(auth, Auth::Insecure) {
+            return (Sealer::insecure(), Opener::insecure());
+        }
+        // The raw keys are safe to use, because Noise's own transport never encrypts with them.
+        let (initiator, responder) = self.0.dangerously_get_raw_split();
+        let (initiator, responder) = (Zeroizing::new(initiator), Zeroizing::new(responder));
+        let (outgoing, incoming) = if self.0.is_initiator() {
+            (initiator, responder)
+        } else {
+            (responder, initiator)
+        };
+        (Sealer::new(Some(outgoing)), Opener::new(Some(incoming)))
     }
 }

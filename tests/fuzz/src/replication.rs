@@ -77,8 +77,8 @@ fn fuzz_handshake(input: &[u8]) -> bool {
 }
 
 fn build_handshake_seeds() -> Vec<Vec<u8>> {
-    /// The bytes that precede the hello in either direction: greeting and proof.
-    const PREAMBLE: u16 = 64 + 32;
+    /// The bytes that precede the hello in either direction: greeting and Noise message.
+    const PREAMBLE: u16 = 64 + 48;
     let hello = to_wire_frames(&PlainFrame::encode_record(Header::new(1), b"other", &[]));
     let untouched = (0..4).map(|mode| encode_tail_replacement(mode, u16::MAX, &[]));
     let replaced = (0..2).map(|direction| encode_tail_replacement(direction, PREAMBLE, &hello));

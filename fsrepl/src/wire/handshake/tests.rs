@@ -172,21 +172,62 @@ fn directions_and_connections_use_distinct_keys() {
     );
 }
 
+/// Plays the connector from the description in `docs/wire.md`. A change that fails this test
+/// requires a new protocol version.
 #[test]
-fn channels_use_distinct_keys() {
-    let greeting = Greeting::default();
-    let schedule = KeySchedule::new(
-        &[1; 32],
-        EphemeralKey::new(false).expect("random"),
-        &[0; 32],
-        &greeting,
-        &greeting,
-    )
-    .expect("agrees");
-    let derived = [Side::Connector, Side::Acceptor]
-        .map(|end| [1, 2].map(|channel| schedule.derive_frame_secret(end, channel)));
-    let all = derived.as_flattened();
-    assert!((0..4).all(|i| (0..i).all(|j| all[i] != all[j])));
+fn handshake_matches_documented_format() {
+    let (mut near, far) = connect_socket_pair();
+    let acceptor = thread::spawn(move || {
+        let auth = auth_with_keys(&[1]);
+        accept(&far, &auth, generous_deadline(), respond_to_hello)
+    });
+    let ours = [&b"UNDSTDYc\x04\0\x04\0\x01\x02\0\0"[..], &[1; 16], &[7; 32]].concat();
+    near.write_all(&ours).expect("written");
+    let theirs: [u8; 64] = read_array(&mut near).expect("a greeting");
+    assert_eq!(&theirs[..16], b"UNDSTDYa\x04\0\x04\0\x01\x02\0\0");
+    assert_eq!(theirs[16..32], [1; 16]);
+
+    let prologue = [&ours[..], &theirs].concat();
+    let mut responder = noise::configure_exchange(&[1; 32], &prologue)
+        .and_then(snow::Builder::build_responder)
+        .expect("valid parameters");
+    let first: [u8; 48] = read_array(&mut near).expect("a Noise message");
+    assert_eq!(responder.read_message(&first, &mut []), Ok(0));
+    let mut message = vec![0; 48];
+    assert_eq!(responder.write_message(&[], &mut message), Ok(48));
+
+    let (acceptor_secret, connector_secret) = responder.dangerously_get_raw_split();
+    Sealer::new(Some(connector_secret.into()))
+        .seal(&mut Header::new(1), b"I am A", &[], &mut message)
+        .expect("fits");
+    near.write_all(&message).expect("written");
+    let mut opener = Opener::new(Some(acceptor_secret.into()));
+    let hello = read_hello(&mut near, &mut opener).expect("a hello");
+    assert_eq!(hello, (1, b"I am B".to_vec()));
+    let established = acceptor.join().expect("no panic").expect("accepts");
+    assert_eq!(established.channel, Channel::Bulk);
+}
+
+/// Covers the versions and the channel, even if an attacker changes them consistently.
+#[test]
+fn key_exchange_authenticates_every_byte_of_both_greetings() {
+    let key = make_test_key(1);
+    let start_exchange = |side, [connector, acceptor]: &[Greeting; 2]| {
+        KeyExchange::new(side, Some(&key), connector, acceptor).expect("valid parameters")
+    };
+    let greetings = [Greeting::default(); 2];
+    let message = start_exchange(Side::Acceptor, &greetings)
+        .create_message()
+        .expect("a message");
+    assert!(start_exchange(Side::Connector, &greetings).verify_message(&message));
+    for offset in 0..2 * GREETING_LEN {
+        let mut altered = greetings;
+        altered.as_mut_bytes()[offset] ^= 1;
+        assert!(
+            !start_exchange(Side::Connector, &altered).verify_message(&message),
+            "byte {offset}"
+        );
+    }
 }
 
 #[test]
@@ -441,51 +482,75 @@ fn panic_on_hello(_: Channel, _: &[u8]) -> Result<Vec<u8>, String> {
     panic!("an unauthenticated hello reached the application")
 }
 
+/// Records the bytes that are read from a stream.
+struct Recorder<'a>(&'a TcpStream, &'a mut Vec<u8>);
+
+impl Read for Recorder<'_> {
+    fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
+        let length = self.0.read(buf)?;
+        self.1.extend_from_slice(&buf[..length]);
+        Ok(length)
+    }
+}
+
+impl Write for Recorder<'_> {
+    fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
+        self.0.write(buf)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Runs a successful handshake. Returns the bytes that the connector and the acceptor sent.
+fn record_handshake(auth: &Auth) -> (Vec<u8>, Vec<u8>) {
+    let (near, far) = connect_socket_pair();
+    let (mut from_connector, mut from_acceptor) = (Vec::new(), Vec::new());
+    // Each side owns its stream, so that a failure closes the connection and ends the other side.
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            let near = near;
+            let mut stream = Recorder(&near, &mut from_acceptor);
+            run_connector_handshake(&mut stream, VERSIONS, auth, Channel::Ordered, b"I am A")
+                .expect("connects");
+        });
+        let far = far;
+        let mut stream = Recorder(&far, &mut from_connector);
+        run_acceptor_handshake(&mut stream, VERSIONS, auth, respond_to_hello).expect("accepts");
+    });
+    (from_connector, from_acceptor)
+}
+
 #[test]
 fn replayed_connector_is_rejected() {
-    struct Tap<'a>(&'a TcpStream, Vec<u8>);
-    impl Read for Tap<'_> {
-        fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-            let n = self.0.read(buf)?;
-            self.1.extend_from_slice(&buf[..n]);
-            Ok(n)
-        }
-    }
-    impl Write for Tap<'_> {
-        fn write(&mut self, buf: &[u8]) -> io::Result<usize> {
-            self.0.write(buf)
-        }
-        fn flush(&mut self) -> io::Result<()> {
-            Ok(())
-        }
-    }
-    let mut recording = Vec::new();
-    let (_, (_, far)) = run_handshake(
-        |s| {
-            connect(
-                s,
-                &auth_with_keys(&[1]),
-                Channel::Ordered,
-                b"I am A",
-                generous_deadline(),
-            )
-        },
-        |s| {
-            let mut tap = Tap(s, Vec::new());
-            let outcome =
-                run_acceptor_handshake(&mut tap, VERSIONS, &auth_with_keys(&[1]), respond_to_hello);
-            recording = tap.1;
-            outcome
-        },
-    );
-    far.expect("accepts");
-    let again = run_acceptor_handshake(
-        &mut Playback(&recording, 0),
-        VERSIONS,
-        &auth_with_keys(&[1]),
-        panic_on_hello,
-    );
-    assert!(matches!(again, Err(HandshakeError::DifferentKeys { .. })));
+    let auth = auth_with_keys(&[1]);
+    let (recording, _) = record_handshake(&auth);
+    let mut replay = Playback(&recording, 0);
+    let outcome = run_acceptor_handshake(&mut replay, VERSIONS, &auth, panic_on_hello);
+    assert!(matches!(outcome, Err(HandshakeError::DifferentKeys { .. })));
+    let hello = &recording[GREETING_LEN + noise::MESSAGE_LEN..];
+    assert_eq!(replay.0, hello, "the hello must remain unread");
+}
+
+#[test]
+fn replayed_acceptor_receives_no_hello() {
+    let auth = auth_with_keys(&[1]);
+    let (_, recording) = record_handshake(&auth);
+    let mut replay = Playback(&recording, 0);
+    let outcome =
+        run_connector_handshake(&mut replay, VERSIONS, &auth, Channel::Ordered, b"secret");
+    assert!(matches!(outcome, Err(HandshakeError::DifferentKeys { .. })));
+    assert_eq!(replay.1, GREETING_LEN + noise::MESSAGE_LEN);
+}
+
+#[test]
+fn reflected_noise_message_is_rejected() {
+    let (key, greeting) = (make_test_key(1), Greeting::default());
+    let mut exchange = KeyExchange::new(Side::Acceptor, Some(&key), &greeting, &greeting)
+        .expect("valid parameters");
+    let message = exchange.create_message().expect("a message");
+    assert!(!exchange.verify_message(&message));
 }
 
 proptest! {
@@ -496,16 +561,21 @@ proptest! {
     fn hostile_peer_fails_without_receiving_a_hello(
         random in proptest::collection::vec(any::<u8>(), 0..600),
         status in 0u8..6, mode in 0u8..3, channel in 0u8..4,
-        newest in VERSIONS.oldest - 1..=VERSIONS.newest + 1, public in any::<[u8; 32]>(), known in any::<bool>(), zero in any::<bool>(),
+        newest in VERSIONS.oldest - 1..=VERSIONS.newest + 1, nonce in any::<[u8; 32]>(),
+        known in any::<bool>(), zero in any::<bool>(),
         keyed in any::<bool>(), raw in any::<bool>(),
     ) {
         let auth = if keyed { auth_with_keys(&[1]) } else { Auth::Insecure };
         let bytes = |magic| {
             let greeting = Greeting {
                 magic, oldest: 1.into(), newest: newest.into(), mode, channel, status, reserved: 0,
-                key_id: [known.into(); 16], public: if zero { [0; 32] } else { public },
+                key_id: [known.into(); 16], nonce,
             };
             let mut all = if raw { vec![] } else { greeting.as_bytes().to_vec() };
+            if zero {
+                // An invalid ephemeral key.
+                all.extend_from_slice(&[0; 32]);
+            }
             all.extend_from_slice(&random);
             all
         };
@@ -513,6 +583,6 @@ proptest! {
         prop_assert!(far.is_err());
         let mut connector = Playback(&bytes(super::ACCEPTOR_MAGIC), 0);
         prop_assert!(run_connector_handshake(&mut connector, VERSIONS, &auth, Channel::Ordered, b"secret").is_err());
-        prop_assert!(connector.1 <= super::GREETING_LEN + 32, "a hello was sent to an unauthenticated acceptor");
+        prop_assert!(connector.1 <= GREETING_LEN + noise::MESSAGE_LEN, "a hello was sent to an unauthenticated acceptor");
     }
 }
