@@ -49,8 +49,7 @@ pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: b
     text
 }
 
-/// Returns the daemon's health summary, or computes it locally if the daemon is too old to send
-/// one.
+/// Returns the daemon's health summary, or computes it if the status lacks this optional field.
 pub fn health_summary(
     status: &ClusterStatus,
     module: &ModuleStatus,

@@ -510,7 +510,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Daemons of the previous version use this encoding.
+    /// Daemons of different versions must agree on this encoding during an upgrade.
     #[test]
     fn request_encoding_is_backward_compatible() {
         let command = ModuleCommand {

@@ -96,7 +96,7 @@ pub struct ClusterStatus {
     pub modules: Vec<ModuleStatus>,
     pub nodes: Vec<NodeStatus>,
     pub quorum: QuorumStatus,
-    /// The issues that need attention. Older daemons omit this field.
+    /// The issues that need attention.
     #[serde(rename = "to_look_at")]
     pub findings: Option<Vec<Finding>>,
     /// The problems that the responding node has detected locally.
@@ -196,7 +196,7 @@ pub struct ModuleStatus {
     pub farm: Option<FarmOnNode>,
     /// While no node is serving, the last time at which the module was known to be served.
     pub served_until: Option<String>,
-    /// The health summary. Older daemons omit this field.
+    /// The health summary.
     pub verdict: Option<HealthSummary>,
 }
 

@@ -24,9 +24,6 @@ const SUBSCRIPTION_TTL_INTERVALS: u32 = 5;
 /// The number of poll intervals between queries when there are no subscribers.
 const IDLE_POLL_INTERVALS: u32 = 5;
 
-/// Ensures that the warning about an outdated witness is logged only once.
-static OUTDATED_WITNESS_WARNING: std::sync::Once = std::sync::Once::new();
-
 /// Queries the quorum about at most [`MAX_SETS_PER_QUERY`] replica sets. On failure, returns the
 /// reason.
 fn query_quorum(
@@ -53,15 +50,7 @@ fn query_quorum(
                         })
                     })
                     .collect()),
-                Ok(_) => {
-                    OUTDATED_WITNESS_WARNING.call_once(|| {
-                        tracing::warn!(
-                            "the witness does not support batched queries; upgrade it, because \
-                             no module can fail over until then"
-                        )
-                    });
-                    Err("the witness must be upgraded".into())
-                }
+                Ok(_) => Err("the witness sent an unexpected response".into()),
                 Err(error) => {
                     tracing::debug!(%error, "the witness did not respond");
                     Err(error.to_string())

@@ -708,7 +708,7 @@ fn warn_about_outdated_engines(module: &ModuleStatus, found: &mut Findings) {
     let outdated: Vec<String> = outdated
         .map(|node_status| {
             let engine = if node_status.engine_version.is_empty() {
-                "an older version"
+                "unknown"
             } else {
                 &node_status.engine_version
             };

@@ -48,7 +48,7 @@ pub struct Heartbeat {
     #[serde(rename = "facts")]
     pub state_version: u64,
     /// The serial numbers of the sender and the recipient, which increase when a node's server is
-    /// replaced. `None` means that neither has been replaced, as older versions assume.
+    /// replaced. `None` means that neither has been replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub servers: Option<ServerSerials>,
 }

@@ -276,10 +276,9 @@ impl Goal {
     }
 }
 
-/// Returns true if the node is a secondary that receives the primary's writes. An older daemon does
-/// not report the session, so its `SECOND` state is taken as sufficient.
+/// Returns true if the node is a secondary that receives the primary's writes.
 fn is_replicating(node_status: &ModuleOnNode) -> bool {
-    node_status.state == "SECOND" && (node_status.is_ready() || node_status.session.unwrap_or(true))
+    node_status.state == "SECOND" && (node_status.is_ready() || node_status.session == Some(true))
 }
 
 /// How long a node holds a long poll open while there are no new events.
@@ -465,10 +464,16 @@ mod tests {
             Progress::Pending,
             "the other node is in transition"
         );
-        let started = build_module_status(&[
+        let mut started = build_module_status(&[
             ("a", "ALONE", "ready", "alone", "3"),
             ("b", "SECOND", "transient", "joining", "3"),
         ]);
+        assert_eq!(
+            both.evaluate_progress(&started, &[], NOW),
+            Progress::Pending,
+            "the secondary has not reported a session"
+        );
+        started.nodes[1].session = Some(true);
         assert_eq!(
             both.evaluate_progress(&started, &[], NOW),
             Progress::Completed

@@ -575,7 +575,7 @@ struct ConfigComparison {
 ///
 /// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
 /// may therefore match either the configuration that this node runs (`running`) or its current
-/// files (`files`). `peer` is `None` if the peer's daemon is too old to report it.
+/// files (`files`). `peer` is `None` if the peer has not reported its configuration.
 fn is_peer_config_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
     peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
@@ -632,7 +632,7 @@ mod tests {
         );
         assert!(
             !is_peer_config_stale(None, "old", Some("old")),
-            "an older daemon reports no digest"
+            "the peer has not reported a digest"
         );
     }
 }
