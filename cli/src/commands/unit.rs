@@ -12,6 +12,9 @@ use cluster::module::process;
 use cluster::templates::Values;
 use fsrepl::node::holders;
 use fsrepl::report::{Failure, FailureKind};
+use procfs::net::{TcpNetEntries, TcpState};
+use procfs::process::{FDPermissions, FDTarget, Process};
+use procfs::{FromRead, FromReadSI, ProcessCGroups, current_system_info};
 use rustix::fs::OFlags;
 use std::collections::{BTreeSet, HashMap};
 use std::ffi::OsStr;
@@ -186,15 +189,13 @@ fn list_cgroup_pids(group: &str) -> Vec<u32> {
     if group.is_empty() || group == "/" {
         return Vec::new();
     }
-    let within = |line: &str| {
-        let path = line
-            .splitn(3, ':')
-            .nth(2)
-            .and_then(|path| path.strip_prefix(group));
-        path.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-    };
     let belongs = |pid: &u32| {
-        fs::read_to_string(format!("/proc/{pid}/cgroup")).is_ok_and(|text| text.lines().any(within))
+        ProcessCGroups::from_file(format!("/proc/{pid}/cgroup")).is_ok_and(|cgroups| {
+            cgroups
+                .0
+                .iter()
+                .any(|cgroup| Path::new(&cgroup.pathname).starts_with(group))
+        })
     };
     process::all_processes()
         .map(|stat| stat.pid)
@@ -222,35 +223,29 @@ fn read_bounded_text(path: &Path) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-/// Returns the regular files that the process has open for writing, and adds its sockets to
-/// `sockets` under their `/proc` names.
-fn list_files_open_for_writing(process: &Path, sockets: &mut BTreeSet<String>) -> Vec<PathBuf> {
+/// Returns the regular files that the process has open for writing, and adds the inode numbers of
+/// its sockets to `sockets`.
+fn list_files_open_for_writing(process: &Path, sockets: &mut BTreeSet<u64>) -> Vec<PathBuf> {
+    let Ok(descriptors) = Process::new_with_root(process.into()).and_then(|found| found.fd())
+    else {
+        return Vec::new();
+    };
     let mut files = Vec::new();
-    for entry in fs::read_dir(process.join("fd"))
-        .into_iter()
-        .flatten()
-        .flatten()
-        .take(MAX_DESCRIPTORS)
-    {
-        let Ok(target) = fs::read_link(entry.path()) else {
-            continue;
-        };
-        let text = target.to_string_lossy();
-        if text.starts_with("socket:") {
-            sockets.insert(text.into_owned());
-            continue;
-        }
-        let info = read_bounded_text(&process.join("fdinfo").join(entry.file_name()));
-        let flags = info
-            .lines()
-            .find_map(|line| u32::from_str_radix(line.strip_prefix("flags:")?.trim(), 8).ok());
-        let writes = flags.is_some_and(|flags| flags & OFlags::ACCMODE.bits() != 0);
-        if writes
-            && text.starts_with('/')
-            && !text.ends_with(" (deleted)")
-            && fs::metadata(entry.path()).is_ok_and(|found| found.is_file())
-        {
-            files.push(target);
+    for descriptor in descriptors.take(MAX_DESCRIPTORS).flatten() {
+        match descriptor.target {
+            FDTarget::Socket(inode) => {
+                sockets.insert(inode);
+            }
+            FDTarget::Path(_) if descriptor.mode().contains(FDPermissions::WRITE) => {
+                // Read the link again, because `procfs` alters names that are not valid UTF-8.
+                let link = process.join(format!("fd/{}", descriptor.fd));
+                files.extend(fs::read_link(&link).ok().filter(|target| {
+                    target.is_absolute()
+                        && !target.to_string_lossy().ends_with(" (deleted)")
+                        && fs::metadata(&link).is_ok_and(|found| found.is_file())
+                }));
+            }
+            _ => {}
         }
     }
     files
@@ -258,6 +253,9 @@ fn list_files_open_for_writing(process: &Path, sockets: &mut BTreeSet<String>) -
 
 /// Returns the files with writable shared mappings. Databases often close the descriptor after
 /// mapping a file.
+///
+/// `procfs` is not used here: it rejects the whole table if one name is not valid UTF-8, and panics
+/// on a short name that begins with `/SYSV`.
 fn list_writable_mapped_files(process: &Path) -> Vec<PathBuf> {
     let text = read_bounded_text(&process.join("maps"));
     let shared = text.lines().filter(|line| {
@@ -500,32 +498,26 @@ fn find_config_files(facts: &mut ServiceFacts) {
 }
 
 /// Finds the TCP ports on which one of `sockets` listens.
-fn find_listening_ports(process: &Path, sockets: &BTreeSet<String>, facts: &mut ServiceFacts) {
+fn find_listening_ports(process: &Path, sockets: &BTreeSet<u64>, facts: &mut ServiceFacts) {
     let network = |process: &Path| fs::read_link(process.join("ns/net")).ok();
     if network(process) != network(Path::new("/proc/self")) {
         return;
     }
-    let mut bound: HashMap<u16, Vec<String>> = HashMap::new();
+    let mut bound: HashMap<u16, Vec<IpAddr>> = HashMap::new();
     for name in ["net/tcp", "net/tcp6"] {
-        for line in read_bounded_text(&process.join(name)).lines() {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let [_, local, _, "0A", _, _, _, _, _, inode, ..] = fields[..] else {
-                continue;
-            };
-            let Some((address, port)) = local.rsplit_once(':') else {
-                continue;
-            };
-            if let Ok(port) = u16::from_str_radix(port, 16)
-                && sockets.contains(&format!("socket:[{inode}]"))
-            {
-                bound.entry(port).or_default().push(address.to_owned());
+        let text = read_bounded_text(&process.join(name));
+        // The size limit may have cut the last line, which would invalidate the whole table.
+        let (complete_lines, _) = text.rsplit_once('\n').unwrap_or_default();
+        let table = TcpNetEntries::from_read(complete_lines.as_bytes(), current_system_info());
+        for socket in table.into_iter().flat_map(|entries| entries.0) {
+            if socket.state == TcpState::Listen && sockets.contains(&socket.inode) {
+                let address = socket.local_address;
+                bound.entry(address.port()).or_default().push(address.ip());
             }
         }
     }
     for (number, addresses) in bound {
-        let all = addresses
-            .iter()
-            .any(|address| address.bytes().all(|byte| byte == b'0'));
+        let all = addresses.iter().any(IpAddr::is_unspecified);
         let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), number);
         // A generated health check must pass now, and an IPv6 socket may or may not accept IPv4, so
         // try to connect.

@@ -2,6 +2,9 @@
 //! file systems and accounts. The kernel's tables are interpreted by pure functions of their text.
 
 use fsrepl::node::mounts;
+use procfs::net::{InterfaceDeviceStatus, TcpNetEntries, TcpState, UdpNetEntries};
+use procfs::process::{FDTarget, Process, all_processes};
+use procfs::{FromRead, FromReadSI, current_system_info};
 use rustix::process::{Gid, Uid};
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
@@ -59,46 +62,41 @@ fn find_port_owner(address: SocketAddr, udp: bool) -> Option<String> {
     } else {
         ["tcp", "tcp6"]
     };
-    let text: String = tables
+    let sockets: Vec<u64> = tables
         .iter()
         .filter_map(|table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok())
+        .flat_map(|table| parse_sockets(&table, address.port(), udp))
         .collect();
-    let sockets = parse_sockets(&text, address.port(), udp);
-    let processes = fs::read_dir("/proc").ok()?.flatten();
-    for process in processes.filter(|entry| {
-        entry
-            .file_name()
-            .to_string_lossy()
-            .bytes()
-            .all(|byte| byte.is_ascii_digit())
-    }) {
-        let Ok(descriptors) = fs::read_dir(process.path().join("fd")) else {
-            continue;
-        };
-        let has_socket = descriptors.flatten().any(|fd| {
-            fs::read_link(fd.path())
-                .is_ok_and(|target| sockets.iter().any(|socket| target == Path::new(socket)))
-        });
-        if has_socket {
-            return fs::read_to_string(process.path().join("comm"))
-                .ok()
-                .map(|name| name.trim_end().to_owned());
-        }
-    }
-    None
+    let has_socket = |process: &Process| {
+        let mut descriptors = process.fd().into_iter().flatten().flatten();
+        descriptors
+            .any(|fd| matches!(fd.target, FDTarget::Socket(inode) if sockets.contains(&inode)))
+    };
+    let owner = all_processes().ok()?.flatten().find(has_socket)?;
+    Some(owner.stat().ok()?.comm)
 }
 
-/// Returns the sockets bound to `port` (for TCP, only listening ones) in a table such as
-/// `/proc/net/tcp`, in the form of the link targets in `/proc/PID/fd`.
-fn parse_sockets(table: &str, port: u16, udp: bool) -> Vec<String> {
-    let socket = |line: &str| {
-        let fields: Vec<&str> = line.split_whitespace().collect();
-        let (_, local) = fields.get(1)?.rsplit_once(':')?;
-        let bound =
-            u16::from_str_radix(local, 16).ok()? == port && (udp || *fields.get(3)? == "0A");
-        bound.then(|| fields.get(9).map(|inode| format!("socket:[{inode}]")))?
-    };
-    table.lines().filter_map(socket).collect()
+/// Returns the inode numbers of the sockets bound to `port` (for TCP, only listening ones) in a
+/// table such as `/proc/net/tcp`.
+fn parse_sockets(table: &str, port: u16, udp: bool) -> Vec<u64> {
+    let (table, system) = (table.as_bytes(), current_system_info());
+    if udp {
+        UdpNetEntries::from_read(table, system)
+            .into_iter()
+            .flat_map(|entries| entries.0)
+            .filter(|socket| socket.local_address.port() == port)
+            .map(|socket| socket.inode)
+            .collect()
+    } else {
+        TcpNetEntries::from_read(table, system)
+            .into_iter()
+            .flat_map(|entries| entries.0)
+            .filter(|socket| {
+                socket.local_address.port() == port && socket.state == TcpState::Listen
+            })
+            .map(|socket| socket.inode)
+            .collect()
+    }
 }
 
 /// An interface and one network to which it is attached.
@@ -142,6 +140,8 @@ pub(super) fn list_interfaces() -> Vec<Interface> {
 
 /// Parses the routes without a gateway from `/proc/net/route`. The columns are Iface, Destination,
 /// Gateway, Flags, RefCnt, Use, Metric and Mask; addresses are printed in memory byte order.
+///
+/// `procfs` is not used here, because it rejects the whole table if it cannot parse one route.
 fn parse_ipv4_routes(routes: &str) -> Vec<Interface> {
     let number = |field: Option<&&str>| u32::from_str_radix(field?, 16).ok().map(u32::from_be);
     let route = |line: &str| {
@@ -184,11 +184,8 @@ fn parse_ipv6_addresses(addresses: &str) -> Vec<Interface> {
 
 /// Returns true if this network namespace has an interface with this name.
 pub(super) fn has_interface(name: &str) -> bool {
-    let devices = fs::read_to_string("/proc/thread-self/net/dev").unwrap_or_default();
-    devices.lines().any(|line| {
-        line.split_once(':')
-            .is_some_and(|(device, _)| device.trim() == name)
-    })
+    InterfaceDeviceStatus::from_file("/proc/thread-self/net/dev")
+        .is_ok_and(|devices| devices.0.contains_key(name))
 }
 
 /// Returns the type, including any subtype, of the file system that holds `path`. The topmost mount
@@ -311,8 +308,22 @@ mod tests {
              00000000:00000000 00:00000000 00000000     0        0 4242 1 0000 100\n   1: \
              0100007F:1CE8 0100007F:D431 01 00000000:00000000 00:00000000 00000000     0        \
              0 4243 1 0000 20\n";
-        assert_eq!(parse_sockets(table, 7400, false), ["socket:[4242]"]);
-        assert_eq!(parse_sockets(table, 7401, false), Vec::<String>::new());
+        assert_eq!(parse_sockets(table, 7400, false), [4242]);
+        assert_eq!(parse_sockets(table, 7401, false), Vec::<u64>::new());
+    }
+
+    #[test]
+    fn finds_the_owner_of_a_port() {
+        let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
+        // The name is not compared, because a child of another test may briefly share the sockets.
+        assert!(find_port_owner(tcp.local_addr().unwrap(), false).is_some());
+        assert!(find_port_owner(udp.local_addr().unwrap(), true).is_some());
+    }
+
+    #[test]
+    fn finds_interfaces_by_name() {
+        assert!(has_interface("lo") && !has_interface("l"));
     }
 
     #[test]

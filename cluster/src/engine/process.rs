@@ -7,6 +7,7 @@
 
 use super::spec::EngineSpec;
 use crate::config::{Fence, Quorum};
+use crate::module::process::ProcessStat;
 use fsrepl::node::api::{EngineView, Request};
 use fsrepl::node::control;
 use fsrepl::report::{Cause, Failure, FailureKind};
@@ -310,7 +311,8 @@ impl Engine {
     }
 
     fn is_alive(&self) -> bool {
-        to_pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok()) && !is_zombie(self.pid)
+        to_pid(self.pid).is_some_and(|pid| test_kill_process(pid).is_ok())
+            && ProcessStat::read(self.pid).is_some_and(|stat| !stat.has_exited())
     }
 
     /// Requests a clean shutdown with SIGTERM.
@@ -352,14 +354,6 @@ impl Engine {
 
 fn to_pid(raw_pid: u32) -> Option<Pid> {
     i32::try_from(raw_pid).ok().and_then(Pid::from_raw)
-}
-
-fn is_zombie(raw_pid: u32) -> bool {
-    let Ok(stat) = fs::read_to_string(format!("/proc/{raw_pid}/stat")) else {
-        return true;
-    };
-    stat.rsplit_once(')')
-        .is_some_and(|(_, rest)| rest.trim_start().starts_with('Z'))
 }
 
 /// Writes the specification, and returns the path from which the engine reads it and the engine's

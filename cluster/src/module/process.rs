@@ -9,6 +9,8 @@
 
 use super::limits;
 use fsrepl::sys::configure_clean_child_process;
+use procfs::FromRead;
+use procfs::process::Stat;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
@@ -69,24 +71,19 @@ pub struct ProcessStat {
 impl ProcessStat {
     /// Reads the fields of a process, or returns `None` if it does not exist.
     pub fn read(pid: u32) -> Option<ProcessStat> {
-        let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        ProcessStat::parse(pid, &String::from_utf8_lossy(&text))
+        ProcessStat::parse(fs::File::open(format!("/proc/{pid}/stat")).ok()?)
     }
 
-    fn parse(pid: u32, text: &str) -> Option<ProcessStat> {
-        // The name may contain spaces and parentheses, so split at the last closing parenthesis.
-        let (head, rest) = text.rsplit_once(')')?;
-        let name = head.split_once('(')?.1.to_owned();
-        let fields: Vec<&str> = rest.split_whitespace().collect();
-        let number = |index: usize| fields.get(index)?.parse::<u64>().ok();
+    fn parse(line: impl Read) -> Option<ProcessStat> {
+        let stat = Stat::from_read(line).ok()?;
         Some(ProcessStat {
-            pid,
-            name,
-            state: fields.first()?.chars().next()?,
-            parent: u32::try_from(number(1)?).ok()?,
-            group: u32::try_from(number(2)?).ok()?,
-            session: u32::try_from(number(3)?).ok()?,
-            start: number(19)?,
+            pid: u32::try_from(stat.pid).ok()?,
+            name: stat.comm,
+            state: stat.state,
+            parent: u32::try_from(stat.ppid).ok()?,
+            group: u32::try_from(stat.pgrp).ok()?,
+            session: u32::try_from(stat.session).ok()?,
+            start: stat.starttime,
         })
     }
 
@@ -556,8 +553,9 @@ mod tests {
 
     #[test]
     fn stat_parses_name_with_parentheses_and_spaces() {
-        let line = "7 (a) b) c) S 1 5 6 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99 1 2";
-        let stat = ProcessStat::parse(7, line).unwrap();
+        let line = "7 (a) b) c) S 1 5 6 0 -1 4194560 1 2 3 4 5 6 7 8 20 0 1 0 99 1 2 \
+                    18446744073709551615 0 0 0 0 0 0 0 0 0 0 0 17 0 0 0 0 0 0 0 0 0 0 0 0 0 0\n";
+        let stat = ProcessStat::parse(line.as_bytes()).unwrap();
         assert_eq!(
             (
                 stat.name.as_str(),
@@ -568,7 +566,7 @@ mod tests {
             ),
             ("a) b) c", 'S', 5, 6, 99)
         );
-        assert_eq!(ProcessStat::parse(7, "7 (cut"), None);
+        assert_eq!(ProcessStat::parse("7 (cut".as_bytes()), None);
     }
 
     #[test]
