@@ -301,9 +301,7 @@ fn replace_held_addresses_file(path: &Path, addresses: Vec<RecordedAddress>) -> 
 }
 
 fn read_boot_id() -> io::Result<String> {
-    Ok(fs::read_to_string("/proc/sys/kernel/random/boot_id")?
-        .trim()
-        .to_owned())
+    procfs::sys::kernel::random::boot_id().map_err(io::Error::other)
 }
 
 #[cfg(test)]

@@ -248,10 +248,7 @@ impl StartRecord {
 }
 
 fn current_boot_id() -> String {
-    fs::read_to_string("/proc/sys/kernel/random/boot_id")
-        .unwrap_or_default()
-        .trim()
-        .to_owned()
+    procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
 /// Kills the sessions of `leaders` and all processes that hold `directories`, and logs each killed

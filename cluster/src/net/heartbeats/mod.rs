@@ -401,12 +401,9 @@ fn allocate_epoch_at(state: &Path, clock: u64) -> io::Result<u64> {
 /// # Errors
 /// Fails if `/proc` is not available.
 pub fn read_boot_id() -> io::Result<Uuid> {
-    let path = "/proc/sys/kernel/random/boot_id";
-    let with_context = |reason: String| io::Error::other(format!("{path}: {reason}"));
-    let text = std::fs::read_to_string(path).map_err(|error| with_context(error.to_string()))?;
-    text.trim()
-        .parse()
-        .map_err(|error: uuid::Error| with_context(error.to_string()))
+    let text = procfs::sys::kernel::random::boot_id().map_err(io::Error::other)?;
+    text.parse()
+        .map_err(|err| io::Error::other(format!("invalid boot ID {text:?}: {err}")))
 }
 
 // The heartbeat thread. It blocks only on its sockets and its timer. Contended locks are skipped,
