@@ -99,43 +99,21 @@ pub(super) fn find_closest_match<'a>(
     text: &str,
     candidates: impl IntoIterator<Item = &'a str>,
 ) -> Option<&'a str> {
-    let text: Vec<char> = text
+    let text: String = text
         .to_lowercase()
         .chars()
         .take(limits::MAX_NAME_LEN)
         .collect();
-    let distance_if_close = |candidates: &str| {
-        let candidates: Vec<char> = candidates.chars().collect();
-        let max_distance = candidates.len().max(text.len()).div_ceil(3);
-        Some(edit_distance(&text, &candidates)).filter(|distance| *distance <= max_distance)
+    let distance_if_close = |candidate: &str| {
+        let longest = candidate.chars().count().max(text.chars().count());
+        Some(strsim::osa_distance(&text, candidate))
+            .filter(|distance| *distance <= longest.div_ceil(3))
     };
     candidates
         .into_iter()
-        .filter_map(|candidates| Some((distance_if_close(candidates)?, candidates)))
+        .filter_map(|candidate| Some((distance_if_close(candidate)?, candidate)))
         .min_by_key(|(distance, _)| *distance)
-        .map(|(_, candidates)| candidates)
-}
-
-/// Returns the edit distance: the number of insertions, deletions, substitutions and transpositions
-/// of adjacent characters.
-fn edit_distance(a: &[char], b: &[char]) -> usize {
-    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for i in 0..=a.len() {
-        for j in 0..=b.len() {
-            rows[i][j] = match (i, j) {
-                (0, n) | (n, 0) => n,
-                _ => {
-                    let replaced = rows[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-                    let mut cost = replaced.min(rows[i - 1][j] + 1).min(rows[i][j - 1] + 1);
-                    if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                        cost = cost.min(rows[i - 2][j - 2] + 1);
-                    }
-                    cost
-                }
-            };
-        }
-    }
-    rows[a.len()][b.len()]
+        .map(|(_, candidate)| candidate)
 }
 
 /// Joins alternatives as `a, b or c`.
