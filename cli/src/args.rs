@@ -365,33 +365,13 @@ fn parse_duration(text: &str) -> Result<Duration, String> {
 
 /// Parses a rate in bytes per second: an integer with an optional unit and an optional `/s`.
 fn parse_rate(text: &str) -> Result<u64, String> {
-    const UNITS: [(&str, u64); 9] = [
-        ("KiB", 1 << 10),
-        ("MiB", 1 << 20),
-        ("GiB", 1 << 30),
-        ("kB", 1000),
-        ("KB", 1000),
-        ("MB", 1_000_000),
-        ("GB", 1_000_000_000),
-        ("B", 1),
-        ("", 1),
-    ];
     let size = text.strip_suffix("/s").unwrap_or(text).trim();
-    let digits = size.len() - size.trim_start_matches(|c: char| c.is_ascii_digit()).len();
-    let (number, unit) = size.split_at(digits);
-    let factor = UNITS
-        .iter()
-        .find(|(suffix, _)| *suffix == unit.trim())
-        .map(|(_, factor)| *factor);
-    let bytes = number
-        .parse::<u64>()
-        .ok()
-        .zip(factor)
-        .and_then(|(number, factor)| number.checked_mul(factor));
-    match bytes {
-        Some(bytes) if bytes > 0 => Ok(bytes),
-        _ => Err("expected a rate, such as 50MiB/s, 800kB/s or 1GB/s".into()),
-    }
+    let bytes = if size.bytes().all(|byte| byte.is_ascii_digit()) {
+        size.parse().ok().filter(|bytes| *bytes > 0)
+    } else {
+        ::cluster::config::parse_size(size)
+    };
+    bytes.ok_or_else(|| "expected a rate, such as 50MiB/s, 800kB/s or 1GB/s".into())
 }
 
 /// Parses a size in bytes with the same units as [`parse_rate`]. It may be 0.

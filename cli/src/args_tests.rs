@@ -342,6 +342,19 @@ fn rates_are_parsed_with_units() {
     assert_eq!(rate("50MiB/s"), Some(50 << 20));
     assert_eq!(rate("800kB/s"), Some(800_000));
     assert_eq!(rate("1000"), Some(1000));
+    for (text, bytes) in [
+        ("1000/s", 1000),
+        ("7B", 7),
+        ("2KB", 2000),
+        ("2 MB /s", 2_000_000),
+        ("2GB", 2_000_000_000),
+        ("2TB", 2_000_000_000_000),
+        ("2KiB", 2 << 10),
+        ("2GiB", 2 << 30),
+        ("2TiB/s", 2 << 40),
+    ] {
+        assert_eq!(rate(text), Some(bytes), "{text}");
+    }
     for bad in [
         "0",
         "fast",
@@ -349,6 +362,8 @@ fn rates_are_parsed_with_units() {
         "MiB/s",
         "99999999999GiB/s",
         "-1MiB/s",
+        "+1",
+        "100Mb/s",
     ] {
         let message = expect_parse_error(&[
             "mount",

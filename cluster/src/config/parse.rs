@@ -68,7 +68,10 @@ pub(super) fn parse_space_budget(text: &str) -> Option<u64> {
 
 /// Parses a non-zero size in bytes: an integer followed by B, kB, MB, GB or TB (powers of 1000), or
 /// KiB, MiB, GiB or TiB (powers of 1024).
-fn parse_size(text: &str) -> Option<u64> {
+///
+/// Units are case-sensitive, so that `100Mb` (megabits) is not mistaken for megabytes. Returns
+/// `None` on overflow.
+pub fn parse_size(text: &str) -> Option<u64> {
     let text = text.trim();
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
