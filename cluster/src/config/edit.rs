@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
+use toml_edit::{Array, ArrayOfTables, DocumentMut, InlineTable, Table, Value, value};
 
 /// The reason why the file was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -30,82 +31,42 @@ pub enum EditError {
     UnsupportedLayout(String, String),
 }
 
-/// Returns true if `line` is a table header rather than part of a multi-line array.
-fn is_table_header(line: &str) -> bool {
-    let line = line.trim_start();
-    line.starts_with('[') && !line.starts_with("[\"")
-}
-
-/// Returns the index of the first line after the table that starts at line `start`.
-fn find_table_end(lines: &[&str], start: usize) -> usize {
-    lines
-        .iter()
-        .skip(start + 1)
-        .position(|line| is_table_header(line))
-        .map_or(lines.len(), |at| at + start + 1)
+/// Returns `text` with `change` applied to its `[[node]]` tables, or `None` if there are none or
+/// `change` returns `None`. Invalid TOML is returned unchanged, so that the loader reports it.
+fn edit_node_tables(
+    text: &str,
+    change: impl FnOnce(&mut ArrayOfTables) -> Option<()>,
+) -> Option<String> {
+    let Ok(mut document) = text.parse::<DocumentMut>() else {
+        return Some(text.to_owned());
+    };
+    change(document.get_mut("node")?.as_array_of_tables_mut()?)?;
+    Some(document.to_string())
 }
 
 /// Returns `text` with `serial` set in the table of `node`.
 fn set_serial_in_text(text: &str, node: &str, serial: u32) -> Option<String> {
-    let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let mut from = 0;
-    while let Some(start) = lines
-        .iter()
-        .skip(from)
-        .position(|line| line.trim_start().starts_with("[[node]]"))
-        .map(|at| at + from)
-    {
-        let end = find_table_end(&lines, start);
-        let value = |at: usize, key: &str| {
-            lines[at]
-                .trim_start()
-                .strip_prefix(key)
-                .and_then(|rest| rest.trim_start().strip_prefix('='))
-        };
-        let name = |at: usize| {
-            value(at, "name").map(|rest| rest.trim_start().trim_start_matches(['"', '\'']))
-        };
-        let is_target = |at: &usize| {
-            name(*at).is_some_and(|rest| {
-                rest.strip_prefix(node)
-                    .is_some_and(|rest| rest.starts_with(['"', '\'']))
-            })
-        };
-        if let Some(named) = (start + 1..end).find(is_target) {
-            let previous = (start + 1..end).find(|at| value(*at, "serial").is_some());
-            let line = format!("serial = {serial}\n");
-            let mut new: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
-            match previous {
-                Some(at) => new[at] = line,
-                None => new.insert(named + 1, line),
-            }
-            if !new[named].ends_with('\n') {
-                new[named].push('\n');
-            }
-            return Some(new.concat());
+    edit_node_tables(text, |tables| {
+        let table = tables
+            .iter_mut()
+            .find(|table| table.get("name").and_then(|name| name.as_str()) == Some(node))?;
+        let mut serial = Value::from(i64::from(serial));
+        if let Some(previous) = table.get("serial").and_then(|item| item.as_value()) {
+            // Keep a comment at the end of the line.
+            *serial.decor_mut() = previous.decor().clone();
         }
-        from = end;
-    }
-    None
+        table["serial"] = serial.into();
+        Some(())
+    })
 }
 
 /// Returns `text` with `table` inserted after the last `[[node]]`, before any comments that belong
 /// to the next table.
-fn insert_node_table(text: &str, table: &str) -> Option<String> {
-    let lines: Vec<&str> = text.split_inclusive('\n').collect();
-    let start = lines
-        .iter()
-        .rposition(|line| line.trim_start().starts_with("[[node]]"))?;
-    let has_content = |line: &&str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-    let last = start
-        + lines[start..find_table_end(&lines, start)]
-            .iter()
-            .rposition(has_content)?;
-    let (before, after) = (lines[..=last].concat(), lines[last + 1..].concat());
-    Some(format!(
-        "{}\n\n{table}{after}",
-        before.trim_end_matches('\n')
-    ))
+fn insert_node_table(text: &str, table: &Table) -> Option<String> {
+    edit_node_tables(text, |tables| {
+        tables.push(table.clone());
+        Some(())
+    })
 }
 
 /// Atomically applies `change` to the file in `dir` and returns the new configuration. `is_applied`
@@ -170,25 +131,27 @@ pub fn add_node(
     addresses: &[IpAddr],
     template_networks: &[Network],
 ) -> Result<Cluster, EditError> {
-    let format_address = |(address, template_networks): (&IpAddr, &Network)| match (
-        template_networks.heartbeat,
-        template_networks.replication,
-    ) {
-        (true, false) => format!("{{ bind = \"{address}\", roles = [\"heartbeat\"] }}"),
-        (false, true) => format!("{{ bind = \"{address}\", roles = [\"replication\"] }}"),
-        _ => format!("\"{address}\""),
+    let to_value = |(address, network): (&IpAddr, &Network)| {
+        let role = match (network.heartbeat, network.replication) {
+            (true, false) => "heartbeat",
+            (false, true) => "replication",
+            _ => return Value::from(address.to_string()),
+        };
+        Value::from(InlineTable::from_iter([
+            ("bind", Value::from(address.to_string())),
+            ("roles", Value::from_iter([role])),
+        ]))
     };
-    let addresses: Vec<String> = addresses
+    let addresses: Array = addresses
         .iter()
         .zip(template_networks)
-        .map(format_address)
+        .map(to_value)
         .collect();
-    let table = format!(
-        "[[node]]\nname = {}\naddresses = [{}]\n",
-        quote_toml_string(name),
-        addresses.join(", ")
-    );
-    let layout_error = || EditError::UnsupportedLayout(String::new(), table.replace('\n', " "));
+    let table = Table::from_iter([("name", value(name)), ("addresses", value(addresses))]);
+    let layout_error = || {
+        let keys = table.to_string().replace('\n', " ");
+        EditError::UnsupportedLayout(String::new(), format!("[[node]] {keys}"))
+    };
     edit_file(
         dir,
         |text| insert_node_table(text, &table),
@@ -331,7 +294,7 @@ mod tests {
          \n\
          # Of all nodes.\n\
          [ports]\n\
-         http = 7481";
+         http = 7481\n";
 
     #[test]
     fn set_serial_changes_only_one_line() {
@@ -378,6 +341,50 @@ mod tests {
             "the file must be unchanged"
         );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn set_serial_accepts_any_spelling_and_keeps_comments() {
+        let text = "[[ node ]]\n\"name\" = 'a'\n# Raised once.\nserial  =  1 # old disk\n";
+        assert_eq!(
+            set_serial_in_text(text, "a", 2),
+            Some(text.replace('1', "2"))
+        );
+    }
+
+    #[test]
+    fn syntax_error_is_reported_as_invalid() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join(CLUSTER_FILE), format!("{TEXT}[")).unwrap();
+        assert!(matches!(
+            set_node_serial(dir.path(), "a", 3),
+            Err(EditError::Invalid(_))
+        ));
+    }
+
+    #[test]
+    fn added_node_copies_the_network_roles() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CLUSTER_FILE);
+        let table = |name: &str, host: u8| {
+            format!(
+                "\n[[node]]\nname = \"{name}\"\naddresses = [\
+                 {{ bind = \"10.0.0.{host}\", roles = [\"heartbeat\"] }}, \
+                 {{ bind = \"10.0.1.{host}\", roles = [\"replication\"] }}]\n"
+            )
+        };
+        let text = format!(
+            "schema = 1\nname = \"c\"\nkey_file = \"k\"\n{}",
+            table("a", 1)
+        );
+        fs::write(&path, format!("{text}{TEMPLATE_OPTIONAL_TABLES}")).unwrap();
+        let cluster = load_cluster(dir.path()).unwrap();
+        let addresses = ["10.0.0.2", "10.0.1.2"].map(|address| address.parse().unwrap());
+        add_node(dir.path(), "b", &addresses, &cluster.nodes[0].networks).unwrap();
+        assert_eq!(
+            fs::read_to_string(&path).unwrap(),
+            format!("{text}{}{TEMPLATE_OPTIONAL_TABLES}", table("b", 2))
+        );
     }
 
     #[test]
