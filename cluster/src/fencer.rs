@@ -55,11 +55,8 @@ impl Record {
 
     /// Replaces the file atomically. It is not flushed, because it is void after a reboot.
     fn write(&self, path: &Path) -> io::Result<()> {
-        let temporary = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::write(&temporary, serde_json::to_vec(self)?)
-            .and_then(|()| fs::rename(&temporary, path))
-            .inspect_err(|_| drop(fs::remove_file(&temporary)))
+        fsrepl::durable::replace_without_flush(path, &serde_json::to_vec(self)?)
     }
 }
 

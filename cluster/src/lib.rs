@@ -23,7 +23,6 @@ pub mod arbiter;
 pub mod config;
 pub mod controller;
 pub mod daemon;
-pub mod durable;
 pub mod engine;
 pub mod failover;
 pub mod fencer;

@@ -5,12 +5,13 @@
 //! without storing it. The MAC also covers the user's password hash, so changing the password or
 //! removing the user ends the user's sessions on all nodes.
 
+use crate::Moment;
 use crate::config::is_valid_name;
 use crate::net::SharedKeys;
-use crate::{Moment, durable};
 use argon2::Argon2;
 use argon2::password_hash::{PasswordHasher, PasswordVerifier, phc::PasswordHash};
 use fsrepl::connection_limiter::source_prefix;
+use fsrepl::durable;
 use parking_lot::{Mutex, RwLock};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -10,6 +10,7 @@ pub mod apply;
 pub mod arbiter;
 pub mod conflict_copy;
 pub mod connection_limiter;
+pub mod durable;
 pub mod event_flag;
 pub mod faults;
 pub mod fuse;

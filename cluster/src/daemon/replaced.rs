@@ -4,9 +4,10 @@
 //! and applies until the local configuration names this server again (`understudy node replace` on
 //! another node).
 
+use crate::NodeId;
 use crate::config::Cluster;
 use crate::net;
-use crate::{NodeId, durable};
+use fsrepl::durable;
 use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};

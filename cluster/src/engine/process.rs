@@ -113,7 +113,7 @@ impl EnginePaths {
         }
         spec.quorum = quorum.clone();
         spec.fence = fence.cloned();
-        crate::durable::replace_file(&path, &serde_json::to_vec_pretty(&spec)?)
+        fsrepl::durable::replace_file(&path, &serde_json::to_vec_pretty(&spec)?)
     }
 
     /// Returns the path of the file that receives the engine's stderr.
@@ -443,21 +443,16 @@ pub fn write_exit_reason_file(run: &Path, engine: &str, failure: &Failure) {
         cause: failure.cause,
         reason: failure.to_string(),
     };
-    let (path, temp_path) = (
-        exit_reason_file_path(run, engine),
-        run.join(format!("{engine}.engine.end.new")),
-    );
+    let path = exit_reason_file_path(run, engine);
     let written = serde_json::to_vec(&record)
         .map_err(Into::into)
-        .and_then(|text| fs::write(&temp_path, text))
-        .and_then(|()| fs::rename(&temp_path, path));
+        .and_then(|text| fsrepl::durable::replace_without_flush(&path, &text));
     if let Err(err) = written {
         tracing::warn!(
             %err,
             "failed to record the reason for the replication engine's exit; it appears only in \
              this log"
         );
-        let _ = fs::remove_file(temp_path);
     }
 }
 

@@ -8,7 +8,7 @@ use super::process::CommandSpec;
 use super::systemd::Systemd;
 use fsrepl::node::mounts::FUSE_FS_TYPE;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 
 const UNIT_DIRECTORY: &str = "/etc/systemd/system";
@@ -191,14 +191,11 @@ fn quote_systemd_argument(path: &Path) -> String {
 
 /// Replaces the file atomically. It must survive a power cut to protect the next boot.
 fn write_durably(path: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let mut file = File::create(&temporary)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(temporary, path)?;
-    let mut parents = path.ancestors().skip(1).take(2);
-    parents.try_for_each(|directory| File::open(directory)?.sync_all())
+    fsrepl::durable::replace_file_with_mode(path, text.as_bytes(), 0o644)?;
+    // The drop-in directory may be new, so its parent must be flushed too.
+    let unit_directory = path.ancestors().nth(2);
+    unit_directory.map_or(Ok(()), |directory| File::open(directory)?.sync_all())
 }
 
 fn remove_drop_in(path: &Path) -> io::Result<()> {

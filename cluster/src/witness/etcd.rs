@@ -230,7 +230,7 @@ impl EtcdStore {
             }
         }
         let path = &self.counter_path;
-        crate::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
+        fsrepl::durable::replace_file(path, format!("{}\n", metadata.count).as_bytes()).map_err(
             |err| CallError::Unreachable(format!("failed to write {}: {err}", path.display())),
         )?;
         Ok(metadata.count)

@@ -30,6 +30,7 @@ pub use unrelated::{
 pub(crate) use unrelated::walk_tree;
 
 use crate::apply::Exclude;
+use crate::durable;
 use crate::limits::{CONFLICT_COPY_SPACE_DIVISOR, MAX_MANIFEST_BYTES};
 use crate::objects::trees::remove_tree;
 use crate::sys::Sys;
@@ -40,15 +41,13 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::ffi::{CStr, CString};
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::sync::atomic::AtomicBool;
 use std::time::SystemTime;
 use uuid::Uuid;
 
 const COPIES_DIR: &CStr = c"kept";
 const MANIFEST: &CStr = c"manifest.json";
-/// The temporary name of a manifest while it is being written.
-const MANIFEST_TEMP: &CStr = c"manifest.next";
 const TREE: &CStr = c"tree";
 const SCHEMA: u64 = 1;
 
@@ -277,21 +276,12 @@ impl Manifest {
     fn store(&self, copies_dir: &OwnedFd) -> io::Result<()> {
         let id = CString::new(self.id.as_str())?;
         let copy_dir = copy::open_directory(copies_dir.as_fd(), &id)?;
-        let flags =
-            OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut file = File::from(openat(
+        durable::replace_file_at(
             &copy_dir,
-            MANIFEST_TEMP,
-            flags,
-            Mode::RUSR | Mode::WUSR,
-        )?);
-        crate::faults::inject_at_disk_step("manifest-write")?;
-        file.write_all(&serde_json::to_vec_pretty(self)?)?;
-        file.sync_all()?;
-        crate::faults::inject_at_disk_step("manifest-rename")?;
-        rustix::fs::renameat(&copy_dir, MANIFEST_TEMP, &copy_dir, MANIFEST)?;
-        crate::faults::inject_at_disk_step("manifest-flush")?;
-        rustix::fs::fsync(&copy_dir)?;
+            MANIFEST,
+            &serde_json::to_vec_pretty(self)?,
+            0o600,
+        )?;
         Ok(rustix::fs::fsync(copies_dir)?)
     }
 }

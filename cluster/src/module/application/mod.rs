@@ -213,9 +213,7 @@ impl StartRecord {
     /// Returns any file system error.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let text = serde_json::to_vec(self).map_err(io::Error::other)?;
-        let temp_path = path.with_extension("json.new");
-        fs::write(&temp_path, text)?;
-        fs::rename(temp_path, path)
+        fsrepl::durable::replace_without_flush(path, &text)
     }
 
     /// Reads the record. Returns `None` if there is none or it is from another boot.

@@ -11,12 +11,13 @@ mod tests;
 use super::{Serials, SharedKeys, limits};
 use crate::config::Cluster;
 use crate::heartbeat::{Heartbeat, LinkState, PeerChange, PeerMonitor, Presence, Profile, Stall};
-use crate::{Moment, NodeId, durable};
+use crate::{Moment, NodeId};
 use crossbeam::channel::{Sender, TrySendError};
 #[doc(hidden)] // Public only for the fuzz targets.
 pub use farm::{Packet, ReplayWindow};
 use farm::{SenderKind, SerialTracker};
 use fsrepl::connection_limiter::LogRateLimiter;
+use fsrepl::durable;
 use fsrepl::wire::KeyRing;
 use fsrepl::wire::datagram::{DatagramError, DatagramOpener, DatagramSealer};
 use parking_lot::{Mutex, RwLock};

@@ -1,30 +1,60 @@
 //! Atomic and durable replacement of small files.
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
+use crate::faults;
+use rustix::fd::AsFd;
+use rustix::fs::{CWD, Mode, OFlags, RenameFlags, fsync, openat, renameat, renameat_with};
 use rustix::io::Errno;
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 /// Replaces the file at `path` with mode 0600. The content is on stable storage when this returns.
 /// After an error, the file has either the old or the new content.
 pub fn replace_file(path: &Path, content: &[u8]) -> io::Result<()> {
+    replace_file_with_mode(path, content, 0o600)
+}
+
+/// Like [`replace_file`], with the given mode, to which the umask applies.
+pub fn replace_file_with_mode(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let dir = path
         .parent()
         .filter(|dir| !dir.as_os_str().is_empty())
         .unwrap_or(Path::new("."));
-    let temp = temp_path(path);
-    let mut file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temp)?;
+    let name = path.file_name().ok_or(Errno::INVAL)?;
+    replace_file_at(File::open(dir)?, name, content, mode)
+}
+
+/// Like [`replace_file_with_mode`], for the file `name` in the open directory `dir`.
+pub fn replace_file_at(
+    dir: impl AsFd,
+    name: impl rustix::path::Arg,
+    content: &[u8],
+    mode: u32,
+) -> io::Result<()> {
+    let name = name.into_c_str()?;
+    let temp = temp_path(Path::new(OsStr::from_bytes(name.to_bytes())));
+    let flags =
+        OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    faults::inject_at_disk_step("replace-write")?;
+    let mut file = File::from(openat(&dir, &temp, flags, Mode::from_raw_mode(mode))?);
     file.write_all(content)?;
     file.sync_all()?;
-    std::fs::rename(&temp, path)?;
-    File::open(dir)?.sync_all()
+    faults::inject_at_disk_step("replace-rename")?;
+    renameat(&dir, &temp, &dir, &*name)?;
+    faults::inject_at_disk_step("replace-flush")?;
+    Ok(fsync(&dir)?)
+}
+
+/// Replaces the file at `path` atomically but not durably, for files that are void after a reboot.
+/// Several processes may replace the same file concurrently.
+pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
+    let temp = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
+    std::fs::write(&temp, content)
+        .and_then(|()| std::fs::rename(&temp, path))
+        .inspect_err(|_| drop(std::fs::remove_file(&temp)))
 }
 
 /// Like [`replace_file`], for files that must also be writable on a full disk.
@@ -68,6 +98,28 @@ fn temp_path(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
     use std::fs;
+
+    #[test]
+    fn replacing_leaves_only_the_new_private_file() {
+        use std::os::unix::fs::MetadataExt;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("record");
+        for text in ["the first, which is longer", "second"] {
+            replace_file(&path, text.as_bytes()).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), text);
+        }
+        assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn failed_replacement_without_flush_leaves_no_temporary_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("record");
+        fs::create_dir(&path).unwrap();
+        replace_without_flush(&path, b"text").unwrap_err();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
 
     /// Regression test: with a full disk, an operator's stop was lost at the next boot, and a
     /// witness could not grant any request.
