@@ -5,13 +5,12 @@
 //! the primary's.
 
 use rustix::fd::OwnedFd;
-use rustix::fs::{Mode, OFlags, fsync, openat, renameat};
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 
 const FILE: &str = "excluded";
-const TEMP_FILE: &str = "excluded.new";
 const OPEN: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
 
 fn load_patterns(meta_dir: &OwnedFd) -> io::Result<Vec<String>> {
@@ -46,13 +45,7 @@ pub(super) fn record_patterns(meta_dir: &OwnedFd, patterns: &[String]) {
         return;
     }
     let write = || -> io::Result<()> {
-        crate::faults::inject_at_disk_step("exclusions-write")?;
-        let flags = OPEN | OFlags::CREATE | OFlags::WRONLY | OFlags::TRUNC;
-        let mut file = File::from(openat(meta_dir, TEMP_FILE, flags, Mode::RUSR | Mode::WUSR)?);
-        file.write_all(&serde_json::to_vec(patterns)?)?;
-        file.sync_all()?;
-        renameat(meta_dir, TEMP_FILE, meta_dir, FILE)?;
-        Ok(fsync(meta_dir)?)
+        crate::durable::replace_file_at(meta_dir, FILE, &serde_json::to_vec(patterns)?, 0o600)
     };
     if let Err(err) = write() {
         tracing::warn!(

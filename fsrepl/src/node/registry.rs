@@ -5,7 +5,7 @@ use crate::limits::IDENTITY_FILE;
 use crate::report::{Failure, FailureKind};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use uuid::Uuid;
@@ -141,14 +141,7 @@ impl Registry {
 
     fn write_record_atomically(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(&self.records)?;
-        let new = path.with_extension("new");
-        crate::faults::inject_at_disk_step("record-write")?;
-        let mut file = File::create(&new)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
-        crate::faults::inject_at_disk_step("record-rename")?;
-        fs::rename(&new, path)?;
-        File::open(&self.records)?.sync_all()
+        crate::durable::replace_file_with_mode(path, bytes, 0o644)
     }
 
     fn build_io_failure(&self, verb: &str, error: &io::Error) -> Failure {
