@@ -16,6 +16,7 @@
 //! - [`engine`]: the data plane's processes;
 //! - [`module`]: a module's application, checks and log;
 //! - [`notify`]: notifications by command, webhook and mail;
+//! - [`support`]: the files of a support bundle;
 //! - [`daemon`]: the I/O shell around all of these.
 
 pub mod api;
@@ -36,6 +37,7 @@ pub mod notify;
 pub mod ping;
 pub mod quorum;
 pub mod replica;
+pub mod support;
 pub mod templates;
 pub mod witness;
 

@@ -4,31 +4,19 @@
 use crate::args::{Global, SupportArgs};
 use crate::{engine, node, output};
 use cluster::api::{Request, SupportBundle};
-use cluster::daemon::operator::redact_secrets;
+use cluster::support;
 use fsrepl::node::options::EngineResult;
 use fsrepl::report::{Failure, FailureKind};
 use serde_json::{Value, json};
-use std::fs::{self, File};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::fs::File;
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-/// The maximum number of bytes taken from the end of one file.
-const MAX_TAIL_BYTES: u64 = 1 << 20;
-/// The maximum number of logs or modules that are collected from one directory.
-const MAX_FILES: usize = 1024;
 /// The timeout for an engine's status. An engine responds from memory, so one that takes longer is
 /// stuck.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The system files that are included.
-const SYSTEM_FILES: [&str; 5] = [
-    "/proc/version",
-    "/proc/mounts",
-    "/proc/meminfo",
-    "/proc/loadavg",
-    "/proc/uptime",
-];
 
 pub fn create_support_bundle(args: &SupportArgs, global: &Global) -> EngineResult {
     let mut file = create_bundle_file(&args.file)?;
@@ -117,30 +105,9 @@ fn print_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Globa
 
 /// Collects this node's data from its directories and its engines.
 fn collect_local_files(global: &Global) -> Vec<Value> {
-    let mut all = Vec::new();
-    let mut configuration = vec![global.config.join("cluster.toml")];
-    let module_dirs = list_with_suffix(&global.config.join("modules"), "");
-    configuration.extend(module_dirs.iter().map(|dir| dir.join("module.toml")));
-    for path in configuration {
-        if let Ok(text) = fs::read_to_string(&path) {
-            all.push(build_file_entry(
-                &relative_name(&path, &global.config),
-                redact_secrets(&text),
-            ));
-        }
-    }
-    for path in list_with_suffix(&global.state.join("log"), ".log") {
-        all.push(build_file_entry(
-            &relative_name(&path, &global.state),
-            read_tail(&path),
-        ));
-    }
-    for path in list_with_suffix(&global.run, ".engine.log") {
-        all.push(build_file_entry(
-            &relative_name(&path, &global.run),
-            read_tail(&path),
-        ));
-    }
+    // The files do not pass through a socket, so their total size needs no limit.
+    let files = support::collect_files(&global.config, &global.state, &global.run, u64::MAX);
+    let mut all: Vec<Value> = files.iter().map(|file| json!(file)).collect();
     for name in engine::list_running_engines(&global.run).unwrap_or_default() {
         let status = engine::call_engine::<Value>(
             &global.run,
@@ -157,11 +124,6 @@ fn collect_local_files(global: &Global) -> Vec<Value> {
             text,
         ));
     }
-    all.extend(
-        SYSTEM_FILES
-            .iter()
-            .map(|path| build_file_entry(path.trim_start_matches('/'), read_tail(Path::new(path)))),
-    );
     all
 }
 
@@ -171,44 +133,4 @@ fn build_file_entry(name: &str, text: String) -> Value {
 
 fn to_pretty_json(value: &Value) -> String {
     serde_json::to_string_pretty(value).unwrap_or_default()
-}
-
-fn relative_name(path: &Path, base: &Path) -> String {
-    path.strip_prefix(base)
-        .unwrap_or(path)
-        .display()
-        .to_string()
-}
-
-/// Returns the sorted paths in `directory` whose names end with `suffix`.
-fn list_with_suffix(directory: &Path, suffix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    let mut found: Vec<PathBuf> = entries
-        .filter(|path| path.to_string_lossy().ends_with(suffix))
-        .take(MAX_FILES)
-        .collect();
-    found.sort();
-    found
-}
-
-/// Returns the end of a file. Files in `/proc` report no size, so they are read from the start.
-fn read_tail(path: &Path) -> String {
-    let read = || -> std::io::Result<Vec<u8>> {
-        let mut file = File::open(path)?;
-        let size = file.metadata()?.len();
-        if size > MAX_TAIL_BYTES {
-            file.seek(SeekFrom::Start(size - MAX_TAIL_BYTES))?;
-        }
-        let mut bytes = Vec::new();
-        file.take(MAX_TAIL_BYTES).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    read().map_or_else(
-        |err| format!("cannot be read: {err}"),
-        |bytes| String::from_utf8_lossy(&bytes).into_owned(),
-    )
 }

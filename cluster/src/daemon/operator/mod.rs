@@ -8,8 +8,6 @@ mod first_start;
 mod repair;
 pub mod status;
 
-pub use status::redact_secrets;
-
 pub(super) use engines::query_merged_status as engine_status;
 
 use super::node::{ModuleHandle, Node};

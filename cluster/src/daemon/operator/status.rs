@@ -1,8 +1,7 @@
 //! Builds the cluster status, the support bundle and the health notifications.
 //!
 //! The status is assembled from the status store. Notifications about a module are sent by the node
-//! that serves it, or by the first reachable node if none does. The support bundle contains no
-//! secrets: no keys, module variables or application data.
+//! that serves it, or by the first reachable node if none does.
 
 use super::super::node::{ModuleHandle, Node};
 use crate::api::status::{Address, ClusterStatus, ModuleOnNode, ModuleState};
@@ -15,13 +14,12 @@ use crate::health::incidents::IncidentDebouncer;
 use crate::health::{HealthSummary, evaluate_module_health};
 use crate::heartbeat::Presence;
 use crate::notify::Notification;
-use crate::{NodeId, health};
+use crate::{NodeId, health, support};
 use fsrepl::conflict_copy::snapshot;
 use fsrepl::node::api::{ConflictCopies, ConflictCopyInfo, Lag, Request};
 use fsrepl::node::conflict_commands;
 use fsrepl::node::options::Ack;
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{io, thread};
@@ -563,105 +561,27 @@ fn query_peer_resync_snapshot(
     response.answer.consistent
 }
 
-/// Maximum bytes taken from the end of one file.
-const MAX_TAIL_BYTES: usize = 256 * 1024;
-/// Maximum bytes taken from all files together. The response must fit into one line on the control
-/// socket.
-const MAX_TOTAL_TAIL_BYTES: usize = 512 * 1024;
-/// The system files included in a support bundle.
-const SYSTEM_FILES: [&str; 4] = [
-    "/proc/mounts",
-    "/proc/meminfo",
-    "/proc/loadavg",
-    "/proc/version",
-];
+/// Maximum bytes taken from all logs and system files together. The response must fit into one line
+/// on the control socket.
+const MAX_TOTAL_TAIL_BYTES: u64 = 512 * 1024;
 
 /// Collects this node's support bundle.
 pub fn collect_support_bundle(node: &Node) -> SupportBundle {
-    let mut files = vec![make_text_file(
-        "status.json",
-        &serde_json::to_string_pretty(&query_full_status(node, None)).unwrap_or_default(),
-    )];
-    if let Ok(text) = std::fs::read_to_string(node.config.join("cluster.toml")) {
-        files.push(make_text_file("cluster.toml", &redact_secrets(&text)));
-    }
-    let modules = node.modules.read();
-    let max_bytes =
-        (MAX_TOTAL_TAIL_BYTES / (2 * modules.len() + SYSTEM_FILES.len())).min(MAX_TAIL_BYTES);
-    for handle in modules.values() {
-        let name = &handle.module.name;
-        if let Ok(text) = std::fs::read_to_string(handle.module.dir.join("module.toml")) {
-            files.push(make_text_file(
-                &format!("modules/{name}/module.toml"),
-                &redact_secrets(&text),
-            ));
-        }
-        files.push(read_file_tail(
-            &format!("log/{name}.log"),
-            &node.status_store.log_file(name),
-            max_bytes,
-        ));
-        let mut engines = handle.module.engine_names();
-        if engines.is_empty() {
-            engines.push(name.clone());
-        }
-        let share = max_bytes / engines.len();
-        for engine in engines {
-            files.push(read_file_tail(
-                &format!("engine/{engine}.log"),
-                &node.paths.log_file(&engine),
-                share,
-            ));
-        }
-    }
-    for name in SYSTEM_FILES {
-        files.push(read_file_tail(
-            name.trim_start_matches('/'),
-            Path::new(name),
-            max_bytes,
-        ));
-    }
+    let mut files = vec![TextFile {
+        name: "status.json".into(),
+        text: serde_json::to_string_pretty(&query_full_status(node, None)).unwrap_or_default(),
+    }];
+    files.extend(support::collect_files(
+        &node.config,
+        &node.paths.state,
+        &node.paths.run,
+        MAX_TOTAL_TAIL_BYTES,
+    ));
     SupportBundle {
         schema: SCHEMA,
         node: node.name().to_owned(),
         files,
     }
-}
-
-fn make_text_file(name: &str, text: &str) -> TextFile {
-    TextFile {
-        name: name.to_owned(),
-        text: text.to_owned(),
-    }
-}
-
-fn read_file_tail(name: &str, path: &Path, max_bytes: usize) -> TextFile {
-    let bytes = std::fs::read(path).unwrap_or_default();
-    let from = bytes.len().saturating_sub(max_bytes);
-    make_text_file(name, &String::from_utf8_lossy(&bytes[from..]))
-}
-
-/// Removes values that may be secret: module variables, keys whose names suggest a secret, and URLs
-/// that may contain credentials.
-pub fn redact_secrets(text: &str) -> String {
-    let mut variables = false;
-    let line = |line: &str| {
-        let trimmed = line.trim_start();
-        if trimmed.starts_with('[') {
-            variables = trimmed.starts_with("[variables]");
-        }
-        let key = trimmed.split('=').next().unwrap_or_default().to_lowercase();
-        let secret = ["password", "secret", "token", "webhook", "mail_server"]
-            .iter()
-            .any(|word| key.contains(word));
-        match line.split_once('=') {
-            Some((key, _)) if (variables || secret) && !trimmed.starts_with('#') => {
-                format!("{key}= \"(removed)\"")
-            }
-            _ => line.to_owned(),
-        }
-    };
-    text.lines().map(line).collect::<Vec<_>>().join("\n")
 }
 
 /// The interval between health evaluations for notifications.
@@ -728,24 +648,5 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
                 health: summary,
             });
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn redaction_removes_only_secrets() {
-        let text = "[application]\n\
-             start = \"start\"\n\
-             [variables]\n\
-             PORT = \"5432\"\n\
-             [notify]\n\
-             webhook = \"http://u:p@h\"\n\
-             command = [\"c\"]";
-        let redacted = redact_secrets(text);
-        assert!(!redacted.contains("5432") && !redacted.contains("u:p"));
-        assert!(redacted.contains("start = \"start\"") && redacted.contains("command"));
     }
 }

@@ -1,0 +1,163 @@
+//! Collects the files of a node's support bundle, for the daemon and for `understudy support`.
+//!
+//! It reads only the node's directories, so it works without a daemon and includes modules that
+//! failed to load. The result contains no secrets: no keys, module variables or application data.
+
+use crate::api::TextFile;
+use std::fs::{self, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+/// The maximum number of bytes taken from the end of one file.
+const MAX_TAIL_BYTES: u64 = 1 << 20;
+/// The maximum number of logs or modules that are collected from one directory.
+const MAX_FILES: usize = 1024;
+/// The system files that are included.
+const SYSTEM_FILES: [&str; 5] = [
+    "/proc/version",
+    "/proc/mounts",
+    "/proc/meminfo",
+    "/proc/loadavg",
+    "/proc/uptime",
+];
+
+/// Returns the redacted configuration, the ends of the logs, and the system files of the node with
+/// these directories. The logs and system files share `max_total_bytes` equally.
+pub fn collect_files(
+    config: &Path,
+    state: &Path,
+    run: &Path,
+    max_total_bytes: u64,
+) -> Vec<TextFile> {
+    let mut files = Vec::new();
+    let modules = list_by_suffix(&config.join("modules"), "");
+    let module_files = modules
+        .iter()
+        .map(|(module, _)| format!("modules/{module}/module.toml"));
+    for name in std::iter::once("cluster.toml".to_owned()).chain(module_files) {
+        if let Ok(text) = fs::read_to_string(config.join(&name)) {
+            let text = redact_secrets(&text);
+            files.push(TextFile { name, text });
+        }
+    }
+    let mut tails = Vec::new();
+    for (module, path) in list_by_suffix(&state.join("log"), ".log") {
+        tails.push((format!("log/{module}.log"), path));
+    }
+    for (engine, path) in list_by_suffix(run, ".engine.log") {
+        tails.push((format!("engine/{engine}.log"), path));
+    }
+    tails.extend(SYSTEM_FILES.map(|path| (path.trim_start_matches('/').to_owned(), path.into())));
+    let max_bytes = (max_total_bytes / tails.len() as u64).min(MAX_TAIL_BYTES);
+    files.extend(tails.into_iter().map(|(name, path)| TextFile {
+        name,
+        text: read_tail(&path, max_bytes).unwrap_or_else(|err| format!("cannot be read: {err}")),
+    }));
+    files
+}
+
+/// Returns the entries of `directory` whose names end with `suffix`, sorted, each as its name
+/// without the suffix and its path.
+fn list_by_suffix(directory: &Path, suffix: &str) -> Vec<(String, PathBuf)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let mut found: Vec<_> = entries
+        .filter_map(|entry| {
+            let stem = entry.file_name().to_str()?.strip_suffix(suffix)?.to_owned();
+            Some((stem, entry.path()))
+        })
+        .take(MAX_FILES)
+        .collect();
+    found.sort();
+    found
+}
+
+/// Returns the end of a file. Files in `/proc` report no size, so they are read from the start.
+fn read_tail(path: &Path, max_bytes: u64) -> io::Result<String> {
+    let mut file = File::open(path)?;
+    let size = file.metadata()?.len();
+    if size > max_bytes {
+        file.seek(SeekFrom::Start(size - max_bytes))?;
+    }
+    let mut bytes = Vec::new();
+    file.take(max_bytes).read_to_end(&mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// Removes values that may be secret: module variables, keys whose names suggest a secret, and URLs
+/// that may contain credentials.
+fn redact_secrets(text: &str) -> String {
+    let mut variables = false;
+    let line = |line: &str| {
+        let trimmed = line.trim_start();
+        if trimmed.starts_with('[') {
+            variables = trimmed.starts_with("[variables]");
+        }
+        let key = trimmed.split('=').next().unwrap_or_default().to_lowercase();
+        let secret = ["password", "secret", "token", "webhook", "mail_server"]
+            .iter()
+            .any(|word| key.contains(word));
+        match line.split_once('=') {
+            Some((key, _)) if (variables || secret) && !trimmed.starts_with('#') => {
+                format!("{key}= \"(removed)\"")
+            }
+            _ => line.to_owned(),
+        }
+    };
+    text.lines().map(line).collect::<Vec<_>>().join("\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn redaction_removes_only_secrets() {
+        let text = "[application]\n\
+             start = \"start\"\n\
+             [variables]\n\
+             PORT = \"5432\"\n\
+             [notify]\n\
+             webhook = \"http://u:p@h\"\n\
+             command = [\"c\"]";
+        let redacted = redact_secrets(text);
+        assert!(!redacted.contains("5432") && !redacted.contains("u:p"));
+        assert!(redacted.contains("start = \"start\"") && redacted.contains("command"));
+    }
+
+    #[test]
+    fn collects_redacted_configuration_and_bounded_log_tails() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = "x".repeat(1000) + "last line";
+        for (name, text) in [
+            ("config/cluster.toml", "schema = 1"),
+            ("config/cluster.key", "hunter2"),
+            (
+                "config/modules/db/module.toml",
+                "[variables]\nPASS = \"hunter2\"",
+            ),
+            ("state/log/db.log", &log),
+            ("run/db.engine.log", &log),
+            ("run/db.engine.json", "hunter2"),
+        ] {
+            let path = dir.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text).unwrap();
+        }
+        let [config, state, run] = ["config", "state", "run"].map(|name| dir.path().join(name));
+        let files = collect_files(&config, &state, &run, 700);
+        let names: Vec<&str> = files.iter().map(|file| file.name.as_str()).collect();
+        assert_eq!(
+            names[..5],
+            [
+                "cluster.toml",
+                "modules/db/module.toml",
+                "log/db.log",
+                "engine/db.log",
+                "proc/version"
+            ]
+        );
+        assert!(files.iter().all(|file| !file.text.contains("hunter2")));
+        assert!(files[2].text.ends_with("last line") && files[3].text.ends_with("last line"));
+        assert!(files[2..].iter().map(|file| file.text.len()).sum::<usize>() <= 700);
+    }
+}
