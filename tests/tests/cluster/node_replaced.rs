@@ -37,6 +37,22 @@ fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
             .send_daemon_request("status", &json!({}))
             .unwrap_or_default()
     );
+    // `config check` reports this comparison, which must agree with the status.
+    for node in &site.nodes {
+        let comparison = node
+            .send_daemon_request("config-facts", &json!({}))
+            .expect("compare the configurations");
+        assert_eq!(comparison["unreachable"], json!([]), "{comparison:#}");
+        let findings = comparison["findings"]
+            .as_array()
+            .expect("a list of findings");
+        assert!(
+            findings
+                .iter()
+                .all(|finding| finding["subject"] != "cluster"),
+            "{comparison:#}"
+        );
+    }
 }
 
 fn has_same_config(status: &Value) -> bool {

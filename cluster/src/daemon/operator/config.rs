@@ -150,7 +150,13 @@ pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
-    config::compare::gather_node_facts(&node.cluster, &modules, node.name(), &node.version)
+    let facts =
+        config::compare::gather_node_facts(&node.cluster, &modules, node.name(), &node.version);
+    NodeFacts {
+        // `node.cluster` has the digest from the daemon's start, which `node replace` outdates.
+        cluster: node.digest.read().clone(),
+        ..facts
+    }
 }
 
 /// Compares this node's configuration, version and accounts with those of every other node, and
