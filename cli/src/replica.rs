@@ -55,7 +55,7 @@ impl Replica {
             }
             return Ok(Replica::Local(name));
         };
-        if directory.is_some() || module.directories.len() > 1 {
+        if directory.is_some() {
             return Ok(Replica::Module(target.into(), directory.map(str::to_owned)));
         }
         // Contact a local primary directly, so that only the caller's timeout applies.
@@ -73,25 +73,6 @@ impl Replica {
         match self {
             Replica::Local(name) | Replica::Module(name, _) => name,
         }
-    }
-
-    /// Returns the engines of a module's other directories that a request to `self` does not reach.
-    /// Without a daemon, the module's name addresses only the engine of its first directory.
-    pub fn list_replicas_of_other_directories(
-        &self,
-        global: &Global,
-    ) -> Result<Vec<Replica>, Failure> {
-        let Replica::Local(name) = self else {
-            return Ok(Vec::new());
-        };
-        let prefix = format!("{name}:");
-        let engines = engine::list_running_engines(&global.run)?
-            .into_iter()
-            .filter(|engine| {
-                engine.starts_with(&prefix)
-                    && cluster::engine::is_daemon_managed(&global.run, engine)
-            });
-        Ok(engines.map(Replica::Local).collect())
     }
 
     /// Sends a request to the replica's engine.

@@ -14,14 +14,6 @@ pub enum ArbiterDecision {
         /// Generations that were claimed and then abandoned in favour of this one.
         superseded: Vec<Uuid>,
     },
-    /// This node continues in a generation that another replicated directory of the same module
-    /// (the leading replica, which requests generations for all of them) has already started.
-    Joined {
-        /// The generation to join.
-        generation: Uuid,
-        /// The generations between the local one and `generation`, newest first.
-        superseded: Vec<Uuid>,
-    },
     /// The request was not granted, so this node must stop serving.
     Refused {
         /// The machine-readable cause, which determines how the cluster reacts.
@@ -39,19 +31,6 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
     /// to start a new generation does not have to be recorded first.
     fn requires_consent_to_degrade(&self) -> bool {
         true
-    }
-
-    /// Returns true if this replica requests a new generation itself, instead of joining that of
-    /// another directory of the module. The intent to start it must then be durable before the
-    /// request.
-    fn requests_own_generation(&self) -> bool {
-        self.requires_consent_to_degrade()
-    }
-
-    /// Returns true if the module's leading replica (the directory that requests generations for
-    /// all of them) has moved past the generation of `identity`.
-    fn is_module_generation_ahead(&self, _identity: &Identity) -> bool {
-        false
     }
 
     /// Requests permission for the primary with `identity` to continue degraded in generation

@@ -1,37 +1,30 @@
 //! The identity of a replica: its set, its generation and its durable state.
 //!
-//! It is stored inside the data (`.understudy/identity`), so that identity and data roll back
-//! together and an unmounted disk is recognised as missing. `docs/formats.md` describes the file.
+//! It is stored inside the data (`.understudy/identity` in each directory), so that identity and
+//! data roll back together and an unmounted disk is recognised as missing. `docs/formats.md`
+//! describes the file.
 
 mod cache_marker;
-pub mod flags;
+mod directory;
+mod file;
+mod flags;
+mod legacy;
 mod state;
+mod store;
 
+pub use directory::{Member, MemberState};
+pub(crate) use file::FILE;
+pub use file::{Record, create_meta_dir};
 pub use state::{Activity, Cache, ConflictCopy, ConflictScope, Origin, ReplicaState, Role, Side};
+pub use store::{IdentityStore, Location};
 
-use crate::limits::{
-    IDENTITY_ABANDONED_INTENTS, IDENTITY_FILE, IDENTITY_HISTORY, IDENTITY_REPLACED,
-};
-use crate::report::{DataState, Failure, FailureKind};
-use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
-use rustix::io::Errno;
+use crate::limits::{IDENTITY_ABANDONED_INTENTS, IDENTITY_HISTORY, IDENTITY_REPLACED};
+use crate::report::DataState;
 use serde::{Deserialize, Serialize};
-use std::fs::File;
-use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, OwnedFd};
+use std::io;
 use uuid::Uuid;
 
 pub use crate::objects::META_DIR;
-pub(crate) const FILE: &str = "identity";
-const SPARE_FILE: &str = "identity.new";
-const SCHEMA: u64 = 2;
-/// The previous schema of the identity file, which stores the state as flags and is still read: see
-/// [`flags`].
-const FLAGS_SCHEMA: u64 = 1;
-/// The file is padded to a multiple of this size. It fits the longest history, so rewriting the
-/// identity never needs more space.
-const BLOCK: usize = 16 * 1024;
-
 /// The holder of the failover lease, that is, the permission to start the next generation in a
 /// cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,6 +99,9 @@ pub struct Identity {
     /// The IDs of peer replicas that were replaced. Their disks are rejected if they ever return.
     #[serde(default)]
     pub replaced: Vec<Uuid>,
+    /// The directories, in the order of the configuration. [`IdentityStore`] fills them in.
+    #[serde(default)]
+    pub directories: Vec<Member>,
 }
 
 impl Identity {
@@ -131,6 +127,7 @@ impl Identity {
             lease_holder: LeaseHolder::Here,
             peer: Uuid::nil(),
             replaced: Vec::new(),
+            directories: Vec::new(),
         }
     }
 
@@ -150,15 +147,54 @@ impl Identity {
         }
     }
 
-    /// Returns the data state that `status` reports.
+    /// Returns the data state that `status` reports. The replica is inconsistent as a whole if one
+    /// directory is not at the same point in the history as the others.
     pub fn data_state(&self) -> DataState {
-        self.state.data_state()
+        let is_complete = |member: &Member| match member.state {
+            MemberState::Current => true,
+            MemberState::Added => self.state.role() == Role::Primary,
+            MemberState::Replaced | MemberState::Receiving | MemberState::RolledBack => false,
+        };
+        if self.directories.iter().all(is_complete) {
+            self.state.data_state()
+        } else {
+            DataState::Inconsistent
+        }
+    }
+
+    /// Returns the identity that directory `index` would have as a replica of its own, or `None` if
+    /// it holds no data of this replica. The admission of a primary is decided on these.
+    pub fn for_directory(&self, index: usize) -> Option<Identity> {
+        let member = self.directories.get(index)?;
+        let mut identity = Identity {
+            set: member.set,
+            directories: Vec::new(),
+            ..self.clone()
+        };
+        match member.state {
+            MemberState::Current => {}
+            MemberState::Added | MemberState::Replaced => return None,
+            MemberState::Receiving => {
+                identity.current = Uuid::nil();
+                identity.state = self.state.begin_receiving();
+            }
+            MemberState::RolledBack => identity.require_full_resync(),
+        }
+        Some(identity)
+    }
+
+    /// Makes the present content of all directories part of the history.
+    pub fn mark_directories_current(&mut self) {
+        for member in &mut self.directories {
+            member.state = MemberState::Current;
+        }
     }
 
     /// Records that both replicas are equal and flushed. Change tracking counts from here.
     pub fn record_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
         self.state = ReplicaState::in_sync(side);
+        self.mark_directories_current();
         self.boot_id = boot;
     }
 
@@ -184,24 +220,6 @@ impl Identity {
     /// Records a clean close. Call it only after the session has ended and a flush has succeeded.
     pub fn record_clean_close(&mut self) {
         self.state = self.state.mark_cleanly_closed();
-    }
-
-    /// Records that a flush of the file system of `root` has failed.
-    ///
-    /// The change applies in memory and to later loads even if it cannot be written, which is
-    /// likely on a failing disk.
-    pub fn record_failed_flush(&mut self, root: impl AsFd) {
-        if self.state.page_cache_state() != Some(Cache::Intact) {
-            return;
-        }
-        self.state = self.state.mark_page_cache_lost();
-        if let Err(err) = self.store(root) {
-            tracing::warn!(
-                %err,
-                "a disk flush failed, and the failure could not be recorded in the replica's \
-                 metadata"
-            );
-        }
     }
 
     /// Requires a conflict copy of at least `scope` before the next resync, unless an operator has
@@ -285,6 +303,14 @@ impl Identity {
         self.history = history;
         self.prune_primary_generations();
         self.state = self.state.begin_generation();
+        // The activity log of a directory that was replaced or rolled back does not name its
+        // differences from the peer.
+        let is_tracked =
+            |member: &Member| matches!(member.state, MemberState::Current | MemberState::Added);
+        if !self.directories.iter().all(is_tracked) {
+            self.require_full_resync();
+        }
+        self.mark_directories_current();
         // This node's data now continues, so a pending conflict copy is no longer required. If it
         // was to cover everything, force a full comparison, so that a conflict copy after a later
         // split brain covers everything too.
@@ -414,57 +440,6 @@ impl Identity {
         self.abandoned_intents.clear();
         self.yielded_to = None;
     }
-
-    /// Reads the identity of the replica rooted at `root`; `None` when it has none.
-    ///
-    /// The returned state accounts for a reboot or a remount since the file was written.
-    pub fn load(root: impl AsFd) -> Result<Option<Identity>, Failure> {
-        match read_identity_file(root.as_fd()) {
-            Ok(bytes) => {
-                let (mut identity, schema) = decode(&bytes)?;
-                identity.state = identity.state_given_boot_id(&boot_id().unwrap_or_default());
-                // A missing in-memory marker (see `cache_marker`) means that the page cache was
-                // lost, except with the previous schema, whose versions did not set the marker.
-                if schema != FLAGS_SCHEMA && cache_marker::is_missing(root.as_fd()) {
-                    identity.state = identity.state.mark_page_cache_lost();
-                }
-                Ok(Some(identity))
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Failure::new(
-                FailureKind::Failed,
-                format!("cannot read {META_DIR}/{FILE} of the replica"),
-                error.to_string(),
-                "check the file system that holds the directory",
-            )),
-        }
-    }
-
-    /// Writes the identity atomically and durably. After a crash, either the old or the new file is
-    /// present and complete.
-    ///
-    /// `root` must be open for reading (not `O_PATH`).
-    pub fn store(&self, root: impl AsFd) -> Result<(), Failure> {
-        // If the write fails, the previous identity file stays in effect. The marker that shows an
-        // intact page cache (see `cache_marker`) is therefore cleared before the write and set only
-        // after it.
-        let cache = self.state.page_cache_state();
-        if cache == Some(Cache::Lost) {
-            cache_marker::set(root.as_fd(), false);
-        }
-        write_identity_file(root.as_fd(), &encode(self)).map_err(|error| {
-            Failure::new(
-                FailureKind::Failed,
-                format!("cannot write {META_DIR}/{FILE} of the replica"),
-                error.to_string(),
-                "make sure that the directory is writable and has free space",
-            )
-        })?;
-        if cache == Some(Cache::Intact) {
-            cache_marker::set(root.as_fd(), true);
-        }
-        Ok(())
-    }
 }
 
 /// Returns the kernel's boot ID. A different ID means that the page cache was lost.
@@ -477,283 +452,9 @@ pub fn boot_id() -> io::Result<String> {
         .to_owned())
 }
 
-/// Opens the metadata directory (`.understudy`), creating it with mode 0700 if necessary.
-pub fn create_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
-    let root = root.as_fd();
-    match mkdirat(root, META_DIR, Mode::RWXU) {
-        Ok(()) => fsync(openat(
-            root,
-            ".",
-            OFlags::DIRECTORY | OFlags::CLOEXEC,
-            Mode::empty(),
-        )?)?,
-        Err(Errno::EXIST) => {}
-        Err(error) => return Err(error.into()),
-    }
-    open_meta_dir(root)
-}
-
-fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
-    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    Ok(openat(root, META_DIR, flags, Mode::empty())?)
-}
-
-fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
-    let meta_dir = open_meta_dir(root)?;
-    let file = File::from(openat(
-        &meta_dir,
-        FILE,
-        OFlags::NOFOLLOW | OFlags::CLOEXEC,
-        Mode::empty(),
-    )?);
-    let mut bytes = Vec::new();
-    file.take(IDENTITY_FILE + 1).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-/// Overwrites the preallocated spare file and exchanges it with the current file. A full disk must
-/// not prevent a node from recording that it continues degraded.
-fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
-    let meta_dir = create_meta_dir(root)?;
-    crate::faults::inject_at_disk_step("identity-write")?;
-    write_spare_file(&meta_dir, bytes)?;
-    crate::faults::inject_at("identity");
-    crate::faults::inject_at_disk_step("identity-rename")?;
-    match renameat_with(
-        &meta_dir,
-        SPARE_FILE,
-        &meta_dir,
-        FILE,
-        RenameFlags::EXCHANGE,
-    ) {
-        Ok(()) => {}
-        // This is the replica's first identity, or the file system lacks `RENAME_EXCHANGE`.
-        Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-            renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
-            // Without a spare file the next write needs free space, but this write has succeeded.
-            let _ = write_spare_file(&meta_dir, &[]);
-        }
-        Err(err) => return Err(err.into()),
-    }
-    crate::faults::inject_at_disk_step("identity-flush")?;
-    Ok(fsync(&meta_dir)?)
-}
-
-/// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
-/// nothing.
-fn write_spare_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
-    let mut padded = bytes.to_vec();
-    padded.resize(bytes.len().max(1).next_multiple_of(BLOCK), b'\n');
-    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let mut file = File::from(openat(
-        meta_dir,
-        SPARE_FILE,
-        flags,
-        Mode::RUSR | Mode::WUSR,
-    )?);
-    file.write_all(&padded)?;
-    file.set_len(padded.len() as u64)?;
-    file.sync_all()
-}
-
-#[derive(Serialize)]
-struct IdentityFile<'a> {
-    schema: u64,
-    #[serde(flatten)]
-    identity: &'a Identity,
-}
-
-#[derive(Serialize, Deserialize)]
-struct Checksum {
-    blake3: String,
-}
-
-#[derive(Deserialize)]
-struct Version {
-    schema: u64,
-}
-
-/// Encodes the identity as two lines: the JSON object, and the digest of that line including its
-/// newline.
-fn encode(identity: &Identity) -> Vec<u8> {
-    let mut line = serde_json::to_vec(&IdentityFile {
-        schema: SCHEMA,
-        identity,
-    })
-    .expect("plain data serializes to JSON");
-    line.push(b'\n');
-    let checksum = Checksum {
-        blake3: blake3::hash(&line).to_hex().to_string(),
-    };
-    line.extend(serde_json::to_vec(&checksum).expect("plain data serializes to JSON"));
-    line.push(b'\n');
-    line
-}
-
-/// Returns the identity and the schema in which it was written.
-fn decode(bytes: &[u8]) -> Result<(Identity, u64), Failure> {
-    let damaged = |reason: &str| {
-        Failure::new(
-            FailureKind::Failed,
-            "cannot use the replica",
-            format!("its {META_DIR}/{FILE} is damaged ({reason})"),
-            format!(
-                "restore that file from a backup of the directory; or, if the other node has the \
-                 data, move {META_DIR} out of the directory on this node and start `understudy \
-                 receive` with --discard-local"
-            ),
-        )
-    };
-    if bytes.len() as u64 > IDENTITY_FILE {
-        return Err(damaged("too long"));
-    }
-    let end = bytes
-        .iter()
-        .position(|&byte| byte == b'\n')
-        .ok_or_else(|| damaged("the checksum line is missing"))?
-        + 1;
-    let (line, checksum) = bytes.split_at(end);
-    let checksum: Checksum =
-        serde_json::from_slice(checksum).map_err(|_| damaged("the checksum line is invalid"))?;
-    if checksum.blake3 != blake3::hash(line).to_hex().as_str() {
-        return Err(damaged("checksum mismatch"));
-    }
-    let version: Version =
-        serde_json::from_slice(line).map_err(|_| damaged("the schema version is missing"))?;
-    if ![FLAGS_SCHEMA, SCHEMA].contains(&version.schema) {
-        return Err(Failure::new(
-            FailureKind::Refused,
-            "cannot use the replica",
-            format!(
-                "its {META_DIR}/{FILE} has schema {}, but this version supports schema {SCHEMA}",
-                version.schema
-            ),
-            "use the version of understudy that wrote it, or a newer one",
-        ));
-    }
-    let parsed = if version.schema == FLAGS_SCHEMA {
-        serde_json::from_slice::<flags::IdentityFlags>(line).map(Identity::from)
-    } else {
-        serde_json::from_slice(line)
-    };
-    let mut identity = parsed.map_err(|error| damaged(&error.to_string()))?;
-    identity.history.truncate(IDENTITY_HISTORY);
-    Ok((identity, version.schema))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn open_root(temp: &tempfile::TempDir) -> File {
-        File::open(temp.path()).unwrap()
-    }
-
-    #[test]
-    fn identity_round_trips_through_disk() {
-        let temp = tempfile::tempdir().unwrap();
-        let root = open_root(&temp);
-        assert_eq!(Identity::load(&root).unwrap(), None);
-        let mut identity = Identity::for_new_replica_set("data of \u{e9}\n");
-        identity.last_sync = Some("2026-01-02T03:04:05.6Z".into());
-        identity.store(&root).unwrap();
-        assert_eq!(Identity::load(&root).unwrap().as_ref(), Some(&identity));
-        identity.begin_generation(Uuid::new_v4(), &[], "a boot".into());
-        identity.store(&root).unwrap();
-        assert_eq!(Identity::load(&root).unwrap(), Some(identity));
-        let spare = std::fs::metadata(temp.path().join(META_DIR).join(SPARE_FILE)).unwrap();
-        assert_eq!(
-            spare.len() % BLOCK as u64,
-            0,
-            "the next write must not need free space"
-        );
-    }
-
-    #[test]
-    fn corruption_and_truncation_are_detected() {
-        let encoded = encode(&Identity::for_new_replica_set("n"));
-        for at in 0..encoded.len() - 1 {
-            let mut bytes = encoded.clone();
-            bytes[at] ^= 1;
-            assert!(decode(&bytes).is_err(), "byte {at}");
-            assert!(decode(&encoded[..at]).is_err(), "truncated at {at}");
-        }
-        let failure = decode(b"").unwrap_err();
-        assert!(failure.to_string().contains("damaged"), "{failure}");
-    }
-
-    #[test]
-    fn newer_schema_is_refused_and_unknown_keys_are_ignored() {
-        let with_checksum = |schema: u64| {
-            let mut value = serde_json::to_value(Identity::for_new_replica_set("n")).unwrap();
-            value["schema"] = schema.into();
-            value["later"] = true.into();
-            let line = format!("{value}\n");
-            format!(
-                "{line}{{\"blake3\":\"{}\"}}\n",
-                blake3::hash(line.as_bytes()).to_hex()
-            )
-        };
-        decode(with_checksum(SCHEMA).as_bytes()).unwrap();
-        let failure = decode(with_checksum(SCHEMA + 1).as_bytes()).unwrap_err();
-        assert_eq!(failure.kind, FailureKind::Refused);
-    }
-
-    #[test]
-    fn files_of_schema_1_are_read() {
-        use {Activity::*, ReplicaState::*};
-        let id = "11111111-1111-4111-8111-111111111111";
-        let load = |role: &str, data: &str, flags: &[&str]| {
-            let mut value = serde_json::json!({
-                "schema": 1, "set": id, "name": "n", "node": id, "current": id, "history": [],
-                "role": role, "data": data, "peer_outdated": false, "in_sync_open": false,
-                "boot_id": boot_id().unwrap(), "checkpoint": 3, "last_sync": null,
-            });
-            flags.iter().for_each(|&flag| value[flag] = true.into());
-            let line = format!("{value}\n");
-            let checksum = blake3::hash(line.as_bytes()).to_hex();
-            let temp = tempfile::tempdir().unwrap();
-            let file = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
-            write_identity_file(open_root(&temp), file.as_bytes()).unwrap();
-            Identity::load(open_root(&temp)).unwrap().unwrap().state
-        };
-        assert_eq!(
-            load("primary", "uptodate", &["alone", "peer_outdated"]),
-            Uptodate(Alone(Origin::Complete))
-        );
-        assert_eq!(
-            load("primary", "outdated", &["in_sync_open", "flushed_ahead"]),
-            Outdated(Mirrored(Side::AsyncPrimary, Cache::Intact))
-        );
-        assert_eq!(
-            load("secondary", "uptodate", &["in_sync_open", "flushed_ahead"]),
-            Uptodate(Mirrored(Side::Secondary, Cache::Intact))
-        );
-        assert_eq!(
-            load("primary", "uptodate", &[]),
-            Uptodate(Clean(Role::Primary))
-        );
-        assert_eq!(
-            load("secondary", "inconsistent", &[]),
-            Inconsistent(Cache::Intact)
-        );
-    }
-
-    #[test]
-    fn missing_cache_marker_is_detected_and_persisted() {
-        let temp = tempfile::tempdir().unwrap();
-        let (root, boot) = (open_root(&temp), boot_id().unwrap());
-        let load = || Identity::load(&root).unwrap().unwrap();
-        let mut identity = Identity::for_new_replica_set("n");
-        identity.begin_mirroring(Side::Primary, boot.clone());
-        identity.store(&root).unwrap();
-        assert!(!load().has_lost_page_cache(&boot));
-        cache_marker::set(root.as_fd(), false);
-        assert!(load().has_lost_page_cache(&boot));
-        load().store(&root).unwrap();
-        cache_marker::set(root.as_fd(), true);
-        assert!(load().has_lost_page_cache(&boot));
-    }
 
     #[test]
     fn a_replica_stays_complete_until_its_conflict_copy_is_made_or_waived() {
@@ -775,19 +476,6 @@ mod tests {
             (DataState::Inconsistent, ConflictCopy::NotRequired),
             "a waiver applies to one resync"
         );
-    }
-
-    #[test]
-    fn symlink_at_meta_dir_is_not_followed() {
-        let temp = tempfile::tempdir().unwrap();
-        let elsewhere = tempfile::tempdir().unwrap();
-        std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(META_DIR)).unwrap();
-        assert!(
-            Identity::for_new_replica_set("n")
-                .store(open_root(&temp))
-                .is_err()
-        );
-        assert_eq!(std::fs::read_dir(elsewhere.path()).unwrap().count(), 0);
     }
 
     #[test]

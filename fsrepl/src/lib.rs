@@ -21,6 +21,7 @@ pub mod node;
 pub mod objects;
 pub mod op;
 pub mod panics;
+mod parallel;
 pub mod replica;
 pub mod report;
 pub mod resync;

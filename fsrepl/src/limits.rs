@@ -44,9 +44,8 @@ pub const WRITE_BEHIND_OPERATIONS: usize = 8 * 1024;
 /// The write-behind limit in time, for a slow link or a paused secondary. It is longer than any
 /// round trip and equals the default peer timeout.
 pub const WRITE_BEHIND_AGE: Duration = Duration::from_secs(1);
-/// Interval at which a secondary engine checks whether to keep waiting for the engine of another
-/// directory of the module. Such waits preserve the write order across directories.
-pub const WRITE_ORDER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The interval at which a stopping primary checks whether the arbiter has decided.
+pub const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Hitting the write-behind limits repeatedly for this long counts as congestion rather than a
 /// burst. Congestion ends after the same time below the limits.
 pub const CONGESTED_AFTER: Duration = Duration::from_secs(5);
@@ -210,6 +209,10 @@ pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
 pub const IDENTITY_REPLACED: usize = 16;
 /// Maximum size in bytes of an identity or registry file.
 pub const IDENTITY_FILE: u64 = 64 * 1024;
+/// The number of revisions of the identity that an unavailable directory is assumed to be ahead.
+pub const IDENTITY_UNSEEN_REVISIONS: u64 = 1 << 32;
+/// The maximum number of directories that one engine replicates.
+pub const MAX_DIRECTORIES: usize = 16;
 /// Maximum concurrent clients per control socket.
 pub const CONTROL_CLIENTS: usize = 16;
 /// Maximum bytes per request or response on a control socket.

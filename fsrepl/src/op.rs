@@ -19,9 +19,9 @@ pub mod kind {
     pub const FLAGS: u8 = 11;
     /// Flushes one object to stable storage.
     pub const FSYNC: u8 = 12;
-    /// Flushes everything to stable storage.
+    /// Flushes all directories to stable storage. The body lists their ID high-water marks.
     pub const SYNC_ALL: u8 = 13;
-    /// Announces a clean shutdown of the primary.
+    /// Announces a clean shutdown of the primary. The body is as for [`SYNC_ALL`].
     pub const LEAVE: u8 = 14;
     /// Carries the entries of one directory during a resync.
     pub const SYNC_NAMES: u8 = 30;
@@ -35,14 +35,13 @@ pub mod kind {
     pub const SYNC_PURGE: u8 = 33;
     /// Carries the attributes and extended attributes of one object.
     pub const SYNC_META: u8 = 34;
-    /// Ends the resync. Both replicas are equal from this point on.
+    /// Ends the resync of all directories. Both replicas are equal from this point on. The body is
+    /// as for [`SYNC_ALL`].
     pub const SYNC_DONE: u8 = 35;
     /// Reports that an object no longer exists on the primary, so none of its content will be sent.
     pub const SYNC_GONE: u8 = 36;
-    /// Makes the secondary pause this stream until the engine named in the body, which replicates
-    /// another directory of the module, has applied the operation with sequence number `offset`.
-    /// This frame is not an operation and has no sequence number.
-    pub const AFTER: u8 = 59;
+    /// Ends the resync of one directory. All changes to it are replicated from this point on.
+    pub const SYNC_END: u8 = 37;
     /// A keepalive. It is not an operation and has no sequence number.
     pub const PING: u8 = 60;
     /// From the secondary: reports which operations are applied and which are on stable storage.

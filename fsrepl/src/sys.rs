@@ -9,7 +9,6 @@ use rustix::io::Errno;
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::atomic::{AtomicU32, AtomicU64};
 
 /// The result of a system call.
 pub type Sys<T> = Result<T, Errno>;
@@ -648,53 +647,6 @@ pub fn set_malloc_mmap_threshold() {
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: no code of this process runs afterwards, so the skipped cleanup cannot be observed.
     unsafe { libc::_exit(code) }
-}
-
-/// Counters that one process publishes to others through shared memory. They occupy one cache line
-/// and are initially 0.
-#[derive(Debug)]
-#[repr(C, align(64))]
-pub struct SharedCounters {
-    pub number: AtomicU64,
-    pub flag: AtomicU32,
-    pub futex: AtomicU32,
-}
-
-/// Creates a memfd that holds `count` [`SharedCounters`]. Its size is sealed, so an accidental
-/// write to the descriptor fails.
-pub fn create_shared_counters(count: usize) -> Sys<OwnedFd> {
-    use rustix::fs::{MemfdFlags, SealFlags};
-    let memory =
-        rustix::fs::memfd_create("counters", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-    rustix::io::write(&memory, &vec![0; count * size_of::<SharedCounters>()])?;
-    rustix::fs::fcntl_add_seals(&memory, SealFlags::SHRINK | SealFlags::GROW)?;
-    Ok(memory)
-}
-
-/// Maps a memfd from [`create_shared_counters`] for the lifetime of the process. Returns `EINVAL`
-/// for any other descriptor.
-pub fn map_shared_counters(memory: BorrowedFd<'_>, count: usize) -> Sys<&'static [SharedCounters]> {
-    use rustix::mm::{MapFlags, ProtFlags, mmap};
-    let length = count * size_of::<SharedCounters>();
-    if !rustix::fs::fcntl_get_seals(memory)?.contains(rustix::fs::SealFlags::SHRINK)
-        || rustix::fs::fstat(memory)?.st_size as usize != length
-    {
-        return Err(Errno::INVAL);
-    }
-    // SAFETY: the mapping is new, placed by the kernel, page-aligned and never unmapped. The seal
-    // keeps all of it backed. Every bit pattern is valid for atomics, and other processes may
-    // modify them behind a shared reference.
-    unsafe {
-        let start = mmap(
-            std::ptr::null_mut(),
-            length,
-            ProtFlags::READ | ProtFlags::WRITE,
-            MapFlags::SHARED,
-            memory,
-            0,
-        )?;
-        Ok(std::slice::from_raw_parts(start.cast(), count))
-    }
 }
 
 /// Runs `test` on a thread with a private mount namespace, so that its mounts disappear with the

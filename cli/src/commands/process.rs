@@ -8,7 +8,7 @@ use crate::args::{
 use crate::{engine, output, replica, stream};
 use cluster::daemon::{self, AfterExit, Options};
 use cluster::witness::WitnessServer;
-use fsrepl::node::options::{EngineResult, Listen, MountOptions, ReceiveOptions};
+use fsrepl::node::options::{DirectoryOptions, EngineResult, Listen, MountOptions, ReceiveOptions};
 use fsrepl::report::{EngineEvent, Failure, FailureKind};
 use serde_json::json;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -29,12 +29,11 @@ fn build_mount_options(args: &MountArgs, global: &Global) -> Result<MountOptions
     let dir = replica::canonicalize_directory(&args.dir)?;
     Ok(MountOptions {
         name: replica::replica_name(args.name.as_deref(), &dir),
-        dir,
+        directories: vec![DirectoryOptions::standalone(dir, args.exclude.clone())],
         to: args.to,
         auth: engine::load_auth_keys(args.protection.key.as_deref())?,
         ack: args.ack,
         alone: args.alone,
-        exclude: args.exclude.clone(),
         low_latency: args.low_latency,
         transport: args.transport,
         idmap: args.idmap,
@@ -57,14 +56,14 @@ fn build_receive_options(args: &ReceiveArgs, global: &Global) -> Result<ReceiveO
     let dir = replica::canonicalize_directory(&args.dir)?;
     Ok(ReceiveOptions {
         name: replica::replica_name(args.name.as_deref(), &dir),
-        dir,
+        directories: vec![DirectoryOptions::standalone(dir, Vec::new())],
         listen: Listen::Address(args.listen),
         auth: engine::load_auth_keys(args.key.as_deref())?,
         discard_local: args.discard_local,
         transport: args.transport,
         peer_timeout: args.peer_timeout,
         snapshot_budget: args.keep_budget,
-        write_order: Default::default(),
+
         dirs: global.runtime_dirs(),
     })
 }

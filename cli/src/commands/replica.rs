@@ -12,7 +12,7 @@ use cluster::api::status::ModuleStatus;
 use cluster::module::unit_guard::DropIns;
 use fsrepl::node::conflict_commands;
 use fsrepl::node::estimate::Estimate;
-use fsrepl::node::offline::OfflineReplica;
+use fsrepl::node::offline::ReleasableDirectory;
 use fsrepl::node::options::EngineResult;
 use fsrepl::node::registry::{Registry, ReplicaRecord};
 use fsrepl::report::{DataState, Failure, FailureKind, State};
@@ -25,14 +25,8 @@ use std::time::{Duration, Instant};
 pub fn run_sync_command(args: &SyncArgs, global: &Global) -> EngineResult {
     let replica = Replica::resolve_target(&args.name, args.directory.as_deref(), global)?;
     let start = Instant::now();
-    let SyncResponse { mut nodes, .. } =
+    let SyncResponse { nodes, .. } =
         replica.send_request(Request::Sync {}, args.timeout, global)?;
-    for sibling in replica.list_replicas_of_other_directories(global)? {
-        let timeout = args.timeout.saturating_sub(start.elapsed());
-        let synced: SyncResponse =
-            sibling.send_request(Request::Sync {}, timeout.max(POLL_INTERVAL), global)?;
-        nodes = nodes.min(synced.nodes);
-    }
     if global.json {
         output::print_json(
             &json!({ "name": replica.name(), "synced": true, "nodes": nodes, "seconds": start.elapsed().as_secs_f64() }),
@@ -163,7 +157,8 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
 const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
 pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult {
-    // In a module with several directories, each replica is named `MODULE:DIRECTORY`.
+    // A directory that has not been used since all directories of a module began to share one
+    // engine is still registered as `MODULE:DIRECTORY`.
     let name_matches =
         |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
     let is_selected = |name: &str| {
@@ -304,7 +299,7 @@ fn ensure_selected_replicas_stopped(
         Some(name) => {
             let hint = "run `systemctl start understudy` and then `understudy stop`, or \
                  terminate its `understudy mount` or `receive` process";
-            refuse(name.split(':').next().unwrap_or(name), hint.into())
+            refuse(name, hint.into())
         }
     }
 }
@@ -313,10 +308,10 @@ fn open_replica_for_release(
     record: &ReplicaRecord,
     args: &ReleaseArgs,
     global: &Global,
-) -> Result<OfflineReplica, Failure> {
+) -> Result<ReleasableDirectory, Failure> {
     let dir = Path::new(&record.dir);
-    let offline = OfflineReplica::open_for_conversion_to_ordinary_dir(dir, &global.state).map_err(
-        |failure| match dir.exists() {
+    let offline =
+        ReleasableDirectory::open(dir, &global.state).map_err(|failure| match dir.exists() {
             true => failure,
             false => {
                 let file = Registry::new(&global.state).record_file_path(dir);
@@ -326,8 +321,7 @@ fn open_replica_for_release(
                 );
                 Failure { hint, ..failure }
             }
-        },
-    )?;
+        })?;
     let refuse = |reason: &str, accept_value: &str| {
         // Repeat the names in the hint: without them, `--accept` would apply to all modules.
         let retry_command = match args.names.as_slice() {
@@ -359,7 +353,7 @@ fn open_replica_for_release(
     Ok(offline)
 }
 
-fn data_state(offline: &OfflineReplica) -> Option<DataState> {
+fn data_state(offline: &ReleasableDirectory) -> Option<DataState> {
     offline.identity().map(|identity| identity.data_state())
 }
 

@@ -185,17 +185,9 @@ fn summarize_modules_without_daemon(
         .filter(|replica| cluster::engine::is_daemon_managed(&global.run, &replica.name));
     let serves =
         |replica: &engine::api::Status| matches!(replica.state, State::Prim | State::Alone);
-    let mut found: Vec<HealthSummary> = managed
-        .map(|replica| {
-            health::evaluate_health_without_daemon(
-                replica.name.split(':').next().unwrap_or(&replica.name),
-                serves(replica),
-            )
-        })
-        .collect();
-    // All directories of one module produce the same summary.
-    found.dedup();
-    found
+    managed
+        .map(|replica| health::evaluate_health_without_daemon(&replica.name, serves(replica)))
+        .collect()
 }
 
 fn query_engine(run_dir: &Path, name: &str) -> Result<EngineReport, Failure> {

@@ -377,14 +377,9 @@ fn deserialize_null_as_empty<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
 
 impl ClusterStatus {
     /// Returns true if `engine` belongs to one of the modules and is therefore managed by the
-    /// daemon.
-    ///
-    /// An engine is named `MODULE`, or `MODULE:DIRECTORY` if the module has several directories.
+    /// daemon. An engine has the name of its module.
     pub fn manages_engine(&self, engine: &str) -> bool {
-        engine
-            .split(':')
-            .next()
-            .is_some_and(|name| self.module(name).is_some())
+        self.module(engine).is_some()
     }
 
     /// Returns the module with the given name.

@@ -14,10 +14,9 @@ pub const MAX_ETCD_ENDPOINTS: usize = 9;
 pub const FARM_NODES: std::ops::RangeInclusive<usize> = 2..=32;
 /// Maximum modules per cluster.
 pub const MAX_MODULES: usize = 1024;
-/// Maximum replicated directories per module. Each has its own engine on both nodes.
-pub const MAX_DIRECTORIES: usize = 16;
-/// Maximum bytes in the name of a replicated directory. The name is sent in the preface of its
-/// connections.
+pub use fsrepl::limits::MAX_DIRECTORIES;
+/// Maximum bytes in the name of a replicated directory. The name is stored in the replica's
+/// identity.
 pub const MAX_DIRECTORY_NAME_LEN: usize = 128;
 /// Maximum entries in any list.
 pub const MAX_LIST_LEN: usize = 1024;

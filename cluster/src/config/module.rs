@@ -2,7 +2,7 @@
 
 use super::cluster::Cluster;
 use crate::NodeId;
-use fsrepl::node::options::Ack;
+use fsrepl::node::options::{Ack, DirectoryOptions};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -63,14 +63,14 @@ pub struct Module {
 }
 
 impl Module {
-    /// Returns the names of the module's engines, one for each directory. The first is the module's
-    /// name. The others contain a colon, so they cannot collide with a module name.
-    pub fn engine_names(&self) -> Vec<String> {
-        let name = |(index, replicate): (usize, &ReplicateConfig)| match index {
-            0 => self.name.clone(),
-            _ => format!("{}:{}", self.name, replicate.name),
+    /// Returns the replicated directories as the engine takes them.
+    pub fn directory_options(&self) -> Vec<DirectoryOptions> {
+        let options = |replicate: &ReplicateConfig| DirectoryOptions {
+            name: replicate.name.clone(),
+            path: replicate.directory.clone(),
+            exclude: replicate.exclude.clone(),
         };
-        self.replicate.iter().enumerate().map(name).collect()
+        self.replicate.iter().map(options).collect()
     }
 
     /// Returns the settings for the `vip` crate, or `None` if this is not a farm.

@@ -6,8 +6,7 @@ use super::{Controller, Effect, ScriptContext};
 use crate::failover::{Event, Phase, State};
 use fsrepl::report::Cause;
 
-/// The status of an engine. For a module with several directories, it is the combined status of
-/// their engines.
+/// The status of an engine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EngineReport {
     /// True if the engine is the primary.

@@ -40,12 +40,14 @@ pub type Session = (Generation, u64);
 /// The module's durable state on this node, as last read or written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Stored {
-    /// The combined replica state of all directories.
+    /// The state of the replica.
     pub replica: Replica,
     /// True if a replica exists. Otherwise the directory holds data that is not protected yet.
     pub exists: bool,
-    /// The current session, or `None` unless all directories have one.
+    /// The current session, or `None` without a replica.
     pub session: Option<Session>,
+    /// The reason why a directory cannot be used, if one cannot.
+    pub unavailable: Option<String>,
 }
 
 /// An input to the controller.
@@ -281,8 +283,20 @@ impl Controller {
             Input::Tick => self.advance_timers(),
             Input::Event(event) => self.preprocess_and_dispatch_event(event),
             Input::Stored(stored) => {
-                self.stored = stored;
+                let previous = std::mem::replace(&mut self.stored, stored);
+                // A node must be unwilling before it evaluates an incomplete state, and must have
+                // the complete state before it is willing again.
+                let (was_available, reason) = (
+                    previous.unavailable.is_none(),
+                    self.stored.unavailable.clone(),
+                );
+                if reason.is_some() && reason != previous.unavailable {
+                    self.dispatch_to_state_machine(Event::DirectoryUnavailable(reason.clone()));
+                }
                 self.dispatch_to_state_machine(Event::Replica(self.stored.replica.clone()));
+                if reason.is_none() && !was_available {
+                    self.dispatch_to_state_machine(Event::DirectoryUnavailable(None));
+                }
             }
             Input::FoundRunning(report, application) => {
                 self.adopt_running_engine(report, application)
@@ -726,6 +740,7 @@ mod tests {
         controller.apply_input(
             Moment::ZERO,
             Input::Stored(Stored {
+                unavailable: None,
                 replica,
                 exists: true,
                 session: None,
@@ -752,6 +767,7 @@ mod tests {
             ..Replica::first_primary(GENERATION)
         };
         Input::Stored(Stored {
+            unavailable: None,
             replica,
             exists: true,
             session: Some((GENERATION, session)),

@@ -5,18 +5,17 @@
 //!   of `fsrepl::node` in the engine's process.
 //! - `process` starts, finds and stops an engine, and determines why it exited. It receives the
 //!   engine's status (`fsrepl::node::api`) by long polling on the control socket.
-//! - `group` presents the engines of a module's directories as one.
-//! - `arbitration` contains the requests that engines make without the daemon, to each other, the
-//!   peer and the quorum.
+//! - `arbitration` contains the requests that an engine makes without the daemon, to the peer and
+//!   the quorum.
 
 mod arbitration;
-mod group;
+
 mod process;
 mod run;
 mod spec;
 
 pub use arbitration::EngineArbiter;
-pub use group::EngineGroup;
+
 pub use process::{
     Engine, EngineExit, EnginePaths, ProcessEvent, is_daemon_managed, rotate_stderr_log,
 };

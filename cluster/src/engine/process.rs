@@ -8,14 +8,14 @@
 use super::spec::EngineSpec;
 use crate::config::{Fence, Quorum};
 use crate::module::process::ProcessStat;
-use fsrepl::node::api::{EngineView, Request};
+use fsrepl::node::api::{Confirmed, EngineView, Request};
 use fsrepl::node::control;
 use fsrepl::report::{Cause, Failure, FailureKind};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::fd::OwnedFd;
+
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -65,6 +65,7 @@ pub enum ProcessEvent {
     Exited(EngineExit),
 }
 
+/// A handle to the engine process of one module.
 #[derive(Clone, Debug)]
 pub struct Engine {
     run: PathBuf,
@@ -136,7 +137,7 @@ fn query_status(paths: &EnginePaths, module: &str) -> Option<EngineView> {
     .ok()
 }
 
-pub(super) fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
+fn build_start_error(module: &str, err: impl std::fmt::Display) -> Failure {
     Failure::new(
         FailureKind::Failed,
         format!("failed to start the replication engine of {module}"),
@@ -150,10 +151,10 @@ impl Engine {
     pub fn start(
         paths: &EnginePaths,
         spec: &EngineSpec,
-        memory: &OwnedFd,
+
         on_event: impl Fn(ProcessEvent) + Send + 'static,
     ) -> Result<Engine, Failure> {
-        let module = spec.name().to_owned();
+        let module = spec.module.clone();
         fs::create_dir_all(&paths.run).map_err(|err| build_start_error(&module, err))?;
         let text =
             serde_json::to_vec_pretty(spec).map_err(|err| build_start_error(&module, err))?;
@@ -170,17 +171,9 @@ impl Engine {
             .arg(&paths.run)
             .arg("engine")
             .arg(&path);
-        let stdout = if spec.write_order {
-            memory
-                .try_clone()
-                .map_err(|err| build_start_error(&module, err))?
-                .into()
-        } else {
-            Stdio::null()
-        };
         command
             .stdin(stdin)
-            .stdout(stdout)
+            .stdout(Stdio::null())
             .stderr(log)
             .current_dir("/");
         // Use a separate process group, so that signals for the daemon's terminal or group do not
@@ -197,7 +190,7 @@ impl Engine {
         };
         engine
             .spawn_status_and_exit_watcher(Some(child), on_event)
-            .map_err(|err| build_start_error(spec.name(), err))?;
+            .map_err(|err| build_start_error(&spec.module, err))?;
         Ok(engine)
     }
 
@@ -231,11 +224,6 @@ impl Engine {
     /// Returns true if the engine has exited.
     pub fn has_exited(&self) -> bool {
         self.exited.load(SeqCst)
-    }
-
-    /// Returns the engine's name.
-    pub fn name(&self) -> &str {
-        &self.module
     }
 
     fn spawn_status_and_exit_watcher(
@@ -315,6 +303,11 @@ impl Engine {
             && ProcessStat::read(self.pid).is_some_and(|stat| !stat.has_exited())
     }
 
+    /// Sends a request that has no result.
+    pub fn send_request(&self, request: &Request) -> Result<(), Failure> {
+        super::call_engine::<Confirmed>(&self.run, &self.module, request).map(drop)
+    }
+
     /// Requests a clean shutdown with SIGTERM.
     pub fn terminate(&self) {
         self.send_signal(Signal::TERM);
@@ -333,14 +326,22 @@ impl Engine {
         }
     }
 
-    /// Kills the engine and waits up to `KILL_TIMEOUT` for it to exit.
-    pub fn kill_and_wait(&self) {
-        self.kill();
-        self.wait_for_exit(KILL_TIMEOUT);
+    /// Waits up to `timeout` for the engine to exit after `terminate`, and otherwise kills it.
+    /// Returns true if it exited in time.
+    ///
+    /// This does not send a second SIGTERM, which would make a primary cut off the processes that
+    /// still use its directories.
+    pub fn wait_or_kill(&self, timeout: Duration) -> bool {
+        let has_exited = self.wait_for_exit(timeout);
+        if !has_exited {
+            self.kill();
+            self.wait_for_exit(KILL_TIMEOUT);
+        }
+        has_exited
     }
 
     /// Waits up to `timeout` for the engine to exit. Returns true if it did.
-    pub fn wait_for_exit(&self, timeout: Duration) -> bool {
+    fn wait_for_exit(&self, timeout: Duration) -> bool {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
             if Instant::now() >= deadline {

@@ -2,7 +2,7 @@
 //! `fsrepl::node`, and connects to the peer's engine over any of several networks, through the port
 //! that all modules share.
 
-use super::arbitration::{ConsistencyGroup, EngineArbiter};
+use super::arbitration::EngineArbiter;
 use super::process::spec_path;
 use super::spec::{EngineSpec, RoleSpec, SCHEMA};
 use crate::arbiter::{ArbiterSettings, ClusterArbiter, QuorumClient};
@@ -10,7 +10,7 @@ use crate::fencer::Fencer;
 use crate::net::{NodeIdentity, Serials};
 use fsrepl::node::options::{
     Ack, ClusterOptions, Dial, EngineResult, Listen, MountOptions, Promotion, ReceiveOptions,
-    RuntimeDirs, WriteOrder,
+    RuntimeDirs,
 };
 use fsrepl::node::{primary, receive};
 use fsrepl::report::{Failure, FailureKind, Reporter};
@@ -27,12 +27,10 @@ pub fn run(spec: &Path, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
     let spec = read_spec(spec)?;
     let run = dirs.run.clone();
     run_in_specified_role(&spec, dirs, report)
-        .inspect_err(|failure| super::process::write_exit_reason_file(&run, spec.name(), failure))
+        .inspect_err(|failure| super::process::write_exit_reason_file(&run, &spec.module, failure))
 }
 
 fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter) -> EngineResult {
-    let write_order = attach_write_order_shared_memory(spec)
-        .map_err(|err| super::process::build_start_error(spec.name(), err))?;
     let keys = load_key_ring(&spec.key_file)?;
     let auth = Auth::Keys(keys.clone());
     match &spec.role {
@@ -42,25 +40,12 @@ fn run_in_specified_role(spec: &EngineSpec, dirs: RuntimeDirs, report: Reporter)
                 superseded: begin.superseded.clone(),
                 accepted: begin.accepted,
             };
-            primary::run(
-                build_primary_options(spec, keys, dirs, begin, write_order)?,
-                report,
-            )
+            primary::run(build_primary_options(spec, keys, dirs, begin)?, report)
         }
-        RoleSpec::Secondary { discard } => receive::run(
-            build_secondary_options(spec, auth, dirs, *discard, write_order),
-            report,
-        ),
+        RoleSpec::Secondary { discard } => {
+            receive::run(build_secondary_options(spec, auth, dirs, *discard), report)
+        }
     }
-}
-
-fn attach_write_order_shared_memory(spec: &EngineSpec) -> io::Result<WriteOrder> {
-    if !spec.write_order {
-        return Ok(WriteOrder::default());
-    }
-    let order = WriteOrder::map_shared_memory(rustix::stdio::stdout(), &spec.engines, spec.index)?;
-    rustix::stdio::dup2_stdout(std::fs::File::options().write(true).open("/dev/null")?)?;
-    Ok(order)
 }
 
 fn build_spec_error(path: &Path, err: impl std::fmt::Display) -> Failure {
@@ -143,7 +128,7 @@ fn build_arbiter_reloader(
 ) -> Box<dyn Fn() -> Option<ClusterArbiter> + Send + Sync> {
     Box::new(move || {
         let EngineSpec { quorum, fence, .. } =
-            read_spec(&spec_path(&dirs.run, spec.name())).ok()?;
+            read_spec(&spec_path(&dirs.run, &spec.module)).ok()?;
         if quorum == spec.quorum && fence == spec.fence {
             return None;
         }
@@ -169,32 +154,27 @@ fn build_primary_options(
     keys: KeyRing,
     dirs: RuntimeDirs,
     promotion: Promotion,
-    write_order: WriteOrder,
 ) -> Result<MountOptions, Failure> {
     let arbiter = EngineArbiter {
         arbiter: build_arbiter(spec, keys.clone(), &dirs)?,
         updated_arbiter: build_arbiter_reloader(spec.clone(), keys.clone(), dirs.clone()),
         local_node: spec.me,
-        durable: spec.durable,
-        group: ConsistencyGroup::for_engine(&dirs.run, &spec.engines, spec.index),
-        suspend_timeout: spec.profile.suspend_timeout,
+        durable: spec.ack == Ack::Disk,
         peer_timeout: spec.profile.degrade,
     };
     let dial = PeerDialer {
-        engine: spec.name().to_owned(),
+        engine: spec.module.clone(),
         peer: spec.peer_name.clone(),
         addresses: spec.replication_addresses.clone(),
     };
     Ok(MountOptions {
-        dir: spec.directory.clone(),
+        directories: spec.directories.clone(),
         to: None,
         auth: Auth::Keys(keys),
-        name: spec.name().to_owned(),
-        ack: spec
-            .ack
-            .unwrap_or(if spec.durable { Ack::Disk } else { Ack::Memory }),
+        name: spec.module.clone(),
+        ack: spec.ack,
         alone: true,
-        exclude: spec.exclude.clone(),
+
         low_latency: spec.low_latency,
         transport: spec.transport,
         idmap: spec.idmap,
@@ -206,7 +186,6 @@ fn build_primary_options(
             arbiter: Arc::new(arbiter),
             dial: Arc::new(dial),
             promotion,
-            write_order,
         }),
     })
 }
@@ -216,18 +195,17 @@ fn build_secondary_options(
     auth: Auth,
     dirs: RuntimeDirs,
     discard: bool,
-    write_order: WriteOrder,
 ) -> ReceiveOptions {
     ReceiveOptions {
-        dir: spec.directory.clone(),
+        directories: spec.directories.clone(),
         listen: Listen::FromDaemon(spec.peer_addresses.iter().map(SocketAddr::ip).collect()),
         auth,
-        name: spec.name().to_owned(),
+        name: spec.module.clone(),
         discard_local: discard,
         transport: spec.transport,
         peer_timeout: spec.profile.degrade,
         snapshot_budget: spec.keep_budget,
-        write_order,
+
         dirs,
     }
 }

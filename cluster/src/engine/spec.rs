@@ -4,7 +4,7 @@
 use crate::NodeId;
 use crate::config::{Fence, Quorum};
 use crate::heartbeat::Profile;
-use fsrepl::node::options::Ack;
+use fsrepl::node::options::{Ack, DirectoryOptions};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,25 +16,11 @@ pub struct EngineSpec {
     /// The version of the file format.
     pub schema: u64,
     pub module: String,
-    /// The names of all engines of the module. The first one decides for all whether the module
-    /// continues without its secondary. Older versions leave this empty, and the module's name is
-    /// used instead.
-    #[serde(default)]
-    pub engines: Vec<String>,
-    /// The index of this engine in `engines`.
-    #[serde(default)]
-    #[serde(rename = "place")]
-    pub index: usize,
-    /// True if the engine's stdout is a shared memory file, through which the module's engines
-    /// preserve the order of writes across directories. Older daemons do not pass that file.
-    #[serde(default)]
-    pub write_order: bool,
     /// The name of the cluster.
     pub cluster: String,
     /// The ID of this node.
     pub me: NodeId,
     /// The serial number that distinguishes this server from earlier ones with the same node name.
-    #[serde(default)]
     pub me_serial: u32,
     /// The name of this node.
     pub me_name: String,
@@ -52,44 +38,28 @@ pub struct EngineSpec {
     /// The quorum that arbitrates between partitioned nodes.
     pub quorum: Quorum,
     /// The fence agent, if it takes the place of a quorum.
-    #[serde(default)]
     pub fence: Option<Fence>,
     /// The timing profile.
     pub profile: Profile,
-    /// The replicated directory.
-    pub directory: PathBuf,
-    /// Patterns for the paths that are not replicated.
-    pub exclude: Vec<String>,
-    /// True if acknowledged writes are on both disks.
-    pub durable: bool,
-    /// The acknowledgement mode. Older versions omit it, and `durable` then decides.
-    #[serde(default)]
-    pub ack: Option<Ack>,
+    /// The replicated directories.
+    pub directories: Vec<DirectoryOptions>,
+    /// The acknowledgement mode.
+    pub ack: Ack,
     /// If true, prevents CPU sleep states from adding latency to the write path.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
-    #[serde(default)]
     pub transport: fsrepl::transport::Transport,
-    #[serde(default)]
     pub idmap: bool,
     /// The resync rate limit, in bytes per second.
     pub resync_max_rate: Option<u64>,
-    /// The space, in bytes, that the pre-resync snapshot may use on this node.
-    #[serde(default)]
+    /// The space, in bytes, that the pre-resync snapshot may use on each file system.
     pub keep_budget: Option<u64>,
     /// The role in which the engine starts.
     pub role: RoleSpec,
 }
 
-impl EngineSpec {
-    /// Returns the engine's name, which identifies its control socket, log and connections.
-    pub fn name(&self) -> &str {
-        self.engines.get(self.index).unwrap_or(&self.module)
-    }
-}
-
 /// The format version of [`EngineSpec`].
-pub const SCHEMA: u64 = 1;
+pub const SCHEMA: u64 = 2;
 
 /// The role in which an engine starts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

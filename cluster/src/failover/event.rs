@@ -27,6 +27,8 @@ pub enum Event {
     Tick,
     /// The recorded state of this node's replica.
     Replica(Replica),
+    /// The reason why one of this node's directories cannot be used, or `None` once all can.
+    DirectoryUnavailable(Option<String>),
     /// The state that the peer advertises.
     Peer(AdvertisedState),
     /// The reachability of the peer.

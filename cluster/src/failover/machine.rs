@@ -266,6 +266,10 @@ impl Machine {
                 view.replaced = Some(message);
                 None
             }
+            Event::DirectoryUnavailable(reason) => {
+                view.unavailable = reason;
+                None
+            }
             Event::PeerStale(stale) => {
                 view.peer_config_differs = stale;
                 None
@@ -502,6 +506,10 @@ impl Machine {
             .replace("{accepted}", accept_name(view.accept))
             .replace("{pause}", &pause.to_string())
             .replace("{check}", check)
+            .replace(
+                "{unavailable}",
+                view.unavailable.as_deref().unwrap_or_default(),
+            )
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())
     }
 

@@ -33,7 +33,7 @@ pub struct Row {
     /// The actions to perform, in order.
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
-    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}` and `{replaced}` are
+    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}` , `{unavailable}` and `{replaced}` are
     /// substituted.
     pub because: &'static str,
     /// The stable reason code.
@@ -71,6 +71,14 @@ const REPLACED_ROWS: &[Row] = rows_of![
     &[Asking], Evaluate, REPLACED => Some(Waiting), [CancelPromotionRequest, RecordOutdated], "{replaced}", "replaced";
     &[Waiting], Evaluate, REPLACED => None, [], "{replaced}", "replaced";
     &[Stopped, Waiting, Asking], Promote, REPLACED => None, [Refuse], "{replaced}", "replaced";
+];
+
+/// Rows for a node with a missing or failed disk. It records nothing about its data, and becomes
+/// neither primary nor secondary until the disk is back.
+const UNAVAILABLE_ROWS: &[Row] = rows_of![
+    &[Waiting], Evaluate, UNAVAILABLE => None, [], "{unavailable}", "directory_unavailable";
+    &[Asking], Evaluate, UNAVAILABLE => Some(Waiting), [CancelPromotionRequest], "{unavailable}", "directory_unavailable";
+    &[Stopped, Waiting, Asking], Promote, UNAVAILABLE => None, [Refuse], "{unavailable}", "directory_unavailable";
 ];
 
 /// Rows for operator commands.
@@ -317,6 +325,7 @@ const WAIT_ROWS: &[Row] = rows_of![
 pub fn build_transition_table() -> Vec<Row> {
     [
         REPLACED_ROWS,
+        UNAVAILABLE_ROWS,
         COMMAND_ROWS,
         PRIMARY_ROWS,
         HANDOVER_ROWS,

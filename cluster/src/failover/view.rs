@@ -92,6 +92,8 @@ pub struct View {
     pub stops_all: bool,
     /// Set to the explanation if this server has been replaced by another one.
     pub replaced: Option<String>,
+    /// The reason why one of this node's directories cannot be used, if one cannot.
+    pub unavailable: Option<String>,
     /// The end of the current retry backoff. The node attempts neither promotion nor replication
     /// before then.
     pub backoff_until: Moment,
@@ -124,6 +126,7 @@ impl View {
             stop_requested: false,
             stops_all: false,
             replaced: None,
+            unavailable: None,
             backoff_until: Moment::ZERO,
         }
     }
@@ -147,7 +150,8 @@ impl View {
             willing: !self.phase.is_stopping_or_handing_over()
                 && !self.has_exhausted_restarts()
                 && self.blocking_check.is_none()
-                && self.replaced.is_none(),
+                && self.replaced.is_none()
+                && self.unavailable.is_none(),
             serving: self.phase.is_primary(),
         }
     }
@@ -390,6 +394,7 @@ fn is_secondary_ready(view: &View) -> bool {
 guards! {
     ALWAYS "" |_| true;
     REPLACED "this server has been replaced" |view| view.replaced.is_some();
+    UNAVAILABLE "a directory is unavailable" |view| view.unavailable.is_some();
     BACKING_OFF "backing off" |view| view.now < view.backoff_until;
     CHECK_FAILS "a failing check suspends the service" |view| view.blocking_check.is_some();
     EXHAUSTED "failed too often" View::has_exhausted_restarts;

@@ -68,30 +68,23 @@ impl Systemd {
         arguments
     }
 
-    /// Moves the module's engines from the daemon's unit into their own scope.
+    /// Moves the module's engine from the daemon's unit into its own scope.
     ///
-    /// The engines are already running, so a failover never waits for systemd. If systemd refuses,
-    /// they keep running in the daemon's unit, and the only effect is a warning at the daemon's
-    /// next start.
-    pub fn move_engines_to_scope(&self, module: &str, engines: &[u32]) -> Result<(), String> {
+    /// The engine is already running, so a failover never waits for systemd. If systemd refuses, it
+    /// keeps running in the daemon's unit, and the only effect is a warning at the daemon's next
+    /// start.
+    pub fn move_engine_to_scope(&self, module: &str, pid: u32) -> Result<(), String> {
         let cgroup_of = |pid: &str| fs::read_to_string(format!("/proc/{pid}/cgroup")).ok();
-        let (daemon_cgroup, engines) = (cgroup_of("self"), engines.iter().map(u32::to_string));
-        let engines: Vec<String> = engines
-            .filter(|pid| daemon_cgroup.is_some() && cgroup_of(pid) == daemon_cgroup)
-            .collect();
-        let Some(first) = engines.first() else {
+        let daemon_cgroup = cgroup_of("self");
+        if daemon_cgroup.is_none() || cgroup_of(&pid.to_string()) != daemon_cgroup {
             return Ok(());
-        };
+        }
         // Applications must be stopped before the engines to which they write.
         let scope = format!(
-            "understudy-{module}-engine-{first}.scope fail 4 Slice s {ENGINES_SLICE} CollectMode \
+            "understudy-{module}-engine-{pid}.scope fail 4 Slice s {ENGINES_SLICE} CollectMode \
              s inactive-or-failed"
         );
-        let ordering = format!(
-            "Before as 2 {DAEMON_UNIT} {APPLICATIONS_SLICE} PIDs au {} {} 0",
-            engines.len(),
-            engines.join(" ")
-        );
+        let ordering = format!("Before as 2 {DAEMON_UNIT} {APPLICATIONS_SLICE} PIDs au 1 {pid} 0");
         let arguments = [
             "call",
             DBUS_MANAGER,

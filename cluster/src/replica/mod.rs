@@ -5,7 +5,7 @@
 mod elect;
 #[cfg(test)]
 mod fixture;
-mod group;
+
 #[cfg(test)]
 mod tests;
 
@@ -14,7 +14,6 @@ pub use elect::{
 };
 pub use fsrepl::node::identity::{Identity, LeaseHolder, Role, Side};
 pub use fsrepl::report::DataState;
-pub use group::merge_replicas;
 
 use fsrepl::node::identity::Activity;
 use serde::{Deserialize, Serialize};

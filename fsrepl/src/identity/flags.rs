@@ -1,19 +1,15 @@
-//! The identity with its state expressed as flags.
-//!
-//! Schema 1 of the identity file has this form. It remains the form on the wire and on the control
-//! socket, where the other process may be one version older. MessagePack encodes it as an array,
-//! so the order of the fields must not change.
+//! Schema 1 of the identity file, which expresses the state as flags. It is only read.
 
 use super::{
     Activity, Cache, ConflictCopy, Identity, LeaseHolder, Origin, ReplicaState, Role, Side,
 };
 use crate::report::DataState;
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::Deserialize;
 use uuid::Uuid;
 
-/// An [`Identity`] whose state is expressed as flags, for compatibility with older versions. Fields
-/// without a comment are the same as in [`Identity`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
+/// An [`Identity`] whose state is expressed as flags. Fields without a comment are the same as in
+/// [`Identity`].
+#[derive(Clone, Debug, Deserialize)]
 pub struct IdentityFlags {
     set: Uuid,
     name: String,
@@ -53,9 +49,6 @@ pub struct IdentityFlags {
     peer: Uuid,
     #[serde(default)]
     replaced: Vec<Uuid>,
-    /// The exact state. If present, it takes precedence over the flags.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    state: Option<ReplicaState>,
 }
 
 impl IdentityFlags {
@@ -85,7 +78,7 @@ impl IdentityFlags {
 impl From<IdentityFlags> for Identity {
     fn from(flags: IdentityFlags) -> Identity {
         Identity {
-            state: flags.state.unwrap_or_else(|| flags.to_replica_state()),
+            state: flags.to_replica_state(),
             conflict_copy: ConflictCopy::NotRequired,
             set: flags.set,
             name: flags.name,
@@ -104,111 +97,7 @@ impl From<IdentityFlags> for Identity {
             lease_holder: flags.right,
             peer: flags.peer,
             replaced: flags.replaced,
-        }
-    }
-}
-
-impl From<Identity> for IdentityFlags {
-    fn from(identity: Identity) -> IdentityFlags {
-        let state = identity.state;
-        let activity = state.last_activity();
-        IdentityFlags {
-            state: Some(state),
-            role: state.role(),
-            data: state.data_state(),
-            alone: state.has_run_degraded(),
-            peer_outdated: matches!(activity, Some(Activity::Alone(_))),
-            in_sync_open: matches!(activity, Some(Activity::Mirrored(..) | Activity::Flushed)),
-            flushed_ahead: matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))),
-            set: identity.set,
-            name: identity.name,
-            node: identity.node,
-            current: identity.current,
-            base: identity.base,
-            history: identity.history,
-            boot_id: identity.boot_id,
-            checkpoint: identity.checkpoint,
-            session: identity.session,
-            last_sync: identity.last_sync,
-            led: identity.primary_generations,
-            intent: identity.intent,
-            tried: identity.abandoned_intents,
-            yielded_to: identity.yielded_to,
-            right: identity.lease_holder,
-            peer: identity.peer,
-            replaced: identity.replaced,
-        }
-    }
-}
-
-/// Serde adapter for the primary's identity in the replication handshake.
-pub(crate) mod on_wire {
-    use super::*;
-
-    /// Sends the exact state only if the secondary must act on it. An older secondary rejects the
-    /// longer message, which is safer than overwriting its data without a conflict copy.
-    pub fn serialize<S: Serializer>(identity: &Identity, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut flags = IdentityFlags::from(identity.clone());
-        flags
-            .state
-            .take_if(|state| !state.origin().may_lack_writes());
-        flags.serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Box<Identity>, D::Error> {
-        Ok(Box::new(IdentityFlags::deserialize(deserializer)?.into()))
-    }
-}
-
-/// Serde adapter for the identity in responses on the control socket.
-pub(crate) mod on_control_socket {
-    use super::*;
-
-    #[allow(clippy::ref_option, reason = "serde passes a reference to the field")]
-    pub fn serialize<S: Serializer>(
-        identity: &Option<Identity>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        identity
-            .clone()
-            .map(IdentityFlags::from)
-            .serialize(serializer)
-    }
-
-    pub fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<Identity>, D::Error> {
-        Ok(Option::<IdentityFlags>::deserialize(deserializer)?.map(Identity::from))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[derive(Serialize, Deserialize)]
-    struct OnWire(#[serde(with = "on_wire")] Box<Identity>);
-
-    #[test]
-    fn wire_format_preserves_state_used_for_admission() {
-        for state in super::super::state::tests::all_states() {
-            let sent = Identity {
-                state,
-                ..Identity::for_new_replica_set("n")
-            };
-            let bytes = crate::op::encode(&OnWire(Box::new(sent)));
-            let received = crate::op::decode::<OnWire>(&bytes).unwrap().0.state;
-            assert_eq!(
-                (received.data_state(), received.role()),
-                (state.data_state(), state.role())
-            );
-            let may_lack_writes = state.origin().may_lack_writes();
-            assert_eq!(received.origin().may_lack_writes(), may_lack_writes);
-            // A MessagePack array header with the length that earlier versions expect.
-            let is_compatible = bytes.starts_with(&[0xdc, 0, 23]);
-            assert_eq!(is_compatible, !may_lack_writes);
+            directories: Vec::new(),
         }
     }
 }

@@ -23,6 +23,17 @@ use uuid::Uuid;
 /// The schema version of all responses.
 pub const SCHEMA: u32 = 1;
 
+/// A request as it is sent on the control socket.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct AddressedRequest {
+    #[serde(flatten)]
+    pub request: Request,
+    /// The name or path of the directory that the request concerns. `None` selects all. Requests
+    /// that act on the whole replica ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub directory: Option<String>,
+}
+
 /// A request to an engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "verb", content = "args", rename_all = "kebab-case")]
@@ -49,16 +60,6 @@ pub enum Request {
     /// Makes the primary connect immediately, because the peer's engine is now listening.
     #[serde(rename = "dial")]
     ConnectNow {},
-    /// Makes the primary disconnect its secondary, because the engine of another directory of the
-    /// module continues degraded from generation `from`.
-    Degrade {
-        from: Uuid,
-    },
-    /// Requests a new generation after `from`, on behalf of the engine of another directory of the
-    /// module. Returns a [`RenewResponse`], which contains that generation once it exists.
-    Renew {
-        from: Uuid,
-    },
     /// Flushes all writes so far to stable storage. Returns [`SyncResponse`].
     Sync {},
     /// Returns an [`Estimate`](super::estimate::Estimate) of the work of a resync.
@@ -96,8 +97,6 @@ pub enum Request {
     #[serde(rename = "verify-look")]
     VerifyPoll {},
     VerifyStop {},
-    /// Lets a repair with [`VerifyRequest::wait_for_release`] overwrite the secondary.
-    VerifyRelease {},
 }
 
 /// The arguments of [`Request::Verify`].
@@ -113,8 +112,6 @@ pub struct VerifyRequest {
     pub preserve: Preserve,
     /// With `repair`: waits until the pair is in sync, and ends with a resync of everything.
     pub full: bool,
-    /// With `repair`: pauses in [`VerifyPhase::Preserved`] until [`Request::VerifyRelease`].
-    pub wait_for_release: bool,
 }
 
 impl VerifyRequest {
@@ -231,14 +228,10 @@ pub struct EngineView {
     /// The newest conflict copies of this replica.
     #[serde(default)]
     pub kept: Vec<ConflictCopyInfo>,
-    /// The replica's identity. For a module with several directories, that of the first.
-    #[serde(default, with = "crate::identity::flags::on_control_socket")]
+    #[serde(default)]
     pub identity: Option<Identity>,
-    /// The identities of all directories. The caller that queries several engines fills it in.
-    #[serde(skip)]
-    pub identities: Vec<Option<Identity>>,
     /// The state of each directory, for display, if there are several.
-    #[serde(skip)]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub directories: Vec<Directory>,
 }
 
@@ -248,19 +241,6 @@ pub const RESYNC_BLOCKED: &str = "resync_blocked";
 /// The key in [`Status::counters`] that counts the sessions which the secondary ended with an
 /// error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
-
-/// The reason codes with which a secondary of an earlier version, which reports no cause, refuses
-/// its primary.
-const LEGACY_REFUSAL_CODES: [&str; 8] = [
-    "replaced",
-    "sender_replaced",
-    "sender_incomplete",
-    "sender_lost_power",
-    "local_newer",
-    "diverged",
-    "other_set",
-    "unrelated_data",
-];
 
 impl EngineView {
     /// Returns true if this engine is the primary.
@@ -281,9 +261,7 @@ impl EngineView {
 
     /// Returns true if this is a secondary that has refused its primary.
     pub fn has_refused_primary(&self) -> bool {
-        let refused = self.cause == Some(Cause::PrimaryRefused)
-            || self.cause.is_none() && LEGACY_REFUSAL_CODES.contains(&self.reason_code.as_str());
-        !self.is_primary() && self.state == State::Wait && refused
+        !self.is_primary() && self.state == State::Wait && self.cause == Some(Cause::PrimaryRefused)
     }
 }
 
@@ -345,29 +323,6 @@ pub struct Resync {
     pub files_done: u64,
     pub rate_bytes_per_second: u64,
     pub eta_seconds: Option<f64>,
-}
-
-impl Resync {
-    /// Combines concurrent resyncs into one that ends with the slowest. Returns `None` if none is
-    /// running.
-    pub fn combine<'a>(all: impl IntoIterator<Item = &'a Option<Resync>>) -> Option<Resync> {
-        all.into_iter()
-            .flatten()
-            .cloned()
-            .reduce(|item, other| Resync {
-                phase: item.phase.min(other.phase),
-                bytes_total: item.bytes_total + other.bytes_total,
-                bytes_done: item.bytes_done + other.bytes_done,
-                bytes_sent: item.bytes_sent + other.bytes_sent,
-                files_total: item.files_total + other.files_total,
-                files_done: item.files_done + other.files_done,
-                rate_bytes_per_second: item.rate_bytes_per_second + other.rate_bytes_per_second,
-                eta_seconds: item
-                    .eta_seconds
-                    .zip(other.eta_seconds)
-                    .map(|(item, other)| item.max(other)),
-            })
-    }
 }
 
 /// The response to [`Request::Status`].
@@ -521,25 +476,11 @@ pub struct SyncResponse {
     pub nodes: u8,
 }
 
-/// The response to [`Request::Renew`].
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RenewResponse {
-    pub schema: u32,
-    /// The new generation, or `None` if none has been started yet.
-    pub generation: Option<Uuid>,
-    /// The generations between the request's `from` generation and `generation`.
-    pub superseded: Vec<Uuid>,
-    /// The reason why no new generation will be started.
-    pub refused: Option<String>,
-    pub cause: Option<Cause>,
-}
-
 /// The response to [`Request::Record`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct RecordResponse {
     pub schema: u32,
-    #[serde(default, with = "crate::identity::flags::on_control_socket")]
+    #[serde(default)]
     pub identity: Option<Identity>,
 }
 
@@ -550,8 +491,6 @@ pub enum VerifyPhase {
     Comparing,
     /// Conflict copies are being written.
     Preserving,
-    /// The conflict copies are durable, and the repair waits for [`Request::VerifyRelease`].
-    Preserved,
     Repairing,
     Done,
     Stopped,
@@ -572,8 +511,8 @@ impl VerifyPhase {
     /// a completed one.
     fn merge_priority(self) -> u8 {
         match self {
-            VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 4,
-            VerifyPhase::Preserved => 3,
+            VerifyPhase::Comparing | VerifyPhase::Preserving | VerifyPhase::Repairing => 3,
+
             // A failure in one directory stops the others, so it is the cause to report.
             VerifyPhase::Failed => 2,
             VerifyPhase::Stopped => 1,
@@ -646,10 +585,18 @@ pub struct VerifyStopped {
     pub stopped: bool,
 }
 
-/// Merges the responses of a module's engines into one. The list is never empty and pairs each
+/// Merges the responses for several directories into one. The list is never empty and pairs each
 /// response with its directory name.
 pub trait MergeResponses: Sized {
     fn merge(responses: Vec<(String, Self)>) -> Self;
+
+    /// Like [`MergeResponses::merge`], but returns a single response unchanged.
+    fn merge_if_several(mut responses: Vec<(String, Self)>) -> Self {
+        match responses.len() {
+            1 => responses.swap_remove(0).1,
+            _ => Self::merge(responses),
+        }
+    }
 }
 
 /// Returns the index of the response with the highest weight, preferring the first on a tie.
@@ -658,48 +605,6 @@ fn index_of_worst<T>(responses: &[(String, T)], weight: impl Fn(&T) -> u8) -> us
         .rev()
         .max_by_key(|&index| weight(&responses[index].1))
         .unwrap_or(0)
-}
-
-impl MergeResponses for Confirmed {
-    fn merge(_: Vec<(String, Confirmed)>) -> Confirmed {
-        Confirmed { schema: SCHEMA }
-    }
-}
-
-impl MergeResponses for WaiveResponse {
-    fn merge(responses: Vec<(String, WaiveResponse)>) -> WaiveResponse {
-        WaiveResponse {
-            schema: SCHEMA,
-            waived: responses.iter().any(|(_, item)| item.waived),
-            at_risk: responses
-                .into_iter()
-                .flat_map(|(_, item)| item.at_risk)
-                .collect(),
-        }
-    }
-}
-
-impl MergeResponses for SyncResponse {
-    /// The module is flushed on both nodes only if every directory is.
-    fn merge(responses: Vec<(String, SyncResponse)>) -> SyncResponse {
-        SyncResponse {
-            schema: SCHEMA,
-            nodes: responses
-                .iter()
-                .map(|(_, synced)| synced.nodes)
-                .min()
-                .unwrap_or(1),
-        }
-    }
-}
-
-impl MergeResponses for VerifyStopped {
-    fn merge(responses: Vec<(String, VerifyStopped)>) -> VerifyStopped {
-        VerifyStopped {
-            schema: SCHEMA,
-            stopped: responses.iter().any(|(_, item)| item.stopped),
-        }
-    }
 }
 
 impl MergeResponses for ConflictCopies {
@@ -715,7 +620,10 @@ impl MergeResponses for ConflictCopies {
             ..ConflictCopies::default()
         };
         for (name, response) in responses {
-            merged.consistent = merged.consistent.or(response.consistent);
+            merged.consistent = match (merged.consistent, response.consistent) {
+                (Some(merged), Some(other)) => Some(merged.merge(other)),
+                (merged, other) => merged.or(other),
+            };
             merged.pending.extend(response.pending);
             merged.crash_consistent |= response.crash_consistent;
             merged
@@ -803,58 +711,6 @@ impl MergeResponses for VerifyStatus {
     }
 }
 
-impl MergeResponses for Status {
-    /// Reports the worst state and adds up the metrics.
-    fn merge(responses: Vec<(String, Status)>) -> Status {
-        let representative = responses[index_of_worst(&responses, |item| match item.state {
-            State::Wait => 2,
-            State::Alone => 1,
-            State::Prim | State::Second => 0,
-        })]
-        .1
-        .clone();
-        let mut counters = BTreeMap::new();
-        for (key, count) in responses.iter().flat_map(|(_, item)| &item.counters) {
-            let all: &mut u64 = counters.entry(key.clone()).or_default();
-            *all = if key == "on_way_milliseconds" {
-                *count.max(all)
-            } else {
-                *all + count
-            };
-        }
-        let verifies: Vec<(String, VerifyStatus)> = responses
-            .iter()
-            .filter_map(|(name, item)| Some((name.clone(), item.verify.clone()?)))
-            .collect();
-        let kept = responses
-            .iter()
-            .map(|(name, item)| {
-                (
-                    name.clone(),
-                    ConflictCopies {
-                        kept: item.kept.clone(),
-                        ..ConflictCopies::default()
-                    },
-                )
-            })
-            .collect();
-        Status {
-            resync: Resync::combine(responses.iter().map(|(_, item)| &item.resync)),
-            verify: (!verifies.is_empty()).then(|| VerifyStatus::merge(verifies)),
-            kept: ConflictCopies::merge(kept).kept,
-            counters,
-            by_directory: responses
-                .into_iter()
-                .map(|(name, item)| Status {
-                    directory_name: Some(name),
-                    ..item
-                })
-                .collect(),
-            ..representative
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -864,47 +720,16 @@ mod tests {
     }
 
     #[test]
-    fn merged_sync_reports_the_minimum_node_count() {
-        let synced = |nodes| SyncResponse {
-            schema: SCHEMA,
-            nodes,
+    fn request_may_name_a_directory() {
+        let parse =
+            |request| super::super::control::parse_request::<AddressedRequest>(request).unwrap();
+        let addressed = AddressedRequest {
+            request: Request::Resync { full: true },
+            directory: Some("wal".into()),
         };
-        assert_eq!(merge_two(synced(2), synced(1)), synced(1));
-    }
-
-    #[test]
-    fn merged_status_has_worst_state_and_summed_counters() {
-        let status = |state: State, reason: &str, sent: u64, resync: Option<Resync>| Status {
-            state,
-            reason: reason.into(),
-            resync,
-            counters: [("sequence".into(), sent)].into(),
-            ..Status::default()
-        };
-        let resync = Some(Resync {
-            bytes_total: 5,
-            ..Resync::default()
-        });
-        let merged = merge_two(
-            status(State::Prim, "p", 3, None),
-            status(State::Alone, "a", 4, resync.clone()),
-        );
-        assert_eq!(
-            (
-                merged.state,
-                merged.reason.as_str(),
-                merged.counters["sequence"]
-            ),
-            (State::Alone, "a", 7)
-        );
-        assert_eq!((merged.resync, merged.verify), (resync, None));
-        assert_eq!(
-            (
-                merged.by_directory[1].directory_name.as_deref(),
-                merged.by_directory[0].state
-            ),
-            (Some("wal"), State::Prim)
-        );
+        assert_eq!(parse(json!(addressed)), addressed);
+        let plain = parse(json!({"schema": SCHEMA, "verb": "status"}));
+        assert_eq!((plain.request, plain.directory), (Request::Status {}, None));
     }
 
     #[test]
@@ -950,34 +775,6 @@ mod tests {
         );
     }
 
-    #[test]
-    fn concurrent_resync_progress_is_summed() {
-        let resync = |bytes: u64, eta: Option<f64>| {
-            Some(Resync {
-                bytes_total: bytes,
-                bytes_done: 1,
-                eta_seconds: eta,
-                ..Resync::default()
-            })
-        };
-        assert_eq!(
-            Resync::combine(&[resync(5, Some(2.0)), None]),
-            resync(5, Some(2.0))
-        );
-        let sum = Resync::combine(&[resync(5, Some(2.0)), resync(7, Some(9.5))]).unwrap();
-        assert_eq!(
-            (sum.bytes_total, sum.bytes_done, sum.eta_seconds),
-            (12, 2, Some(9.5))
-        );
-        assert_eq!(
-            Resync::combine(&[resync(5, Some(2.0)), resync(7, None)])
-                .unwrap()
-                .eta_seconds,
-            None
-        );
-        assert_eq!(Resync::combine(&[None, None]), None);
-    }
-
     /// Engines of an earlier version keep running while the daemon is upgraded.
     #[test]
     fn view_of_an_earlier_version_is_decoded() {
@@ -1021,16 +818,11 @@ mod tests {
         assert!(!build_view("secondary", "waiting", ("cause", Value::Null)).has_refused_primary());
     }
 
-    /// An engine of an earlier version reports no cause, and keeps running while the daemon is
-    /// upgraded.
     #[test]
     fn missing_cause_counts_as_generic_failure() {
         assert_eq!(
             build_view("primary", "failed", ("other", Value::Null)).exit_cause(),
             Some(Cause::Failed)
-        );
-        assert!(
-            build_view("secondary", "local_newer", ("other", Value::Null)).has_refused_primary()
         );
         assert!(
             !build_view("secondary", "primary_lost", ("other", Value::Null)).has_refused_primary()

@@ -1,7 +1,8 @@
 //! Changes to a replica's identity that the cluster requests. Each is durable before the response
 //! is sent.
 
-use super::identity::{Identity, LeaseHolder};
+use super::identity::{Identity, IdentityStore, LeaseHolder};
+use crate::report::Failure;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
@@ -66,6 +67,25 @@ impl IdentityChange {
             self,
             IdentityChange::YieldTo { .. } | IdentityChange::Superseded
         )
+    }
+
+    /// Applies the change to `identity` and stores the result. On failure, `identity` is unchanged.
+    ///
+    /// A change that makes the replica outdated needs only one working disk.
+    pub(super) fn store(
+        &self,
+        identity: &mut Identity,
+        store: &IdentityStore,
+    ) -> Result<(), Failure> {
+        let mut next = identity.clone();
+        self.apply(&mut next);
+        if self.ends_session() {
+            store.store_on_any_disk(&next)?;
+        } else {
+            store.store(&next)?;
+        }
+        *identity = next;
+        Ok(())
     }
 
     /// Applies the change to `identity` in memory.

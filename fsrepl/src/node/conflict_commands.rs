@@ -2,13 +2,14 @@
 //! engine and on a directory without one.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DONE, DataAtRisk, ExportResponse, PendingCopy, Request,
-    SCHEMA, encode_response,
+    ConflictCopies, ConflictCopyInfo, DONE, DataAtRisk, ExportResponse, MergeResponses,
+    PendingCopy, Request, SCHEMA, encode_response,
 };
 use super::consistency;
+use super::options::DirectoryOptions;
 use crate::apply::META_DIR;
 use crate::conflict_copy::{self, Manifest, copy};
-use crate::identity::Identity;
+use crate::identity::{Identity, IdentityStore, Location};
 use crate::limits::MAX_REPORTED_CONFLICT_COPIES;
 use crate::objects::credentials;
 use crate::objects::trees::remove_tree;
@@ -62,6 +63,7 @@ pub(super) fn list_copies(meta_dir: &OwnedFd, dir: &Path) -> Vec<ConflictCopyInf
 
 /// Returns a summary of the newest conflict copies, for reporting to the other node.
 pub fn summarize_newest_copies(mut copies: Vec<ConflictCopyInfo>) -> Vec<ConflictCopyInfo> {
+    copies.sort_by(|first, second| first.time.cmp(&second.time));
     copies.drain(..copies.len().saturating_sub(MAX_REPORTED_CONFLICT_COPIES));
     copies
         .iter_mut()
@@ -118,9 +120,10 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
         });
     };
     // An unreadable identity is reported elsewhere and must not hide the conflict copies.
-    let identity = std::fs::File::open(dir)
-        .ok()
-        .and_then(|root| Identity::load(root).ok()?);
+    let identity = std::fs::File::open(dir).ok().and_then(|root| {
+        let location = Location::read("", dir.to_owned(), root.into()).ok()?;
+        IdentityStore::open(vec![location]).ok()?.1
+    });
     let identity = identity.as_ref();
     Ok(ConflictCopies {
         schema: SCHEMA,
@@ -173,25 +176,62 @@ pub fn has_conflict_copy(dir: &Path) -> Result<bool, Failure> {
     Ok(!copies.is_empty())
 }
 
-/// Handles a request to list, remove or export conflict copies for a directory on which no engine
-/// is running.
+/// Runs `operation` on one directory after another, until one has the conflict copy that it needs.
+pub(super) fn try_each_directory<D, T>(
+    directories: impl IntoIterator<Item = D>,
+    operation: impl Fn(D) -> Result<T, Failure>,
+) -> Result<T, Failure> {
+    let mut first_failure = None;
+    for directory in directories {
+        match operation(directory) {
+            // This directory has no conflict copy of that name, or cannot be read.
+            Err(failure) if failure.kind == FailureKind::Failed => {
+                first_failure.get_or_insert(failure);
+            }
+            result => return result,
+        }
+    }
+    Err(first_failure.unwrap_or_else(|| copy_not_found_failure("find", "the conflict copy")))
+}
+
+/// Handles a request to list, remove or export the conflict copies of directories on which no
+/// engine is running.
 ///
 /// # Errors
 /// No copy has that ID, or it cannot be removed or copied. Any other request fails with
 /// `Unreachable`.
-pub fn handle_offline_request(dir: &Path, request: &Request) -> Result<Value, Failure> {
+pub fn handle_offline_request(
+    directories: &[DirectoryOptions],
+    request: &Request,
+) -> Result<Value, Failure> {
+    let meta_dir = |directory: &DirectoryOptions, verb: &str, id: &str| {
+        open_meta_dir(&directory.path)?.ok_or_else(|| copy_not_found_failure(verb, id))
+    };
     match request {
-        Request::ListConflictCopies {} => encode_response(list_copies_offline(dir)?),
-        Request::KeptRemove { id } => remove_copy(
-            &open_meta_dir(dir)?.ok_or_else(|| copy_not_found_failure("remove", id))?,
-            id,
-        )
-        .and(encode_response(DONE)),
-        Request::KeptExport { id, to } => encode_response(export_copy(
-            &open_meta_dir(dir)?.ok_or_else(|| copy_not_found_failure("copy", id))?,
-            (id, dir),
-            to,
-        )?),
+        Request::ListConflictCopies {} => {
+            let list = |directory: &DirectoryOptions| {
+                Ok((
+                    directory.name.clone(),
+                    list_copies_offline(&directory.path)?,
+                ))
+            };
+            let lists = directories
+                .iter()
+                .map(list)
+                .collect::<Result<_, Failure>>()?;
+            encode_response(ConflictCopies::merge_if_several(lists))
+        }
+        Request::KeptRemove { id } => {
+            try_each_directory(directories, |directory| {
+                remove_copy(&meta_dir(directory, "remove", id)?, id)
+            })?;
+            encode_response(DONE)
+        }
+        Request::KeptExport { id, to } => {
+            encode_response(try_each_directory(directories, |directory| {
+                export_copy(&meta_dir(directory, "copy", id)?, (id, &directory.path), to)
+            })?)
+        }
         _ => Err(Failure::new(
             FailureKind::Unreachable,
             "this command requires a running replication engine",

@@ -4,11 +4,11 @@ use super::faults;
 use super::identity::Identity;
 use super::options::MountOptions;
 use crate::activity_log::DirtySet;
-use crate::id::{ObjectId, Seq};
+use crate::id::Seq;
 use crate::limits::{ACTIVITY_LOG_SLOTS_MAX, CONNECT_TIMEOUT};
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
 use crate::replica::primary::Primary;
-use crate::replica::{Hello, Refusal, Welcome};
+use crate::replica::{DirectoryHello, Hello, Refusal, Welcome};
 use crate::report::Failure;
 use crate::resync::BulkChannel;
 use crate::transport::{self, Link, ReaderThread, Receiver};
@@ -26,8 +26,6 @@ pub struct SessionConnections {
     pub bulk: BulkClient,
     /// The secondary's handshake response.
     pub welcome: Welcome,
-    /// The negotiated protocol version.
-    pub version: u16,
 }
 
 /// The reason why a session could not be established.
@@ -92,12 +90,10 @@ impl From<HandshakeError> for ConnectError {
 pub struct RunInfo {
     /// The unique ID of this process.
     pub incarnation: Uuid,
-    /// The ID high-water mark. Objects with higher IDs may differ in every respect.
-    pub id_high_water: ObjectId,
     /// Whether this node crashed while the pair was in sync.
     pub lost_power: bool,
-    /// The dirty regions of the activity log, coarsened to fit into the handshake message.
-    pub dirty: DirtySet,
+    /// The state of each directory.
+    pub directories: Vec<DirectoryHello>,
 }
 
 /// Makes one attempt to establish a session.
@@ -115,11 +111,11 @@ pub fn connect_to_secondary(
         session,
         sender: Box::new(identity.clone()),
         incarnation: run_info.incarnation,
-        id_high_water: run_info.id_high_water,
+
         lost_power: run_info.lost_power,
-        exclude: options.exclude.clone(),
+
         timeout_ms: options.peer_timeout.as_millis() as u64,
-        dirty: run_info.dirty.to_wire(),
+        directories: run_info.directories,
     };
     let (stream, established) = open_channel(options, Channel::Ordered, &hello)?;
     let invalid_hello = |err| {
@@ -129,12 +125,15 @@ pub fn connect_to_secondary(
             "see the secondary's log",
         )
     };
-    let welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
+    let welcome: Welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
+    if welcome.directories.len() != options.directories.len() {
+        return Err(invalid_hello("wrong number of directories".into()));
+    }
     // Record the session number before anything else can fail. A session number that is on only one
     // disk makes the other look rolled back.
     record_session(&welcome).map_err(ConnectError::Local)?;
     faults::inject_at("session-noted");
-    let version = established.version;
+
     let ordered = build_framed_link(options, stream, established, ReaderThread::Fixed)?;
     let (stream, established) = open_channel(options, Channel::Bulk, &Hello::Bulk { session })?;
     // The bulk connection is read by the resync, and later by each verify thread.
@@ -147,9 +146,9 @@ pub fn connect_to_secondary(
             sealer,
             reader,
             primary: None,
+            directory: 0,
         },
         welcome,
-        version,
     })
 }
 
@@ -216,12 +215,19 @@ pub struct BulkClient {
     sealer: Sealer,
     reader: FrameReader<Receiver>,
     primary: Option<(Arc<Primary>, u32)>,
+    /// The index of the directory that queries refer to.
+    directory: u16,
 }
 
 impl BulkClient {
     /// Ties the connection to a session, so that pending queries fail when that session ends.
     pub fn bind_to_session(&mut self, primary: Arc<Primary>, epoch: u32) {
         self.primary = Some((primary, epoch));
+    }
+
+    /// Directs the following queries to the directory with this index.
+    pub fn select_directory(&mut self, directory: u16) {
+        self.directory = directory;
     }
 
     /// Returns the underlying link.
@@ -279,7 +285,9 @@ impl Drop for BulkClient {
 impl BulkChannel for BulkClient {
     fn send(&mut self, query: &Query, after: Seq) -> Result<(), String> {
         let mut frame = Vec::new();
-        let header = &mut Header::new(kind::QUERY).with_sequence(0, after);
+        let header = &mut Header::new(kind::QUERY)
+            .with_directory(self.directory)
+            .with_sequence(0, after);
         self.sealer
             .seal(header, &op::encode(query), &[], &mut frame)
             .map_err(|err| err.to_string())?;

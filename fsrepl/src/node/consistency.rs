@@ -194,7 +194,7 @@ pub(super) fn read_snapshot_status(
     let header = match snapshot::read_header(meta_dir) {
         Ok(Some(header)) if header.generation == identity.current => header,
         Ok(_) if budget == Some(0) => {
-            let reason = "`keep_budget` is 0, or the module has several directories";
+            let reason = "`keep_budget` is 0";
             return Some(missing(reason.into()));
         }
         Ok(_) => {

@@ -2,26 +2,27 @@
 //! secondary.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DONE, EngineView, Lag, RecordResponse, RenewResponse,
-    Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse, VerifyRequest,
-    VerifyStopped, WaiveResponse, encode_response,
+    AddressedRequest, ConflictCopies, DONE, Directory, EngineView, Lag, MergeResponses,
+    RecordResponse, Request, Resync, ResyncPhase, SCHEMA, Status, Suspension, SyncResponse,
+    VerifyRequest, VerifyStopped, WaiveResponse, encode_response,
 };
 use super::change::IdentityChange;
-use super::conflict_commands;
-use super::estimate::estimate_resync;
-use super::identity::create_meta_dir;
-use super::supervise::PrimaryShared;
+use super::conflict_commands::{self, try_each_directory};
+use super::estimate::{Estimate, estimate_resync};
+use super::options::{DirectoryOptions, select_directories};
+use super::supervise::{PrimaryDirectory, PrimaryShared};
 use crate::limits::MAX_WATCH_TIMEOUT;
 use crate::op::kind;
+use crate::parallel::map_in_parallel;
 use crate::replica::primary::Mode;
 use crate::report::{Failure, FailureKind, State, StateLine};
 use crossbeam::channel::bounded;
-use rustix::fd::OwnedFd;
+
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, SystemTime};
-use uuid::Uuid;
 
 /// Formats a time as RFC 3339 with milliseconds.
 pub(super) fn format_rfc3339(time: SystemTime) -> String {
@@ -50,10 +51,17 @@ fn read_resync_progress(shared: &PrimaryShared) -> Option<Resync> {
 
 pub(super) fn handle_primary_request(
     shared: &Arc<PrimaryShared>,
-    request: Request,
+    addressed: AddressedRequest,
 ) -> Result<Value, Failure> {
-    match request {
-        Request::Status {} => encode_response(build_status(shared)),
+    let options = &shared.options;
+    let selected = select_directories(
+        &options.name,
+        &options.directories,
+        addressed.directory.as_deref(),
+    )?;
+    let directories = || selected.iter().map(|&index| &shared.directories[index]);
+    match addressed.request {
+        Request::Status {} => encode_response(build_status(shared, &selected)),
         Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
             shared,
             seen,
@@ -67,19 +75,25 @@ pub(super) fn handle_primary_request(
             shared.fence();
             encode_response(DONE)
         }
-        Request::Degrade { from } => handle_degrade_request(shared, from),
-        Request::Renew { from } => encode_response(handle_new_generation_request(shared, from)?),
         Request::ConnectNow {} => {
             shared.retry.set();
             encode_response(DONE)
         }
         Request::Sync {} => encode_response(flush_all_writes(shared)?),
-        Request::Estimate {} => encode_response(estimate_resync(
-            &shared.replicated_dir.objects,
-            &shared.activity_log.dirty_regions(),
-        )),
+        Request::Estimate {} => {
+            let estimate = |directory: &PrimaryDirectory| {
+                let dirty = directory.activity_log.dirty_regions();
+                (
+                    directory.options.name.clone(),
+                    estimate_resync(directory.objects(), &dirty),
+                )
+            };
+            encode_response(Estimate::merge_if_several(
+                directories().map(estimate).collect(),
+            ))
+        }
         Request::Resync { full: true } => {
-            super::verify::start_job(shared, VerifyRequest::full_resync())
+            super::verify::start_job(shared, VerifyRequest::full_resync(), &selected)
                 .and(encode_response(DONE))
         }
         Request::Resync { full: false } => {
@@ -90,21 +104,20 @@ pub(super) fn handle_primary_request(
             shared.retry.set();
             encode_response(DONE)
         }
-        Request::ListConflictCopies {} => encode_response(ConflictCopies {
-            schema: SCHEMA,
-            kept: list_conflict_copies(shared),
-            consistent: None,
-            crash_consistent: false,
-            last_sync: shared.identity.lock().last_sync.clone(),
-            pending: Vec::new(),
-        }),
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
-            &open_meta_dir(shared)?,
-            (&id, &shared.options.dir),
-            &to,
-        )?),
+        Request::ListConflictCopies {} => encode_response(list_conflict_copies(shared, &selected)),
+        Request::KeptExport { id, to } => {
+            encode_response(try_each_directory(directories(), |directory| {
+                conflict_commands::export_copy(
+                    &directory.meta_dir,
+                    (&id, &directory.options.path),
+                    &to,
+                )
+            })?)
+        }
         Request::KeptRemove { id } => {
-            let removed = conflict_commands::remove_copy(&open_meta_dir(shared)?, &id);
+            let removed = try_each_directory(directories(), |directory| {
+                conflict_commands::remove_copy(&directory.meta_dir, &id)
+            });
             shared.status.notify_watchers();
             removed.and(encode_response(DONE))
         }
@@ -113,12 +126,10 @@ pub(super) fn handle_primary_request(
             waived: false,
             at_risk: Vec::new(),
         }),
-        Request::Verify(request) => encode_response(super::verify::start_job(shared, request)?),
-        Request::VerifyRelease {} => {
-            shared.verify.resume_paused_repair();
-            encode_response(DONE)
+        Request::Verify(request) => {
+            encode_response(super::verify::start_job(shared, request, &selected)?)
         }
-        Request::VerifyPoll {} => encode_response(shared.verify.status()?),
+        Request::VerifyPoll {} => encode_response(shared.verify.status(&selected)?),
         Request::VerifyStop {} => encode_response(VerifyStopped {
             schema: SCHEMA,
             stopped: shared.verify.request_stop(),
@@ -132,15 +143,21 @@ pub(super) fn handle_primary_request(
     }
 }
 
-fn list_conflict_copies(shared: &Arc<PrimaryShared>) -> Vec<ConflictCopyInfo> {
-    open_meta_dir(shared).map_or_else(
-        |_| Vec::new(),
-        |meta_dir| conflict_commands::list_copies(&meta_dir, &shared.options.dir),
-    )
-}
-
-fn open_meta_dir(shared: &Arc<PrimaryShared>) -> Result<OwnedFd, Failure> {
-    create_meta_dir(&shared.root).map_err(|err| conflict_commands::access_failure(&err))
+fn list_conflict_copies(shared: &PrimaryShared, selected: &[usize]) -> ConflictCopies {
+    let last_sync = shared.identity.lock().last_sync.clone();
+    let list = |&index: &usize| {
+        let PrimaryDirectory {
+            options, meta_dir, ..
+        } = &shared.directories[index];
+        let copies = ConflictCopies {
+            schema: SCHEMA,
+            kept: conflict_commands::list_copies(meta_dir, &options.path),
+            last_sync: last_sync.clone(),
+            ..ConflictCopies::default()
+        };
+        (options.name.clone(), copies)
+    };
+    ConflictCopies::merge_if_several(selected.iter().map(list).collect())
 }
 
 /// Returns the timeout of a long-poll request, limited to [`MAX_WATCH_TIMEOUT`].
@@ -163,16 +180,20 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
     let (line, since) = shared.status.get();
     let (backlog, age) = shared.primary.backlog();
     let congested = line.state == State::Prim && shared.primary.is_congested();
-    EngineView {
+    let all: Vec<usize> = (0..shared.directories.len()).collect();
+    let verify = shared.verify.summary(&all);
+    let mut view = EngineView {
         congestion: congested.then_some(Lag {
             bytes: backlog.bytes,
             seconds: age.as_secs_f64(),
         }),
         flush_failed: shared.has_failed_flush.load(SeqCst),
-        unrepaired_differences: shared.verify.summary().map_or(0, |verify| {
-            verify.left_count.unwrap_or(verify.difference_count)
-        }),
-        verifying: shared.verify.summary().is_some_and(|verify| verify.running),
+        unrepaired_differences: (all
+            .iter()
+            .filter_map(|&index| shared.verify.summary(&[index])))
+        .map(|verify| verify.left_count.unwrap_or(verify.difference_count))
+        .sum(),
+        verifying: verify.is_some_and(|verify| verify.running),
         role: "primary".into(),
         serving: shared.mounted.load(SeqCst),
         session: shared.primary.connected_session_epoch().is_some(),
@@ -181,11 +202,41 @@ fn wait_for_status_change(shared: &Arc<PrimaryShared>, seen: u64, timeout: Durat
         is_retired: shared.fenced.load(SeqCst),
         suspension,
         notices: shared.status.notices(),
-        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared)),
+        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(shared, &all).kept),
         resync: read_resync_progress(shared),
         identity: Some(shared.identity.lock().clone()),
         ..build_common_engine_view(version, line, since)
+    };
+    view.directories = list_directory_states(&view, &shared.options.directories);
+    if let Some(directory) = view
+        .directories
+        .get_mut(shared.resync_directory.load(SeqCst))
+    {
+        directory.resync.clone_from(&view.resync);
     }
+    view
+}
+
+/// Returns the state in `view` once for each of `directories`, or nothing if there is only one.
+pub(super) fn list_directory_states(
+    view: &EngineView,
+    directories: &[DirectoryOptions],
+) -> Vec<Directory> {
+    let state = |directory: &DirectoryOptions| Directory {
+        name: directory.name.clone(),
+        state: view.state,
+        data: view.data,
+        reason: view.reason.clone(),
+        reason_code: view.reason_code.clone(),
+        in_sync: view.in_sync,
+        generation: view.identity.as_ref().map(|identity| identity.current),
+        resync: None,
+    };
+    directories
+        .iter()
+        .filter(|_| directories.len() > 1)
+        .map(state)
+        .collect()
 }
 
 /// Returns the fields of a [`EngineView`] that are common to the primary and the secondary.
@@ -208,63 +259,6 @@ pub(super) fn build_common_engine_view(
     }
 }
 
-/// Handles a message from the engine of another directory of this module: that engine continues
-/// degraded and leaves generation `from`. This replica begins a new generation too, unless it has
-/// done so already. When this returns, it acknowledges no further writes as part of the generation
-/// that the secondary has.
-fn handle_degrade_request(shared: &Arc<PrimaryShared>, from: Uuid) -> Result<Value, Failure> {
-    let identity = shared.identity.lock().clone();
-    if identity.current == from {
-        shared.request_new_generation(from);
-    } else if !identity.history.contains(&from) {
-        return Err(Failure::new(
-            FailureKind::Refused,
-            "cannot continue without the secondary",
-            "this replica has not reached the requested data generation yet",
-            "try again",
-        ));
-    }
-    encode_response(DONE)
-}
-
-/// Handles a request from the engine of another directory of this module to replace generation
-/// `from` with a new one. Returns the generation that this replica has begun since `from`, if any,
-/// and the generations in between.
-fn handle_new_generation_request(
-    shared: &Arc<PrimaryShared>,
-    from: Uuid,
-) -> Result<RenewResponse, Failure> {
-    let identity = shared.identity.lock().clone();
-    if identity.current == from {
-        let (line, _) = shared.status.get();
-        let refused = line.cause.map(|_| line.reason);
-        shared.request_new_generation(from);
-        return Ok(RenewResponse {
-            schema: SCHEMA,
-            refused,
-            cause: line.cause,
-            ..RenewResponse::default()
-        });
-    }
-    match identity.history.iter().position(|past| *past == from) {
-        Some(index) => {
-            let superseded = identity.history[..index].to_vec();
-            Ok(RenewResponse {
-                schema: SCHEMA,
-                generation: Some(identity.current),
-                superseded,
-                ..RenewResponse::default()
-            })
-        }
-        None => Err(Failure::new(
-            FailureKind::Refused,
-            "cannot continue without the secondary",
-            "this replica never had the requested data generation",
-            "",
-        )),
-    }
-}
-
 /// Durably records an identity change requested by the cluster.
 fn record_identity_change(
     shared: &Arc<PrimaryShared>,
@@ -279,15 +273,17 @@ fn record_identity_change(
             hint,
         ));
     }
-    if !change.applies_to(&shared.identity.lock()) {
+    let mut identity = shared.identity.lock();
+    if !change.applies_to(&identity) {
         return Err(stale_change_failure(
             "the update is obsolete, because the connection or the data generation has changed",
         ));
     }
-    shared.store_identity(|identity| change.apply(identity))?;
+    change.store(&mut identity, &shared.identity_store)?;
+    shared.status.notify_watchers();
     Ok(RecordResponse {
         schema: SCHEMA,
-        identity: Some(shared.identity.lock().clone()),
+        identity: Some(identity.clone()),
     })
 }
 
@@ -300,11 +296,12 @@ pub(super) fn stale_change_failure(reason: &str) -> Failure {
     )
 }
 
-fn build_status(shared: &Arc<PrimaryShared>) -> Status {
+/// Returns the status of the `selected` directories.
+fn build_status(shared: &Arc<PrimaryShared>, selected: &[usize]) -> Status {
     let (line, since) = shared.status.get();
     let (seq, acked) = shared.primary.assigned_and_acked_seq();
     let (backlog, age) = shared.primary.backlog();
-    let activity_log = shared.activity_log.counters();
+
     let counters = &shared.primary.counters;
     let counters = [
         ("sequence", seq),
@@ -318,25 +315,55 @@ fn build_status(shared: &Arc<PrimaryShared>) -> Status {
         ("on_way_operations", backlog.operations as u64),
         ("on_way_bytes", backlog.bytes),
         ("on_way_milliseconds", age.as_millis() as u64),
-        ("objects", shared.replicated_dir.objects.table.len() as u64),
-        ("dirty_log_flushes", activity_log.flushes),
-        ("dirty_log_hot_hits", activity_log.active_hits),
-        ("dirty_log_slots", activity_log.slots_used),
     ];
+    let mut counters: BTreeMap<_, _> = counters.map(|(key, count)| (key.to_owned(), count)).into();
+    for directory in selected.iter().map(|&index| &shared.directories[index]) {
+        let activity_log = directory.activity_log.counters();
+        for (key, count) in [
+            ("objects", directory.objects().table.len() as u64),
+            ("dirty_log_flushes", activity_log.flushes),
+            ("dirty_log_hot_hits", activity_log.active_hits),
+            ("dirty_log_slots", activity_log.slots_used),
+        ] {
+            *counters.entry(key.to_owned()).or_default() += count;
+        }
+    }
+    let is_resyncing = selected.contains(&shared.resync_directory.load(SeqCst));
+    let generation = shared.identity.lock().current;
     Status {
         name: shared.options.name.clone(),
         role: "primary".into(),
-        directory: shared.options.dir.clone(),
+        directory: shared.directories[selected[0]].options.path.clone(),
         peer: shared.options.peer_label(),
         transport: shared.primary.transport(),
-        generation: Some(shared.identity.lock().current),
+        generation: Some(generation),
         ack: Some(format!("{:?}", shared.options.ack).to_lowercase()),
-        resync: read_resync_progress(shared),
-        verify: shared.verify.summary(),
-        kept: list_conflict_copies(shared),
-        counters: counters.map(|(key, count)| (key.to_owned(), count)).into(),
+        resync: read_resync_progress(shared).filter(|_| is_resyncing),
+        verify: shared.verify.summary(selected),
+        kept: list_conflict_copies(shared, selected).kept,
+        counters,
+        by_directory: list_status_by_directory(&shared.options.directories, selected, |index| {
+            build_status(shared, &[index])
+        }),
         ..build_common_status(line, since)
     }
+}
+
+/// Returns the status of each of the `selected` directories, or nothing if only one is selected.
+pub(super) fn list_status_by_directory(
+    directories: &[DirectoryOptions],
+    selected: &[usize],
+    status: impl Fn(usize) -> Status,
+) -> Vec<Status> {
+    let named = |&index: &usize| Status {
+        directory_name: Some(directories[index].name.clone()),
+        ..status(index)
+    };
+    selected
+        .iter()
+        .filter(|_| selected.len() > 1)
+        .map(named)
+        .collect()
 }
 
 /// Returns the fields of a [`Status`] that are common to the primary and the secondary.
@@ -364,20 +391,21 @@ fn flush_all_writes(shared: &Arc<PrimaryShared>) -> Result<SyncResponse, Failure
     };
     // Write back pages modified through shared mappings first, so that the flush below covers them.
     // That flush is useful even if the writeback fails.
-    let written_back = shared
-        .writeback
-        .flush_mapped_pages(crate::limits::SYNC_TIMEOUT);
-    shared.replicated_dir.objects.write_pending_mtimes(0);
+    let written_back = map_in_parallel(&shared.directories, |directory| {
+        directory
+            .writeback
+            .flush_mapped_pages(crate::limits::SYNC_TIMEOUT)
+    });
+    let written_back: Result<(), Failure> = written_back.into_iter().collect();
+    let high_water: Vec<_> = (shared.directories.iter())
+        .map(|directory| directory.objects().table.id_high_water())
+        .collect();
     let (sender, receiver) = bounded(1);
     let was_in_sync = shared.primary.mode() == Mode::Mirror;
-    shared.primary.request_secondary_flush(
-        kind::SYNC_ALL,
-        (shared.replicated_dir.objects.table.id_high_water(), 0),
-        sender,
-    );
     shared
-        .flush_backing_fs()
-        .map_err(|err| failed(err.to_string()))?;
+        .primary
+        .request_secondary_flush(kind::SYNC_ALL, &high_water, 0, sender);
+    shared.flush_backing_fs()?;
     match receiver.recv_timeout(crate::limits::SYNC_TIMEOUT) {
         Ok(Ok(())) => written_back.map(|()| SyncResponse {
             schema: SCHEMA,

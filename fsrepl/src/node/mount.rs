@@ -1,18 +1,19 @@
 //! Takes control of a directory, including one left by a killed engine, and unmounts it again, even
 //! while it is in use.
 
-use super::identity::create_meta_dir;
+use super::identity::{Identity, IdentityStore, Location, create_meta_dir};
 use super::mounts::{self, FUSE_FS_TYPE, Mount};
-use super::options::{EngineResult, MountOptions};
+use super::options::{DirectoryOptions, EngineResult};
 use super::private::PrivateTree;
-use super::stop::{StopReason, StopSignal};
+use super::registry::Registry;
+use super::stop::StopSignal;
 use super::writeback::Writeback;
 use super::{holders, privilege};
 use crate::apply::{Exclude, ReplicatedDir};
 use crate::fuse::FuseMount;
 use crate::limits::{
-    FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, STALE_MOUNTS, STALE_PROBE,
-    UNMOUNT_BACKOFF,
+    FORCED_WRITEBACK_TIMEOUT, FUSE_SESSION_END_TIMEOUT, LEAVE_TIMEOUT, MAX_DIRECTORIES,
+    STALE_MOUNTS, STALE_PROBE, UNMOUNT_BACKOFF,
 };
 use crate::objects::Objects;
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
@@ -23,19 +24,73 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
-/// ensures that no process uses the directory, and opens private access to its files.
-pub(super) fn clean_up_and_open_backing_dir(
-    dir: &Path,
+/// ensures that no process uses the directories, and opens private access to their files.
+pub(super) fn open_backing_dirs(
+    directories: &[DirectoryOptions],
     report: &Reporter,
-) -> Result<PrivateTree, Failure> {
-    privilege::check_prerequisites(true)?;
-    for removed in remove_stale_mounts(dir)? {
-        report(EngineEvent::Notice(removed));
+) -> Result<Vec<PrivateTree>, Failure> {
+    if !(1..=MAX_DIRECTORIES).contains(&directories.len()) {
+        return Err(Failure::new(
+            FailureKind::Usage,
+            "cannot start",
+            format!("{} directories are configured", directories.len()),
+            format!("configure 1 to {MAX_DIRECTORIES} directories"),
+        ));
     }
-    ensure_not_in_use(dir)?;
-    let tree = PrivateTree::open(dir)?;
+    privilege::check_prerequisites(true)?;
+    let open = |directory: &DirectoryOptions| {
+        for removed in remove_stale_mounts(&directory.path)? {
+            report(EngineEvent::Notice(removed));
+        }
+        ensure_not_in_use(&directory.path)?;
+        PrivateTree::open(&directory.path)
+    };
+    let trees = directories.iter().map(open).collect::<Result<_, _>>()?;
     privilege::apply_oom_and_limit_settings();
-    Ok(tree)
+    Ok(trees)
+}
+
+/// Reads the replica's identity from all directories. Nothing is written, so a missing disk leaves
+/// the others as they are.
+///
+/// # Errors
+/// See [`read_location`] and [`IdentityStore::open`].
+pub(super) fn open_identity(
+    directories: &[DirectoryOptions],
+    trees: &[PrivateTree],
+    registry: &Registry,
+) -> Result<(IdentityStore, Option<Identity>), Failure> {
+    let read = |(directory, tree): (&DirectoryOptions, &PrivateTree)| {
+        let root = tree
+            .duplicate_root_fd()
+            .map_err(|err| replication_failure(tree.path(), err))?;
+        read_location(&directory.name, tree.path(), root, registry)
+    };
+    IdentityStore::open(
+        directories
+            .iter()
+            .zip(trees)
+            .map(read)
+            .collect::<Result<_, _>>()?,
+    )
+}
+
+/// Reads the copy of the identity in the directory `root`, whose canonical path is `path`.
+///
+/// # Errors
+/// The copy is unreadable, or it is missing although the directory is registered as a replica.
+pub(super) fn read_location(
+    name: &str,
+    path: &Path,
+    root: OwnedFd,
+    registry: &Registry,
+) -> Result<Location, Failure> {
+    let location = Location::read(name, path.to_owned(), root)?;
+    registry.check_identity_present(
+        path,
+        location.record.as_ref().map(|record| record.identity.set),
+    )?;
+    Ok(location)
 }
 
 pub(super) fn replication_failure(dir: &Path, err: impl std::fmt::Display) -> Failure {
@@ -63,9 +118,11 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
     ))
 }
 
-/// Opens the replicated directory. With `meta_dir`, object IDs are persisted there across restarts.
+/// Opens one of `count` replicated directories. With `meta_dir`, object IDs are persisted there
+/// across restarts.
 pub(super) fn open_replicated_dir(
-    options: &MountOptions,
+    options: &DirectoryOptions,
+    count: usize,
     tree: &PrivateTree,
     meta_dir: Option<&OwnedFd>,
 ) -> Result<ReplicatedDir, Failure> {
@@ -79,14 +136,17 @@ pub(super) fn open_replicated_dir(
     })?;
     let root = tree
         .duplicate_root_fd()
-        .map_err(|err| replication_failure(&options.dir, err))?;
+        .map_err(|err| replication_failure(&options.path, err))?;
     let objects = match meta_dir {
         Some(meta_dir) => {
-            Objects::open(root, meta_dir).map_err(|err| replication_failure(&options.dir, err))?
+            Objects::open(root, meta_dir).map_err(|err| replication_failure(&options.path, err))?
         }
-        None => Objects::new(root).map_err(|err| replication_failure(&options.dir, err))?,
+        None => Objects::new(root).map_err(|err| replication_failure(&options.path, err))?,
     };
-    Ok(ReplicatedDir::new(objects, exclude))
+    Ok(ReplicatedDir::new(
+        objects.with_shared_file_limit(count),
+        exclude,
+    ))
 }
 
 /// Unmounts the directory once it is no longer in use. All requests have completed when this
@@ -144,7 +204,7 @@ pub(super) fn unmount(
             )));
             reported = description;
         }
-        if let Some(StopReason::Terminate) = stop.wait(pause) {
+        if stop.wait_for_force(pause) {
             let users = holders::find_processes_using_dir(dir);
             if is_mounted() {
                 fuse_mount
@@ -225,7 +285,7 @@ fn disconnect_fuse_in_other_namespaces(
             )));
             reported = true;
         }
-        if let Some(StopReason::Terminate) = stop.wait(FUSE_SESSION_END_TIMEOUT) {
+        if stop.wait_for_force(FUSE_SESSION_END_TIMEOUT) {
             force_disconnect(fuse_mount, writeback, dir, report)?;
             return Ok(Some(users));
         }

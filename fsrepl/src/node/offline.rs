@@ -1,14 +1,14 @@
 //! Access to a replica while no engine is running, which lets the cluster read and change its
 //! identity.
 
-use super::admission::contains_application_data;
 use super::change::IdentityChange;
 use super::mount;
+use super::options::DirectoryOptions;
 use super::private::PrivateTree;
 use super::registry::Registry;
 use crate::conflict_copy::{self, copy};
 use crate::faults::inject_at_disk_step;
-use crate::identity::{self, Identity, META_DIR, boot_id};
+use crate::identity::{self, Identity, IdentityStore, Location, META_DIR, boot_id};
 use crate::objects::trees::remove_tree;
 use crate::report::{Failure, FailureKind};
 use rustix::fs::{AtFlags, fsync, renameat, statat};
@@ -21,121 +21,179 @@ use std::sync::atomic::AtomicBool;
 /// The name of the identity file while the replica is being turned back into an ordinary directory.
 const RELEASED: &str = "released";
 
-/// A replica without a running engine.
+/// A replica without a running engine. Some of its directories may be unavailable.
 #[derive(Debug)]
 pub struct OfflineReplica {
-    tree: PrivateTree,
+    /// The available directories.
+    trees: Vec<PrivateTree>,
+    store: IdentityStore,
     identity: Option<Identity>,
+    unavailable: Option<Failure>,
 }
 
 impl OfflineReplica {
-    /// Opens the replica in `dir`, after removing any mounts that killed engines left on it.
+    /// Opens the replica in `directories`, after removing any mounts that killed engines left on
+    /// them.
+    ///
+    /// A directory is unavailable if it or its identity cannot be read, or if it is registered as a
+    /// replica and its disk is not mounted.
     ///
     /// # Errors
-    /// Fails if an engine is running, if a registered replica is missing because its disk is not
-    /// mounted, or if the directory or its identity cannot be read.
-    pub fn open(dir: &Path, state: &Path) -> Result<OfflineReplica, Failure> {
-        let offline = OfflineReplica::load(dir)?;
-        offline.check_registry(state)?;
-        Ok(offline)
-    }
-
-    /// Like [`OfflineReplica::open`], but also opens a replica whose conversion back into an
-    /// ordinary directory was interrupted.
-    ///
-    /// # Errors
-    /// As for [`OfflineReplica::open`].
-    pub fn open_for_conversion_to_ordinary_dir(
-        dir: &Path,
-        state: &Path,
-    ) -> Result<OfflineReplica, Failure> {
-        let offline = OfflineReplica::load(dir)?;
-        let released = format!("{META_DIR}/{RELEASED}");
-        if statat(&offline.tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
-            offline.check_registry(state)?;
+    /// An engine is running, no directory is available, or the directories do not belong together.
+    pub fn open(directories: &[DirectoryOptions], state: &Path) -> Result<OfflineReplica, Failure> {
+        let registry = Registry::new(state);
+        let (mut trees, mut locations, mut unavailable) = (Vec::new(), Vec::new(), None);
+        for DirectoryOptions { name, path, .. } in directories {
+            let cleaned = remove_stale_mounts(path);
+            if let Err(
+                failure @ Failure {
+                    kind: FailureKind::Refused,
+                    ..
+                },
+            ) = cleaned
+            {
+                return Err(failure);
+            }
+            let opened = cleaned
+                .and_then(|()| PrivateTree::open(path))
+                .and_then(|tree| {
+                    let root = tree
+                        .duplicate_root_fd()
+                        .map_err(|err| mount::replication_failure(path, err))?;
+                    Ok((
+                        mount::read_location(name, tree.path(), root, &registry)?,
+                        tree,
+                    ))
+                });
+            match opened {
+                Ok((location, tree)) => {
+                    locations.push(location);
+                    trees.push(tree);
+                }
+                Err(failure) => {
+                    locations.push(Location::unavailable(name, path.clone()));
+                    unavailable.get_or_insert(failure);
+                }
+            }
         }
-        Ok(offline)
-    }
-
-    fn load(dir: &Path) -> Result<OfflineReplica, Failure> {
-        for removed in mount::remove_stale_mounts(dir)? {
-            tracing::debug!("{removed}");
+        let (store, identity) = IdentityStore::open(locations)?;
+        match unavailable {
+            Some(failure) if identity.is_none() => Err(failure),
+            unavailable => Ok(OfflineReplica {
+                trees,
+                store,
+                identity,
+                unavailable,
+            }),
         }
-        let tree = PrivateTree::open(dir)?;
-        let identity = Identity::load(&tree)?;
-        Ok(OfflineReplica { tree, identity })
     }
 
-    fn check_registry(&self, state: &Path) -> Result<(), Failure> {
-        let set = self.identity.as_ref().map(|identity| identity.set);
-        Registry::new(state).check_identity_present(self.tree.path(), set)
+    /// Returns true if [`OfflineReplica::open`] is likely to find all directories available. This
+    /// leaves their mounts in place, so it can be polled without exposing them to writes.
+    pub fn is_available(directories: &[DirectoryOptions], state: &Path) -> bool {
+        let registry = Registry::new(state);
+        let read = |directory: &DirectoryOptions| {
+            let path = directory.path.canonicalize().ok()?;
+            let root = std::fs::File::open(&path).ok()?;
+            mount::read_location(&directory.name, &path, root.into(), &registry).ok()
+        };
+        let locations: Option<Vec<_>> = directories.iter().map(read).collect();
+        locations.is_some_and(|locations| IdentityStore::open(locations).is_ok())
     }
 
-    /// Returns the identity, or `None` if the directory is not a replica.
+    /// Returns the identity, or `None` if no directory is a replica.
     pub fn identity(&self) -> Option<&Identity> {
         self.identity.as_ref()
     }
 
-    /// Returns true if the directory contains application data, or cannot be read.
-    pub fn has_data(&self) -> bool {
-        use std::os::unix::ffi::OsStrExt;
-        let Ok(entries) = std::fs::read_dir(self.tree.path()) else {
-            return true;
-        };
-        let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
-        contains_application_data(names.iter().map(|name| name.as_bytes()))
-            || crate::conflict_copy::has_recovered_files(&self.tree)
+    /// Returns the reason why a directory is unavailable, if one is. No engine can start then.
+    pub fn unavailable_reason(&self) -> Option<&Failure> {
+        self.unavailable.as_ref()
     }
 
-    pub(super) fn tree(&self) -> &PrivateTree {
-        &self.tree
+    /// Returns the directories, or fails if one is unavailable.
+    pub(super) fn all_trees(&self) -> Result<&[PrivateTree], Failure> {
+        self.unavailable.clone().map_or(Ok(&self.trees), Err)
     }
 
     pub(super) fn update_identity(
         &mut self,
         change: impl FnOnce(&mut Identity),
     ) -> Result<(), Failure> {
-        let Some(current) = &self.identity else {
-            return Err(Failure::new(
-                FailureKind::Refused,
-                "cannot update the replica's metadata",
-                "the directory is not a replica yet",
-                "",
-            ));
-        };
-        let mut next = current.clone();
+        let identity = self.identity.as_mut().ok_or_else(no_replica_failure)?;
+        let mut next = identity.clone();
         change(&mut next);
-        next.store(&self.tree)?;
-        self.identity = Some(next);
+        self.store.store(&next)?;
+        *identity = next;
         Ok(())
     }
 
     /// Durably records `change` and returns the new identity.
     ///
     /// # Errors
-    /// Fails if the directory is not a replica, if the change refers to another session or
-    /// generation, or if the identity cannot be written.
+    /// Fails if no directory is a replica, if the change refers to another session or generation,
+    /// or if the identity cannot be written. Only a change that makes the replica outdated can be
+    /// recorded while a directory is unavailable.
     pub fn record_identity_change(
         &mut self,
         change: &IdentityChange,
     ) -> Result<&Identity, Failure> {
-        let Some(current) = &self.identity else {
-            return Err(Failure::new(
-                FailureKind::Refused,
-                "cannot update the replica's metadata",
-                "the directory is not a replica yet",
-                "",
-            ));
-        };
-        if !change.applies_to(current) {
+        let identity = self.identity.as_mut().ok_or_else(no_replica_failure)?;
+        if !change.applies_to(identity) {
             return Err(super::handlers::stale_change_failure(
                 "the update is obsolete, because the connection or the data generation has changed",
             ));
         }
-        let mut next = current.clone();
-        change.apply(&mut next);
-        next.store(&self.tree)?;
-        Ok(self.identity.insert(next))
+        (change.store(identity, &self.store))
+            .map_err(|failure| self.unavailable.clone().unwrap_or(failure))?;
+        Ok(identity)
+    }
+}
+
+fn no_replica_failure() -> Failure {
+    super::handlers::stale_change_failure("the directory is not a replica yet")
+}
+
+fn remove_stale_mounts(dir: &Path) -> Result<(), Failure> {
+    for removed in mount::remove_stale_mounts(dir)? {
+        tracing::debug!("{removed}");
+    }
+    Ok(())
+}
+
+/// One directory of a replica, opened to be turned back into an ordinary directory.
+#[derive(Debug)]
+pub struct ReleasableDirectory {
+    tree: PrivateTree,
+    identity: Option<Identity>,
+}
+
+impl ReleasableDirectory {
+    /// Opens `dir`, after removing any mounts that killed engines left on it. This also succeeds if
+    /// an earlier conversion was interrupted.
+    ///
+    /// # Errors
+    /// An engine is running, the directory's disk is not mounted, or its identity cannot be read.
+    pub fn open(dir: &Path, state: &Path) -> Result<ReleasableDirectory, Failure> {
+        remove_stale_mounts(dir)?;
+        let tree = PrivateTree::open(dir)?;
+        let root = tree
+            .duplicate_root_fd()
+            .map_err(|err| mount::replication_failure(dir, err))?;
+        let identity = Location::read("", tree.path().to_owned(), root)?
+            .record
+            .map(|record| record.identity);
+        let released = format!("{META_DIR}/{RELEASED}");
+        if statat(&tree, released, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+            let set = identity.as_ref().map(|identity| identity.set);
+            Registry::new(state).check_identity_present(tree.path(), set)?;
+        }
+        Ok(ReleasableDirectory { tree, identity })
+    }
+
+    /// Returns the directory's copy of the identity, or `None` if it is not a replica.
+    pub fn identity(&self) -> Option<&Identity> {
+        self.identity.as_ref()
     }
 
     /// Permanently turns the replica back into a plain directory, by removing its metadata and its

@@ -2,12 +2,13 @@
 
 use crate::arbiter::Arbiter;
 pub use crate::replica::Ack;
-pub use crate::replica::write_order::WriteOrder;
-use crate::report::Failure;
+
+use crate::report::{Failure, FailureKind};
 pub use crate::transport::Transport;
+use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use uuid::Uuid;
@@ -22,11 +23,66 @@ pub struct RuntimeDirs {
 }
 
 impl RuntimeDirs {
-    /// Returns the path to which another file system is moved if it gets mounted over the directory
-    /// of engine `name`. The caller appends a number.
-    pub(super) fn relocation_path(&self, name: &str) -> PathBuf {
-        self.run.join(format!("{name}.aside"))
+    /// Returns the path to which another file system is moved if it gets mounted over directory
+    /// `index` of engine `name`. The caller appends a number.
+    pub(super) fn relocation_path(&self, name: &str, index: usize) -> PathBuf {
+        match index {
+            0 => self.run.join(format!("{name}.aside")),
+            _ => self.run.join(format!("{name}:{index}.aside")),
+        }
     }
+}
+
+/// One replicated directory of an engine.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DirectoryOptions {
+    /// The name in the module's configuration. If there are several directories, their names and
+    /// their order must be the same on both nodes.
+    pub name: String,
+    pub path: PathBuf,
+    /// Anchored patterns of the paths that are not replicated. A secondary uses the primary's.
+    pub exclude: Vec<String>,
+}
+
+impl DirectoryOptions {
+    /// Describes the only directory of a pair without a cluster.
+    pub fn standalone(path: PathBuf, exclude: Vec<String>) -> DirectoryOptions {
+        DirectoryOptions {
+            name: "data".into(),
+            path,
+            exclude,
+        }
+    }
+}
+
+/// Returns the indexes of the directories of replica `name` that a request addresses: the one whose
+/// name or path is `only`, or all of them.
+///
+/// # Errors
+/// No directory matches `only`.
+pub fn select_directories(
+    name: &str,
+    directories: &[DirectoryOptions],
+    only: Option<&str>,
+) -> Result<Vec<usize>, Failure> {
+    let Some(only) = only else {
+        return Ok((0..directories.len()).collect());
+    };
+    let is_selected =
+        |directory: &DirectoryOptions| directory.name == only || directory.path == Path::new(only);
+    let index = directories.iter().position(is_selected).ok_or_else(|| {
+        let names: Vec<&str> = directories
+            .iter()
+            .map(|directory| directory.name.as_str())
+            .collect();
+        Failure::new(
+            FailureKind::Usage,
+            "cannot select the directory",
+            format!("{name} has no directory {only}"),
+            format!("specify one of: {}", names.join(", ")),
+        )
+    })?;
+    Ok(vec![index])
 }
 
 /// Connects a clustered primary to its secondary, over any of several networks and through the port
@@ -59,15 +115,13 @@ pub struct ClusterOptions {
     pub dial: Arc<dyn Dial>,
     /// The generation that begins with this start.
     pub promotion: Promotion,
-    /// Orders writes across all replicated directories of the module.
-    pub write_order: WriteOrder,
 }
 
 /// The options of a primary.
 #[derive(Clone, Debug)]
 pub struct MountOptions {
-    /// The directory to replicate. The replica is mounted over it.
-    pub dir: PathBuf,
+    /// The directories to replicate, at least one. Each replica is mounted over its directory.
+    pub directories: Vec<DirectoryOptions>,
     /// The secondary's address. `None` with `passthrough`, and in a cluster.
     pub to: Option<SocketAddr>,
     /// The shared keys that authenticate the peer, or the choice to run without authentication.
@@ -78,8 +132,7 @@ pub struct MountOptions {
     pub ack: Ack,
     /// Whether to start without a reachable secondary.
     pub alone: bool,
-    /// Anchored patterns of the paths that are not replicated.
-    pub exclude: Vec<String>,
+
     /// Whether to hold `/dev/cpu_dma_latency` at 0 while replicating.
     pub low_latency: bool,
     /// The preferred transport for the replication stream.
@@ -99,6 +152,11 @@ pub struct MountOptions {
 }
 
 impl MountOptions {
+    /// Returns the path of the first directory, which stands for the replica in messages.
+    pub(super) fn first_path(&self) -> &Path {
+        &self.directories[0].path
+    }
+
     /// Returns the secondary's name or address for messages.
     pub fn peer_label(&self) -> Option<String> {
         self.clustered
@@ -121,25 +179,23 @@ pub enum Listen {
 /// The options of a secondary.
 #[derive(Clone, Debug)]
 pub struct ReceiveOptions {
-    /// The directory that becomes the replica.
-    pub dir: PathBuf,
+    /// The directories that become the replica, at least one.
+    pub directories: Vec<DirectoryOptions>,
     /// The source of the primary's connections.
     pub listen: Listen,
     /// The shared keys that authenticate the peer, or the choice to run without authentication.
     pub auth: crate::wire::keys::Auth,
     /// The replica's name for `status`.
     pub name: String,
-    /// Whether data in `dir` that is unrelated to the primary's may be replaced.
+    /// Whether data that is unrelated to the primary's may be replaced.
     pub discard_local: bool,
     /// The preferred transport for the replication stream.
     pub transport: Transport,
     /// The time without traffic after which the primary counts as lost.
     pub peer_timeout: Duration,
-    /// The maximum size of the pre-resync snapshot in bytes. 0 disables the snapshot, and `None`
-    /// selects the default share of the free space.
+    /// The maximum size of the pre-resync snapshot in bytes, on each file system. 0 disables the
+    /// snapshot, and `None` selects the default share of the free space.
     pub snapshot_budget: Option<u64>,
-    /// Orders writes across all replicated directories of the module.
-    pub write_order: WriteOrder,
     /// The state and run directories.
     pub dirs: RuntimeDirs,
 }

@@ -1,8 +1,9 @@
-//! The lifecycle of a primary: startup, mounting the replicated directory, and shutdown.
+//! The lifecycle of a primary: startup, mounting the replicated directories, and shutdown.
 
-use super::identity::{Activity, Cache, Identity, Side, boot_id};
+use super::identity::{Activity, Cache, Identity, IdentityStore, Side, boot_id};
 use super::mount::{
-    clean_up_and_open_backing_dir, open_meta_dir, open_replicated_dir, replication_failure, unmount,
+    open_backing_dirs, open_identity, open_meta_dir, open_replicated_dir, replication_failure,
+    unmount,
 };
 use super::mount_guard::{MountGuard, MountRepair, ReadOnlyCover};
 use super::options::{EngineResult, MountOptions};
@@ -12,11 +13,11 @@ use super::privilege::LowLatency;
 use super::registry::Registry;
 use super::status::StatusCell;
 use super::stop::{StopReason, StopSignal};
-use super::supervise::{self, FirstContact, PrimaryShared};
+use super::supervise::{self, FirstContact, PrimaryDirectory, PrimaryShared, flush_directory};
 use super::writeback::Writeback;
 use super::{control, ctime_scan, handlers, privilege};
 use crate::activity_log::{self, ActivityLog, DirtySet};
-use crate::apply::ReplicationSink;
+
 use crate::arbiter::AlwaysConsents;
 use crate::event_flag::EventFlag;
 use crate::fuse::{self, FuseMount};
@@ -24,22 +25,23 @@ use crate::id::ObjectId;
 use crate::limits::{IDS_SKIPPED, LAZY_MTIME_DELAY, LEAVE_TIMEOUT, MOUNT_POLL_INTERVAL};
 use crate::objects::{Kind, Objects};
 use crate::op::kind;
-use crate::replica::primary::{Mode, Primary};
+use crate::parallel::map_in_parallel;
+use crate::replica::primary::{DirectoryStream, Mode, Primary};
 use crate::report::{DataState, EngineEvent, Failure, FailureKind, Reporter, State, StateLine};
 use crossbeam::channel::bounded;
 use parking_lot::Mutex;
 use rustix::fs::{Advice, fadvise};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
 /// Runs a primary until it is asked to stop.
 pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
-    let tree = clean_up_and_open_backing_dir(&options.dir, &report)?;
-    let stop =
-        StopSignal::install_handlers().map_err(|err| replication_failure(&options.dir, err))?;
+    let trees = open_backing_dirs(&options.directories, &report)?;
+    let stop = StopSignal::install_handlers()
+        .map_err(|err| replication_failure(options.first_path(), err))?;
     if let Err(err) = privilege::drop_cap_sys_resource() {
         tracing::warn!(
             %err,
@@ -47,9 +49,9 @@ pub fn run(options: MountOptions, report: Reporter) -> EngineResult {
         );
     }
     if options.passthrough {
-        return run_without_replication(&options, &tree, &stop, &report);
+        return run_without_replication(&options, &trees[0], &stop, &report);
     }
-    run_replicated(&options, &tree, &stop, report)
+    run_replicated(&options, &trees, &stop, report)
 }
 
 fn run_without_replication(
@@ -58,9 +60,9 @@ fn run_without_replication(
     stop: &StopSignal,
     report: &Reporter,
 ) -> EngineResult {
-    let volume = Arc::new(open_replicated_dir(options, tree, None)?);
+    let volume = Arc::new(open_replicated_dir(&options.directories[0], 1, tree, None)?);
     let mut mounted = fuse::mount(volume.clone(), tree.path(), options.idmap)
-        .map_err(|err| replication_failure(&options.dir, err))?;
+        .map_err(|err| replication_failure(options.first_path(), err))?;
     report(EngineEvent::Ready);
     while stop.wait(LAZY_MTIME_DELAY).is_none() && !mounted.has_exited() {
         volume
@@ -81,27 +83,27 @@ fn run_without_replication(
 
 fn run_replicated(
     options: &MountOptions,
-    tree: &PrivateTree,
+    trees: &[PrivateTree],
     stop: &StopSignal,
     report: Reporter,
 ) -> EngineResult {
     let registry = Registry::new(&options.dirs.state);
-    let found = Identity::load(tree)?;
-    registry.check_identity_present(tree.path(), found.as_ref().map(|identity| identity.set))?;
-    let mut identity = ensure_data_may_be_served(options, found)?;
+    let (identity_store, found) = open_identity(&options.directories, trees, &registry)?;
+    let mut identity = ensure_data_may_be_served(options, &identity_store, found)?;
     // An engine that was killed may have left writes in the page cache. Flush them now to find out
-    // whether the disk rejects them.
-    if identity.state.page_cache_state() == Some(Cache::Intact)
-        && let Err(err) = crate::sys::syncfs(tree)
-    {
-        tracing::error!(
-            %err,
-            "cannot flush the replicated directory; its unflushed writes may be lost"
-        );
-        identity.record_failed_flush(tree);
+    // whether the disks reject them.
+    if identity.state.page_cache_state() == Some(Cache::Intact) {
+        let directories: Vec<_> = options.directories.iter().zip(trees).collect();
+        let results = map_in_parallel(&directories, |(directory, tree)| {
+            flush_directory(directory, tree)
+        });
+        if results.iter().any(Result::is_err) {
+            identity_store.record_failed_flush(&mut identity);
+        }
     }
-    let lost_power = identity
-        .has_lost_page_cache(&boot_id().map_err(|error| replication_failure(&options.dir, error))?);
+    let lost_power = identity.has_lost_page_cache(
+        &boot_id().map_err(|error| replication_failure(options.first_path(), error))?,
+    );
     if lost_power && options.alone {
         tracing::warn!(
             "this host crashed while the replicas were in sync, so acknowledged but unflushed \
@@ -110,54 +112,13 @@ fn run_replicated(
         );
     }
     let (loss_sender, losses) = bounded(16);
-    let write_order = options
-        .clustered
-        .as_ref()
-        .map(|clustered| clustered.write_order.clone())
-        .unwrap_or_default();
-    let primary = Arc::new(Primary::new(options.ack, write_order, loss_sender));
-    let meta_dir = open_meta_dir(tree)?;
-    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
-        .map_err(|error| replication_failure(&options.dir, error))?;
-    let (activity_log, high_water) =
-        open_activity_log(&meta_dir).map_err(|error| replication_failure(&options.dir, error))?;
-    let activity_log = Arc::new(activity_log);
-    if spans.is_empty() && identity.session > 0 {
-        tree.duplicate_root_fd()
-            .and_then(|root| out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log))
-            .map_err(|err| replication_failure(&options.dir, err))?;
-    }
-    let mut volume = open_replicated_dir(options, tree, Some(&meta_dir))?;
-    volume
-        .objects
-        .init_unlinked_files_dir(&meta_dir)
-        .map_err(|error| replication_failure(&options.dir, error))?;
-    if identity.state.page_cache_state() == Some(Cache::Lost) {
-        evict_cached_pages(&volume.objects, &activity_log.dirty_regions());
-    }
-    // IDs must never be reused, because dirty regions of an earlier run and the handles of file
-    // server clients refer to that run's objects. A crash may have lost the record of the last IDs
-    // assigned on either node, so skip ahead.
-    let next = volume.objects.table.next_id().0.max(high_water.0 + 1);
-    volume
-        .objects
-        .table
-        .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
-    if let Err(error) = volume
-        .objects
-        .table
-        .commit(volume.objects.table.id_high_water())
-    {
-        tracing::warn!(
-            %error,
-            "failed to record the next inode number: some numbers may be reused after a crash"
-        );
-    }
-    volume.activity_log = Some(activity_log.clone());
-    volume.sink = Some(primary.clone() as Arc<dyn ReplicationSink>);
-    let (log, sink) = (activity_log.clone(), primary.clone());
-    let out_of_band = OutOfBand::open(&meta_dir, &spans, &volume.objects, log, sink)
-        .map_err(|err| replication_failure(&options.dir, err))?;
+    let primary = Arc::new(Primary::new(options.ack, loss_sender));
+    let open = |(index, tree)| open_directory(options, index, tree, &identity, &primary);
+    let (directories, unscanned): (Vec<_>, Vec<_>) = trees
+        .iter()
+        .enumerate()
+        .map(open)
+        .collect::<Result<_, _>>()?;
     let waiting = StateLine {
         state: State::Wait,
         data: DataState::Uptodate,
@@ -167,24 +128,21 @@ fn run_replicated(
     };
     let shared = Arc::new(PrimaryShared {
         options: options.clone(),
-        replicated_dir: Arc::new(volume),
+        directories,
         primary,
-        activity_log,
-        root: tree
-            .duplicate_root_fd()
-            .map_err(|error| replication_failure(&options.dir, error))?,
         identity: Mutex::new(identity),
+        identity_store,
         arbiter: options.clustered.as_ref().map_or_else(
             || Arc::new(AlwaysConsents) as _,
             |clustered| clustered.arbiter.clone(),
         ),
         suspension: Mutex::new(None),
-        renew_from: Mutex::new(None),
+
         fenced: AtomicBool::new(false),
         status: StatusCell::new(report.clone(), waiting),
         progress: Mutex::new(None),
         stopping: AtomicBool::new(false),
-        full_resync_requested: AtomicBool::new(false),
+        resync_directory: AtomicUsize::new(0),
         incarnation: Uuid::new_v4(),
         lost_power: AtomicBool::new(lost_power),
         has_failed_flush: AtomicBool::new(false),
@@ -194,50 +152,141 @@ fn run_replicated(
         retry: Default::default(),
         bulk: Mutex::default(),
         verify: Default::default(),
-        writeback: Writeback::default(),
-        out_of_band,
     });
     match &options.clustered {
         // One write changes the state and the generation: an outdated or inconsistent copy is never
         // recorded as up to date in its old generation.
         Some(clustered) => shared.begin_granted_generation(&clustered.promotion)?,
-        None => shared.store_identity(|_| ())?,
+        None => shared.store_identity(Identity::mark_directories_current)?,
     }
     // The pre-resync snapshot can be dropped only now that the identity records that this node
     // serves its current data.
-    super::rollback::drop_snapshot(None, &meta_dir);
-    registry.register(&options.name, tree.path(), shared.identity.lock().set)?;
+    let set = shared.identity.lock().set;
+    for (directory, tree) in shared.directories.iter().zip(trees) {
+        super::rollback::drop_snapshot(None, &directory.meta_dir);
+        registry.register(&options.name, tree.path(), set)?;
+    }
     let control_shared = shared.clone();
     let control =
         control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
             handlers::handle_primary_request(&control_shared, request)
         })?;
-    if !spans.is_empty() {
-        let scanning = shared.clone();
+    for (index, spans) in unscanned
+        .into_iter()
+        .enumerate()
+        .filter(|(_, spans)| !spans.is_empty())
+    {
+        let shared = shared.clone();
+        let scan = move || {
+            let directory = &shared.directories[index];
+            (directory.out_of_band).scan_and_mark_dirty(
+                directory.objects(),
+                &spans,
+                &shared.stopping,
+            );
+        };
         std::thread::Builder::new()
             .name("ctime-scan".into())
-            .spawn(move || scanning.scan_for_out_of_band_changes(&spans))
-            .map_err(|err| replication_failure(&options.dir, err))?;
+            .spawn(scan)
+            .map_err(|err| replication_failure(trees[index].path(), err))?;
     }
-    let outcome = serve_until_stopped(&shared, tree, stop, &report, losses);
-    // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed the tree.
-    if outcome.is_ok() && shared.serving.load(SeqCst) {
-        super::consistency::record_clean_primary_stop(&meta_dir, &shared.identity.lock());
-    }
-    let stop_recorded = outcome
-        .as_ref()
-        .map_or(Ok(()), |()| ctime_scan::record_clean_stop(&meta_dir));
-    // Changes made from here on are detected at the next start.
-    if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
-        tracing::warn!(
-            %error,
-            "failed to remove the read-only mount: the directory stays read-only until the next \
-             start"
-        );
+    let served = serve_until_stopped(&shared, trees, stop, &report, losses);
+    let mut outcome = served.clone();
+    for (directory, tree) in shared.directories.iter().zip(trees) {
+        if served.is_ok() {
+            // A primary that has served returns `Ok` only after `shut_down_cleanly` has flushed it.
+            if shared.serving.load(SeqCst) {
+                super::consistency::record_clean_primary_stop(
+                    &directory.meta_dir,
+                    &shared.identity.lock(),
+                );
+            }
+            let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
+            outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
+        }
+        // Changes made from here on are detected at the next start.
+        if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
+            tracing::warn!(
+                %error,
+                "failed to remove the read-only mount: the directory stays read-only until the \
+                 next start"
+            );
+        }
     }
     drop(control);
-    stop_recorded.map_err(|error| replication_failure(&options.dir, error))?;
     outcome
+}
+
+/// Opens directory `index` for replication through `primary`. Also returns the periods that must
+/// be scanned for out-of-band modifications.
+fn open_directory(
+    options: &MountOptions,
+    index: usize,
+    tree: &PrivateTree,
+    identity: &Identity,
+    primary: &Arc<Primary>,
+) -> Result<(PrimaryDirectory, Vec<ctime_scan::Span>), Failure> {
+    let directory = &options.directories[index];
+    let failed = |err: std::io::Error| replication_failure(&directory.path, err);
+    let meta_dir = open_meta_dir(tree)?;
+    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
+        .map_err(|err| failed(err.into()))?;
+    let (activity_log, high_water) = open_activity_log(&meta_dir).map_err(failed)?;
+    let activity_log = Arc::new(activity_log);
+    if spans.is_empty()
+        && identity
+            .for_directory(index)
+            .is_some_and(|own| own.session > 0)
+    {
+        tree.duplicate_root_fd()
+            .and_then(|root| out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log))
+            .map_err(failed)?;
+    }
+    let mut replicated_dir =
+        open_replicated_dir(directory, options.directories.len(), tree, Some(&meta_dir))?;
+    let objects = &replicated_dir.objects;
+    objects
+        .init_unlinked_files_dir(&meta_dir)
+        .map_err(|err| replication_failure(&directory.path, err))?;
+    if identity.state.page_cache_state() == Some(Cache::Lost) {
+        evict_cached_pages(objects, &activity_log.dirty_regions());
+    }
+    // IDs must never be reused, because dirty regions of an earlier run and the handles of file
+    // server clients refer to that run's objects. A crash may have lost the record of the last IDs
+    // assigned on either node, so skip ahead.
+    let next = objects.table.next_id().0.max(high_water.0 + 1);
+    objects
+        .table
+        .reserve_ids_below(ObjectId(next + IDS_SKIPPED));
+    if let Err(error) = objects.table.commit(objects.table.id_high_water()) {
+        tracing::warn!(
+            %error,
+            "failed to record the next inode number: some numbers may be reused after a crash"
+        );
+    }
+    let stream = Arc::new(DirectoryStream::new(primary.clone(), index));
+    let out_of_band = OutOfBand::open(
+        &meta_dir,
+        &spans,
+        objects,
+        activity_log.clone(),
+        stream.clone(),
+    )
+    .map_err(failed)?;
+    replicated_dir.activity_log = Some(activity_log.clone());
+    replicated_dir.sink = Some(stream.clone());
+    let opened = PrimaryDirectory {
+        options: directory.clone(),
+        replicated_dir: Arc::new(replicated_dir),
+        stream,
+        activity_log,
+        meta_dir,
+        writeback: Writeback::default(),
+        out_of_band,
+        full_resync_requested: AtomicBool::new(false),
+        repair_regions: Mutex::default(),
+    };
+    Ok((opened, spans))
 }
 
 /// Drops the cached pages of the files in `dirty`. After a writeback error, pages that never
@@ -259,14 +308,18 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
 /// Marks as dirty the objects that were modified while the backing directory was briefly writable
 /// without replication, and starts a resync. No conflict copy is requested, because `span` also
 /// covers the application's latest writes, which cannot be told apart from out-of-band ones.
-fn rescan_after_unguarded_period(shared: &Arc<PrimaryShared>, span: ctime_scan::Span) {
+fn rescan_after_unguarded_period(
+    shared: &PrimaryShared,
+    directory: &PrimaryDirectory,
+    span: ctime_scan::Span,
+) {
     let found = ctime_scan::scan_for_changes(
-        &shared.replicated_dir.objects,
+        directory.objects(),
         &[span],
         &shared.stopping,
         |id, kind| {
             let keys = out_of_band::whole_object_regions(id, kind).into_iter();
-            if let Err(err) = shared.activity_log.begin_op().mark_regions_dirty(keys) {
+            if let Err(err) = directory.activity_log.begin_op().mark_regions_dirty(keys) {
                 tracing::error!(
                     %err,
                     %id,
@@ -304,6 +357,7 @@ fn rescan_after_unguarded_period(shared: &Arc<PrimaryShared>, span: ctime_scan::
 /// Checks that this node's data may be served, and returns its identity.
 fn ensure_data_may_be_served(
     options: &MountOptions,
+    store: &IdentityStore,
     found: Option<Identity>,
 ) -> Result<Identity, Failure> {
     let promotion = options
@@ -311,7 +365,7 @@ fn ensure_data_may_be_served(
         .as_ref()
         .map(|clustered| &clustered.promotion);
     let Some(identity) = found else {
-        let mut first = Identity::for_new_replica_set(&options.name);
+        let mut first = store.create_identity(&options.name);
         first.current = promotion.map_or(first.current, |promotion| promotion.generation);
         return Ok(first);
     };
@@ -326,11 +380,11 @@ fn ensure_data_may_be_served(
         let hint = format!(
             "make the node with the complete data the primary; to continue with the local data \
              and lose the rest, remove {}/.understudy first",
-            options.dir.display()
+            options.first_path().display()
         );
         Err(Failure::new(
             FailureKind::Refused,
-            format!("cannot serve {}", options.dir.display()),
+            format!("cannot serve {}", options.first_path().display()),
             err,
             hint,
         ))
@@ -361,7 +415,7 @@ fn open_activity_log(meta_dir: &rustix::fd::OwnedFd) -> std::io::Result<(Activit
 
 fn serve_until_stopped(
     shared: &Arc<PrimaryShared>,
-    tree: &PrivateTree,
+    trees: &[PrivateTree],
     stop: &StopSignal,
     report: &Reporter,
     losses: crossbeam::channel::Receiver<crate::replica::primary::Lost>,
@@ -380,7 +434,7 @@ fn serve_until_stopped(
     }
     let supervisor =
         supervise::start_supervisor(shared.clone(), losses, first_sender, stop.sender())
-            .map_err(|err| replication_failure(&options.dir, err))?;
+            .map_err(|err| replication_failure(options.first_path(), err))?;
     if !options.alone && options.clustered.is_none() {
         // The application may start as soon as the secondary has accepted the session.
         loop {
@@ -398,36 +452,16 @@ fn serve_until_stopped(
         }
     }
     shared.serving.store(true, SeqCst);
-    let (mut mounted, guard) = mount_replica(shared, tree, stop)?;
-    shared.mounted.store(true, SeqCst);
-    shared.status.notify_watchers();
-    report(EngineEvent::Ready);
-    shared.status.report_current_state();
-    let mut fatal = None;
-    loop {
-        match stop.wait(MOUNT_POLL_INTERVAL) {
-            Some(StopReason::Terminate) => break,
-            Some(StopReason::Fatal(failure)) => {
-                fatal = Some(failure);
-                if options.clustered.is_none() {
-                    break;
-                }
-                // Without the mount, a running application would reach the backing directory and
-                // its writes would succeed. The mount therefore stays, and fails all requests,
-                // until the daemon has stopped the application.
-                shared.fence();
-            }
-            None if fatal.is_none() && mounted.has_exited() => {
-                shared.fail_fatally(
-                    replication_failure(
-                        &options.dir,
-                        "the kernel's FUSE connection to the replication engine was closed",
-                    ),
-                    &stop.sender(),
-                );
-            }
-            None => {}
-        }
+    let mut mounts = Vec::new();
+    let mount =
+        |(index, tree)| mount_replica(shared, index, tree, stop).map(|mount| mounts.push(mount));
+    let mut fatal = trees.iter().enumerate().try_for_each(mount).err();
+    if fatal.is_none() {
+        shared.mounted.store(true, SeqCst);
+        shared.status.notify_watchers();
+        report(EngineEvent::Ready);
+        shared.status.report_current_state();
+        fatal = wait_for_stop(shared, &mounts, stop);
     }
     // Before unmounting, wait until the secondary has all acknowledged writes or is recorded as
     // outdated. The node that takes over treats the unmount as the end of the application's writes.
@@ -439,15 +473,20 @@ fn serve_until_stopped(
              acknowledged before it received them"
         );
     }
-    let detached = guard.stop_guarding();
-    let unmounted = unmount(
-        &mut mounted,
-        &shared.writeback,
-        tree.path(),
-        &detached,
-        stop,
-        report,
-    );
+    // Unmount every directory even if one fails, and report the first problem.
+    let mut unmounted = Ok(None);
+    for ((mount, directory), tree) in mounts.iter_mut().zip(&shared.directories).zip(trees) {
+        let detached = mount.guard.stop_guarding();
+        let result = unmount(
+            &mut mount.fuse,
+            &directory.writeback,
+            tree.path(),
+            &detached,
+            stop,
+            report,
+        );
+        unmounted = unmounted.and_then(|earlier| Ok(earlier.or(result?)));
+    }
     let shutdown = unmounted
         .and_then(|forced_unmount| shut_down_cleanly(shared, drained).map(|()| forced_unmount));
     shared.begin_shutdown();
@@ -468,37 +507,81 @@ fn serve_until_stopped(
     }
 }
 
-/// Covers the directory read-only, mounts the replica on top, and starts the guard that restores
+/// Waits for a termination signal, or without a cluster for a fatal error. Returns the error, if
+/// there was one.
+fn wait_for_stop(
+    shared: &PrimaryShared,
+    mounts: &[ReplicaMount],
+    stop: &StopSignal,
+) -> Option<Failure> {
+    let mut fatal = None;
+    loop {
+        match stop.wait(MOUNT_POLL_INTERVAL) {
+            Some(StopReason::Terminate) => return fatal,
+            Some(StopReason::Fatal(failure)) if shared.options.clustered.is_none() => {
+                return Some(failure);
+            }
+            Some(StopReason::Fatal(failure)) => {
+                fatal = Some(failure);
+                // Without the mounts, a running application would reach the backing directories and
+                // its writes would succeed. The mounts therefore stay, and fail all requests, until
+                // the daemon has stopped the application.
+                shared.fence();
+            }
+            None if fatal.is_none() => {
+                if let Some(index) = mounts.iter().position(|mount| mount.fuse.has_exited()) {
+                    let path = &shared.directories[index].options.path;
+                    let cause = "the kernel's FUSE connection to the replication engine was closed";
+                    shared.fail_fatally(replication_failure(path, cause), &stop.sender());
+                }
+            }
+            None => {}
+        }
+    }
+}
+
+/// The mounts on one directory.
+struct ReplicaMount {
+    fuse: FuseMount,
+    guard: Arc<MountGuard>,
+}
+
+/// Makes directory `index` read-only, mounts the replica on top, and starts the guard that restores
 /// these mounts.
 fn mount_replica(
     shared: &Arc<PrimaryShared>,
+    index: usize,
     tree: &PrivateTree,
     stop: &StopSignal,
-) -> Result<(FuseMount, Arc<MountGuard>), Failure> {
-    let (options, dir) = (&shared.options, tree.path().to_owned());
-    let failed = |err: std::io::Error| replication_failure(&options.dir, err);
+) -> Result<ReplicaMount, Failure> {
+    let (options, directory, dir) = (
+        &shared.options,
+        &shared.directories[index],
+        tree.path().to_owned(),
+    );
+    let failed = |err: std::io::Error| replication_failure(&directory.options.path, err);
     let guard = Arc::new(MountGuard::install(
         &dir,
-        options.dirs.relocation_path(&options.name),
+        options.dirs.relocation_path(&options.name, index),
     )?);
     let mounted =
-        fuse::mount(shared.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
+        fuse::mount(directory.replicated_dir.clone(), &dir, options.idmap).map_err(failed)?;
     guard.start_guarding_replica_mount(mounted.device())?;
     let reporting = shared.clone();
     let on_exit = move |text| reporting.status.add_notice(text, "writeback_restarted");
-    shared
+    directory
         .writeback
         .start(
             &dir,
             mounted.device(),
-            shared.replicated_dir.clone(),
+            directory.replicated_dir.clone(),
             on_exit,
         )
         .map_err(failed)?;
     let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
     let meta_dir = open_meta_dir(tree)?;
     let scan_requests = ctime_scan::spawn_scanner(meta_dir, move |span| {
-        rescan_after_unguarded_period(&scan_shared, span)
+        rescan_after_unguarded_period(&scan_shared, &scan_shared.directories[index], span)
     })
     .map_err(failed)?;
     let on_repair = move |found: Result<MountRepair, Failure>| match found {
@@ -514,48 +597,42 @@ fn mount_replica(
         Err(failure) => notify_shared.fail_fatally(failure, &wake),
     };
     guard.spawn_watcher(on_repair).map_err(failed)?;
-    Ok((mounted, guard))
+    Ok(ReplicaMount {
+        fuse: mounted,
+        guard,
+    })
 }
 
-/// Ends the session cleanly: flushes both disks and clears the activity log.
+/// Ends the session cleanly: flushes both nodes and clears the activity logs.
 fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
-    shared.replicated_dir.objects.write_pending_mtimes(0);
     // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
-    shared.flush_backing_fs().map_err(|err| {
-        Failure::new(
-            FailureKind::Failed,
-            format!("cannot flush {}", shared.options.dir.display()),
-            err.to_string(),
-            "unflushed writes may be missing on this node; repair the file system and make the \
-             other node the primary",
-        )
-    })?;
+    shared.flush_backing_fs()?;
     let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;
-    let table = &shared.replicated_dir.objects.table;
-    let highest_id = ObjectId(table.next_id().0 - 1);
+    let highest_ids = shared.highest_ids();
     shared
         .primary
-        .request_secondary_flush(kind::LEAVE, (highest_id, 0), sender);
+        .request_secondary_flush(kind::LEAVE, &highest_ids, 0, sender);
     let peer_flush = reply.recv_timeout(LEAVE_TIMEOUT);
-    let still_mirrored = shared.primary.mode() == Mode::Mirror;
-    let (highest, _) = shared.primary.assigned_and_acked_seq();
-    let (stable, high_water) = if mirrored && still_mirrored && matches!(peer_flush, Ok(Ok(()))) {
-        (highest, highest_id)
-    } else {
-        (0, table.id_high_water())
-    };
-    let stable = match table.commit(high_water) {
-        Ok(()) => stable,
-        Err(error) => {
+    let both_flushed =
+        mirrored && shared.primary.mode() == Mode::Mirror && matches!(peer_flush, Ok(Ok(())));
+    let (highest_seq, _) = shared.primary.assigned_and_acked_seq();
+    let directories = || shared.directories.iter().zip(highest_ids.iter().copied());
+    // Commits the object table, and returns the sequence number up to which regions are clean.
+    let commit = |(directory, highest_id): (&PrimaryDirectory, ObjectId)| {
+        let table = &directory.objects().table;
+        let (stable, high_water) = if both_flushed {
+            (highest_seq, highest_id)
+        } else {
+            (0, table.id_high_water())
+        };
+        table.commit(high_water).map(|()| stable).unwrap_or_else(|error| {
             // A full disk must not prevent shutdown. Keep the dirty regions instead.
-            tracing::warn!(
-                %error,
-                "failed to write the object table: some inode numbers will change"
-            );
+            tracing::warn!(%error, "failed to write the object table: some inode numbers will change");
             0
-        }
+        })
     };
+    let stable_seqs: Vec<_> = directories().map(commit).collect();
     // With `ack = "async"`, flushed changes that the secondary has not confirmed may exist only on
     // this node. In that case, do not record a clean close, so that they are saved as a conflict
     // copy when this node next becomes secondary, as after a crash.
@@ -563,9 +640,11 @@ fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult
     if drained || !matches!(activity, Some(Activity::Mirrored(Side::AsyncPrimary, _))) {
         shared.store_identity(Identity::record_clean_close)?;
     }
+    shared.advance_identity_revision();
     super::faults::inject_at("left-before-journal");
-    shared
-        .activity_log
-        .close_clean(stable, highest_id)
-        .map_err(|error| replication_failure(&shared.options.dir, error))
+    for ((directory, highest_id), stable) in directories().zip(stable_seqs) {
+        (directory.activity_log.close_clean(stable, highest_id))
+            .map_err(|err| replication_failure(&directory.options.path, err))?;
+    }
+    Ok(())
 }

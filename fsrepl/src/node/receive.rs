@@ -1,20 +1,19 @@
 //! The lifecycle of a secondary: startup, replicating from a primary, and shutdown.
 
 use super::api::{
-    ConflictCopies, ConflictCopyInfo, DONE, EngineView, PendingCopy, RecordResponse, Request,
-    RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse, encode_response,
+    AddressedRequest, ConflictCopies, DONE, EngineView, MergeResponses, PendingCopy,
+    RecordResponse, Request, RestoreResponse, SCHEMA, Status, VerifyRequest, WaiveResponse,
+    encode_response,
 };
-use super::identity::Identity;
+use super::conflict_commands::{self, try_each_directory};
 use super::listen::start_listener;
-use super::mount::{clean_up_and_open_backing_dir, open_meta_dir};
+use super::mount::{open_backing_dirs, open_identity};
 use super::mount_guard::{MountGuard, ReadOnlyCover};
-use super::options::{EngineResult, Listen, ReceiveOptions};
+use super::options::{EngineResult, Listen, ReceiveOptions, select_directories};
 use super::registry::Registry;
-use super::secondary::Secondary;
+use super::secondary::{Secondary, SecondaryDirectory};
 use super::stop::{StopReason, StopSignal};
-use super::{conflict_commands, control, ctime_scan, handlers, out_of_band, rollback};
-use crate::activity_log::{self, ActivityLog};
-use crate::conflict_copy;
+use super::{control, ctime_scan, handlers};
 use crate::report::{EngineEvent, Failure, FailureKind, Reporter};
 use serde_json::Value;
 use std::path::Path;
@@ -32,47 +31,33 @@ pub(super) fn build_receive_failure(dir: &Path, err: impl std::fmt::Display) -> 
 
 /// Runs a secondary until it is asked to stop.
 pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
-    let tree = clean_up_and_open_backing_dir(&options.dir, &report)?;
+    let trees = open_backing_dirs(&options.directories, &report)?;
     let stop = StopSignal::install_handlers()
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
+        .map_err(|err| build_receive_failure(trees[0].path(), err))?;
     let registry = Registry::new(&options.dirs.state);
-    let identity = Identity::load(&tree)?;
-    registry.check_identity_present(tree.path(), identity.as_ref().map(|identity| identity.set))?;
-    let meta_dir = open_meta_dir(&tree)?;
-    let root = tree
-        .duplicate_root_fd()
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
-    let spans = ctime_scan::record_start_and_list_unscanned_periods(&meta_dir)
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
-    let (activity_log, _) = ActivityLog::open(&meta_dir, activity_log::Limits::default())
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
-    if spans.is_empty() && identity.as_ref().is_some_and(|local| local.session > 0) {
-        out_of_band::mark_modified_if_empty(&root, &meta_dir, &activity_log)
-            .map_err(|err| build_receive_failure(&options.dir, err))?;
+    let (store, identity) = open_identity(&options.directories, &trees, &registry)?;
+    let (mut directories, mut guards) = (Vec::new(), Vec::new());
+    for (index, tree) in trees.iter().enumerate() {
+        let directory =
+            SecondaryDirectory::open(&options.directories, index, tree, identity.as_ref())
+                .map_err(|err| build_receive_failure(tree.path(), err))?;
+        directories.push(Arc::new(directory));
+        let relocation_path = options.dirs.relocation_path(&options.name, index);
+        guards.push(Arc::new(MountGuard::install(tree.path(), relocation_path)?));
     }
-    conflict_copy::remove_unfinished_copies(&meta_dir)
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
-    rollback::remove_stale_snapshot(&meta_dir, identity.as_ref());
-    let guard = Arc::new(MountGuard::install(
-        tree.path(),
-        options.dirs.relocation_path(&options.name),
-    )?);
     let secondary = Secondary::new(
         options.clone(),
-        tree.path().to_path_buf(),
-        (root, meta_dir),
-        activity_log,
+        directories,
+        store,
         identity,
         registry,
         report.clone(),
     );
-    if !spans.is_empty() {
-        secondary
-            .start_out_of_band_scan(spans)
-            .map_err(|err| build_receive_failure(&options.dir, err))?;
+    for (directory, guard) in secondary.directories.iter().zip(&guards) {
+        (secondary.start_out_of_band_scan(directory))
+            .and_then(|()| start_mount_guard(guard, directory, &secondary, &stop))
+            .map_err(|err| build_receive_failure(&directory.path, err))?;
     }
-    start_mount_guard(&guard, tree.path(), &secondary, &stop)
-        .map_err(|error| build_receive_failure(&options.dir, error))?;
     let control_secondary = secondary.clone();
     let control = control::ControlServer::start(&options.dirs.run, &options.name, move |request| {
         handle_request(&control_secondary, request)
@@ -82,25 +67,35 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
         drop(control);
         outcome
     });
-    if outcome.is_ok() {
-        ctime_scan::record_clean_stop(secondary.meta_dir())
-            .map_err(|error| build_receive_failure(&options.dir, error))?;
-    }
-    guard.stop_guarding();
-    for holder in ReadOnlyCover::remove_all(tree.path())? {
-        report(EngineEvent::Notice(format!(
-            "{holder} still has {} open through the read-only mount",
-            options.dir.display()
-        )));
-    }
-    outcome
+    let release = |(directory, guard): (&Arc<SecondaryDirectory>, &Arc<MountGuard>)| {
+        if outcome.is_ok() {
+            ctime_scan::record_clean_stop(&directory.meta_dir)
+                .map_err(|err| build_receive_failure(&directory.path, err))?;
+        }
+        guard.stop_guarding();
+        for holder in ReadOnlyCover::remove_all(&directory.path)? {
+            report(EngineEvent::Notice(format!(
+                "{holder} still has {} open through the read-only mount",
+                directory.options.path.display()
+            )));
+        }
+        Ok(())
+    };
+    // Release every directory even if one fails.
+    let released: Vec<EngineResult> = secondary
+        .directories
+        .iter()
+        .zip(&guards)
+        .map(release)
+        .collect();
+    released.into_iter().collect::<EngineResult>().and(outcome)
 }
 
 /// Starts the guard that restores the read-only mounts over the replica's directory whenever they
 /// are removed.
 fn start_mount_guard(
     guard: &Arc<MountGuard>,
-    dir: &Path,
+    directory: &Arc<SecondaryDirectory>,
     secondary: &Arc<Secondary>,
     stop: &StopSignal,
 ) -> std::io::Result<()> {
@@ -108,15 +103,15 @@ fn start_mount_guard(
         secondary.clone(),
         secondary.clone(),
         stop.sender(),
-        dir.to_owned(),
+        directory.path.clone(),
     );
+    let scanned = directory.clone();
     // Scan for out-of-band modifications whenever the directory was left writable. The scan also
     // finds changes recently replicated from the primary, possibly only those, so no conflict copy
     // is made.
-    let scan_requests =
-        ctime_scan::spawn_scanner(secondary.meta_dir().try_clone()?, move |span| {
-            scan_secondary.rescan_after_unguarded_period(span)
-        })?;
+    let scan_requests = ctime_scan::spawn_scanner(directory.meta_dir.try_clone()?, move |span| {
+        scan_secondary.rescan_after_unguarded_period(&scanned, span)
+    })?;
     guard.spawn_watcher(move |found| match found {
         Ok(found) => {
             notify_secondary
@@ -165,7 +160,17 @@ fn serve_until_stopped(
     }
 }
 
-fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value, Failure> {
+fn handle_request(
+    secondary: &Arc<Secondary>,
+    addressed: AddressedRequest,
+) -> Result<Value, Failure> {
+    let options = &secondary.options;
+    let selected = select_directories(
+        &options.name,
+        &options.directories,
+        addressed.directory.as_deref(),
+    )?;
+    let directories = || selected.iter().map(|&index| &secondary.directories[index]);
     let primary_only = |operation: &str, advice: &str| {
         Err(Failure::new(
             FailureKind::Refused,
@@ -174,8 +179,8 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
             advice,
         ))
     };
-    match request {
-        Request::Status {} => encode_response(build_status(secondary)),
+    match addressed.request {
+        Request::Status {} => encode_response(build_status(secondary, &selected)),
         Request::Watch { seen, wait_ms } => encode_response(wait_for_status_change(
             secondary,
             seen,
@@ -204,24 +209,22 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
                 identity,
             })
         }
-        Request::ListConflictCopies {} => encode_response(ConflictCopies {
-            schema: SCHEMA,
-            kept: list_conflict_copies(secondary),
-            consistent: secondary.snapshot_status(),
-            crash_consistent: secondary.is_crash_consistent(),
-            last_sync: secondary.identity().and_then(|identity| identity.last_sync),
-            pending: Vec::from_iter(has_pending_conflict_copy(secondary).then(|| PendingCopy {
-                path: secondary.options.dir.clone(),
-                error: secondary.resync_blocked_reason(),
-            })),
-        }),
-        Request::KeptExport { id, to } => encode_response(conflict_commands::export_copy(
-            secondary.meta_dir(),
-            (&id, &secondary.options.dir),
-            &to,
-        )?),
+        Request::ListConflictCopies {} => {
+            encode_response(list_conflict_copies(secondary, &selected))
+        }
+        Request::KeptExport { id, to } => {
+            encode_response(try_each_directory(directories(), |directory| {
+                conflict_commands::export_copy(
+                    &directory.meta_dir,
+                    (&id, &directory.options.path),
+                    &to,
+                )
+            })?)
+        }
         Request::KeptRemove { id } => {
-            let removed = conflict_commands::remove_copy(secondary.meta_dir(), &id);
+            let removed = try_each_directory(directories(), |directory| {
+                conflict_commands::remove_copy(&directory.meta_dir, &id)
+            });
             secondary.status.notify_watchers();
             removed.and(encode_response(DONE))
         }
@@ -232,11 +235,11 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         }),
         Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
-            at_risk: Vec::from_iter(
-                (dry_run && has_pending_conflict_copy(secondary))
-                    .then(|| conflict_commands::measure_data_at_risk(&secondary.options.dir))
-                    .flatten(),
-            ),
+            // The waiver applies to all directories.
+            at_risk: (options.directories.iter())
+                .filter(|_| dry_run && has_pending_conflict_copy(secondary))
+                .filter_map(|directory| conflict_commands::measure_data_at_risk(&directory.path))
+                .collect(),
             waived: secondary.waive_conflict_copy(dry_run).map_err(|err| {
                 let hint = "check the file system of the directory";
                 Failure::new(
@@ -253,8 +256,7 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
         ),
         Request::Verify(VerifyRequest { full: false, .. })
         | Request::VerifyPoll {}
-        | Request::VerifyStop {}
-        | Request::VerifyRelease {} => primary_only(
+        | Request::VerifyStop {} => primary_only(
             "cannot verify",
             "run the command on the primary, which performs the comparison",
         ),
@@ -262,10 +264,7 @@ fn handle_request(secondary: &Arc<Secondary>, request: Request) -> Result<Value,
             "cannot resync",
             "run the command on the primary, which sends the data",
         ),
-        Request::Fence {}
-        | Request::ConnectNow {}
-        | Request::Degrade { .. }
-        | Request::Renew { .. } => primary_only(
+        Request::Fence {} | Request::ConnectNow {} => primary_only(
             "this operation applies only to a primary",
             "run it on the primary",
         ),
@@ -279,23 +278,46 @@ fn has_pending_conflict_copy(secondary: &Secondary) -> bool {
     secondary.waive_conflict_copy(dry_run) == Ok(true)
 }
 
-fn list_conflict_copies(secondary: &Secondary) -> Vec<ConflictCopyInfo> {
-    conflict_commands::list_copies(secondary.meta_dir(), &secondary.options.dir)
+fn list_conflict_copies(secondary: &Secondary, selected: &[usize]) -> ConflictCopies {
+    let list = |&index: &usize| {
+        let directory = &secondary.directories[index];
+        let copies = ConflictCopies {
+            schema: SCHEMA,
+            kept: conflict_commands::list_copies(&directory.meta_dir, &directory.options.path),
+            consistent: secondary.snapshot_status(directory),
+            crash_consistent: secondary.is_crash_consistent(directory),
+            last_sync: secondary.identity().and_then(|identity| identity.last_sync),
+            pending: Vec::from_iter(has_pending_conflict_copy(secondary).then(|| PendingCopy {
+                path: directory.options.path.clone(),
+                error: secondary.resync_blocked_reason(),
+            })),
+        };
+        (directory.options.name.clone(), copies)
+    };
+    ConflictCopies::merge_if_several(selected.iter().map(list).collect())
 }
 
-fn build_status(secondary: &Arc<Secondary>) -> Status {
+/// Returns the status of the `selected` directories.
+fn build_status(secondary: &Arc<Secondary>, selected: &[usize]) -> Status {
     let (line, since) = secondary.status.get();
-    let (applied, objects) = secondary.applied_seq_and_object_count();
+    let (applied, objects) = secondary.applied_seq_and_object_count(selected);
+    let (directories, copies) = (
+        &secondary.options.directories,
+        list_conflict_copies(secondary, selected),
+    );
     Status {
         name: secondary.options.name.clone(),
         role: "secondary".into(),
-        directory: secondary.options.dir.clone(),
+        directory: directories[selected[0]].path.clone(),
         peer: secondary.peer_address(),
         transport: secondary.transport_status(),
         generation: secondary.generation(),
-        consistent: secondary.snapshot_status(),
-        crash_consistent: secondary.is_crash_consistent(),
-        kept: list_conflict_copies(secondary),
+        consistent: copies.consistent,
+        crash_consistent: copies.crash_consistent,
+        kept: copies.kept,
+        by_directory: handlers::list_status_by_directory(directories, selected, |index| {
+            build_status(secondary, &[index])
+        }),
         counters: [
             ("applied".to_owned(), applied),
             ("objects".to_owned(), objects as u64),
@@ -309,7 +331,10 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
     let version = secondary.status.wait_for_change(seen, timeout);
     let (line, since) = secondary.status.get();
     let session = secondary.has_session();
-    EngineView {
+    let copies = (secondary.directories.iter()).flat_map(|directory| {
+        conflict_commands::list_copies(&directory.meta_dir, &directory.options.path)
+    });
+    let mut view = EngineView {
         role: "secondary".into(),
         serving: true,
         session,
@@ -318,8 +343,10 @@ fn wait_for_status_change(secondary: &Arc<Secondary>, seen: u64, timeout: Durati
         is_retired: secondary.is_quiesced(),
         resync_blocked: secondary.resync_blocked_reason(),
         notices: secondary.status.notices(),
-        kept: conflict_commands::summarize_newest_copies(list_conflict_copies(secondary)),
+        kept: conflict_commands::summarize_newest_copies(copies.collect()),
         identity: secondary.identity(),
         ..handlers::build_common_engine_view(version, line, since)
-    }
+    };
+    view.directories = handlers::list_directory_states(&view, &secondary.options.directories);
+    view
 }

@@ -11,7 +11,8 @@ use crate::id::ObjectId;
 use crate::identity::{Identity, boot_id, create_meta_dir};
 use crate::objects::{Objects, SnapshotWriter};
 use crate::report::{DataState, Failure, FailureKind};
-use rustix::fd::{AsFd, OwnedFd};
+use rustix::fd::OwnedFd;
+use rustix::fs::fstat;
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use uuid::Uuid;
@@ -23,59 +24,73 @@ fn is_out_of_space(err: &io::Error) -> bool {
     )
 }
 
-/// Creates the pre-resync snapshot for a session with a primary of generation `source_generation`.
-/// `local` is the identity of this replica before the session.
+/// Creates the pre-resync snapshots of all directories for a session with a primary of generation
+/// `source_generation`. `local` is the identity of this replica before the session, and `budget` the
+/// configured size limit for each file system.
 ///
 /// # Errors
-/// A stale snapshot cannot be removed, or the new one cannot be created for a reason other than a
+/// A stale snapshot cannot be removed, or a new one cannot be created for a reason other than a
 /// full disk. The session must then be refused, which leaves the copy usable.
-pub(super) fn prepare_snapshot(
-    meta_dir: &OwnedFd,
-    root: &OwnedFd,
+pub(super) fn prepare_snapshots(
+    meta_dirs: &[&OwnedFd],
     local: Option<&Identity>,
-    (source_generation, lost_power): (Uuid, bool),
+    source_generation: Uuid,
     budget: Option<u64>,
 ) -> io::Result<()> {
     let boot = boot_id().unwrap_or_default();
-    let record = FlushRecord::load(meta_dir);
-    let (generation, consistency, is_flushed) =
-        match consistency::plan_snapshot(local, record.as_ref(), &boot, lost_power) {
-            SnapshotPlan::Continue => return Ok(()),
-            SnapshotPlan::NoData => return snapshot::discard_snapshot(meta_dir),
-            SnapshotPlan::Create {
-                generation,
-                consistency,
-                is_flushed,
-            } => (generation, consistency, is_flushed),
-        };
-    snapshot::discard_snapshot(meta_dir)?;
-    let budget = match budget {
-        Some(0) => return Ok(()),
-        Some(budget) => budget,
-        None => snapshot::default_size_limit(root)?,
-    };
-    let header = UndoHeader {
-        id: Uuid::new_v4(),
-        stage: Stage::Prepared,
-        generation,
-        source_generation,
-        since: super::handlers::format_rfc3339(std::time::SystemTime::now()),
-        boot: if is_flushed { String::new() } else { boot },
-        budget,
-        consistency,
-    };
-    match snapshot::prepare_snapshot(meta_dir, header) {
-        // The disk is full. Continue without a snapshot, because only the resync can free space, by
-        // applying the primary's deletions.
-        Err(err) if is_out_of_space(&err) => {
-            tracing::warn!(
-                %err,
-                "failed to create the pre-resync snapshot; the resync runs without one"
-            );
-            snapshot::discard_snapshot(meta_dir)
+    let lost_power = local.is_some_and(|local| local.has_lost_page_cache(&boot));
+    // The common time shows that the snapshots belong together.
+    let since = super::handlers::format_rfc3339(std::time::SystemTime::now());
+    let devices = (meta_dirs.iter().map(|meta_dir| Ok(fstat(meta_dir)?.st_dev)))
+        .collect::<io::Result<Vec<_>>>()?;
+    for (meta_dir, device) in meta_dirs.iter().zip(&devices) {
+        let record = FlushRecord::load(meta_dir);
+        let plan = consistency::plan_snapshot(local, record.as_ref(), &boot, lost_power);
+        if plan != SnapshotPlan::Continue {
+            snapshot::discard_snapshot(meta_dir)?;
         }
-        other => other,
+        let SnapshotPlan::Create {
+            generation,
+            consistency,
+            is_flushed,
+        } = plan
+        else {
+            continue;
+        };
+        let budget = match budget {
+            Some(0) => continue,
+            Some(budget) => budget,
+            None => snapshot::default_size_limit(meta_dir)?,
+        };
+        let sharing = devices.iter().filter(|other| *other == device).count();
+        let header = UndoHeader {
+            id: Uuid::new_v4(),
+            stage: Stage::Prepared,
+            generation,
+            source_generation,
+            since: since.clone(),
+            boot: if is_flushed {
+                String::new()
+            } else {
+                boot.clone()
+            },
+            budget: budget / sharing as u64,
+            consistency,
+        };
+        match snapshot::prepare_snapshot(meta_dir, header) {
+            // The disk is full. Continue without a snapshot, because only the resync can free
+            // space, by applying the primary's deletions.
+            Err(err) if is_out_of_space(&err) => {
+                tracing::warn!(
+                    %err,
+                    "failed to create the pre-resync snapshot; the resync runs without one"
+                );
+                snapshot::discard_snapshot(meta_dir)?;
+            }
+            other => other?,
+        }
     }
+    Ok(())
 }
 
 /// Starts or resumes saving changes to the pre-resync snapshot, if there is one. Must precede the
@@ -184,17 +199,20 @@ fn build_restore_refusal(reason: impl Into<String>, hint: &str) -> Failure {
     )
 }
 
-/// Checks that the replica has a snapshot to roll back to, and returns its identity.
+/// Checks that all directories have a snapshot of the same point in time to roll back to, and
+/// returns the replica's identity.
 pub(super) fn check_restorable(
-    meta_dir: &OwnedFd,
+    meta_dirs: &[&OwnedFd],
     identity: Option<Identity>,
 ) -> Result<Identity, Failure> {
-    let stored_header = snapshot::read_header(meta_dir).map_err(|cause| {
-        build_restore_refusal(
-            cause.to_string(),
-            "complete the resync, or accept the data as it is",
-        )
-    })?;
+    let headers = (meta_dirs.iter().map(snapshot::read_header))
+        .collect::<io::Result<Vec<_>>>()
+        .map_err(|cause| {
+            build_restore_refusal(
+                cause.to_string(),
+                "complete the resync, or accept the data as it is",
+            )
+        })?;
     let hint = "complete the resync by starting the node that has the data";
     let Some(identity) =
         identity.filter(|identity| identity.data_state() == DataState::Inconsistent)
@@ -204,34 +222,37 @@ pub(super) fn check_restorable(
             "run `understudy status` to see the state of the local data",
         ));
     };
-    match stored_header.map(|header| (header.stage, header.generation)) {
-        None => Err(build_restore_refusal("there is no snapshot", hint)),
-        Some((Stage::Abandoned(cause), _)) => Err(build_restore_refusal(
-            format!("the snapshot was abandoned: {cause}"),
-            hint,
-        )),
-        Some((_, generation)) if generation != identity.current => Err(build_restore_refusal(
-            "the snapshot belongs to a different data generation than this copy",
-            hint,
-        )),
-        Some((Stage::Prepared | Stage::Recording, _)) => Ok(identity),
+    let mut common_time = None;
+    for header in headers {
+        let header = header.ok_or_else(|| build_restore_refusal("there is no snapshot", hint))?;
+        let reason = match header.stage {
+            Stage::Abandoned(cause) => format!("the snapshot was abandoned: {cause}"),
+            _ if header.generation != identity.current => {
+                "the snapshot belongs to a different data generation than this copy".into()
+            }
+            _ if *common_time.get_or_insert(header.since.clone()) != header.since => {
+                "the snapshots of the directories are from different times".into()
+            }
+            Stage::Prepared | Stage::Recording => continue,
+        };
+        return Err(build_restore_refusal(reason, hint));
     }
+    Ok(identity)
 }
 
-/// Rolls the replica `identity` back to its snapshot. `store` changes the identity durably.
+/// Rolls all directories of the replica `identity` back to their snapshots. `objects` and
+/// `meta_dirs` have one element for each. `store` changes the identity durably.
 ///
 /// After a crash or an error at any step, the rollback can be repeated or the resync can resume.
 pub(super) fn restore_snapshot(
-    objects: &Objects,
-    meta_dir: &OwnedFd,
+    objects: &[Arc<Objects>],
+    meta_dirs: &[&OwnedFd],
     identity: &Identity,
     mut store: impl FnMut(&dyn Fn(&mut Identity)) -> Result<(), Failure>,
 ) -> Result<RollbackReport, Failure> {
     // The activity log does not cover the changes below. If the primary returns before they are
     // complete, the resync must compare everything.
     store(&Identity::require_full_resync)?;
-    objects.write_pending_mtimes(0);
-    objects.set_snapshot_writer(None);
     let failed = |cause: io::Error| {
         let hint = "correct the cause and repeat the command; it resumes where it stopped";
         Failure::new(
@@ -241,21 +262,21 @@ pub(super) fn restore_snapshot(
             hint,
         )
     };
-    let report = snapshot::roll_back(objects.root(), meta_dir).map_err(failed)?;
-    // Restored objects have no valid IDs, so the object table must be cleared.
-    objects
-        .clear()
-        .and_then(|()| objects.table.commit(ObjectId(0)))
-        .map_err(failed)?;
-    let consistency = if report.crash_consistent {
-        Consistency::Crash
-    } else {
-        Consistency::Full
-    };
-    FlushRecord::new(identity, consistency)
-        .store(meta_dir)
-        .and_then(|()| Ok(inject_at_disk_step("rollback-record")?))
-        .map_err(failed)?;
+    let mut total: Option<RollbackReport> = None;
+    for (objects, meta_dir) in objects.iter().zip(meta_dirs) {
+        let report = roll_back_directory(objects, meta_dir, identity).map_err(failed)?;
+        total = Some(match total {
+            None => report,
+            Some(total) => RollbackReport {
+                names: total.names + report.names,
+                objects: total.objects + report.objects,
+                bytes: total.bytes + report.bytes,
+                crash_consistent: total.crash_consistent || report.crash_consistent,
+                ..total
+            },
+        });
+    }
+    let report = total.expect("there is at least one directory");
     store(&|identity| identity.record_rollback(report.source_generation))?;
     tracing::warn!(
         names = report.names,
@@ -263,12 +284,35 @@ pub(super) fn restore_snapshot(
         bytes = report.bytes,
         "restored the pre-resync snapshot on request"
     );
-    if let Err(err) = discard_snapshot_in_background(meta_dir) {
-        tracing::warn!(
-            %err,
-            "failed to remove the restored snapshot; this is retried at the next connection"
-        );
+    for meta_dir in meta_dirs {
+        if let Err(err) = discard_snapshot_in_background(meta_dir) {
+            tracing::warn!(
+                %err,
+                "failed to remove the restored snapshot; this is retried at the next connection"
+            );
+        }
     }
+    Ok(report)
+}
+
+fn roll_back_directory(
+    objects: &Objects,
+    meta_dir: &OwnedFd,
+    identity: &Identity,
+) -> io::Result<RollbackReport> {
+    objects.write_pending_mtimes(0);
+    objects.set_snapshot_writer(None);
+    let report = snapshot::roll_back(objects.root(), meta_dir)?;
+    // Restored objects have no valid IDs, so the object table must be cleared.
+    objects.clear()?;
+    objects.table.commit(ObjectId(0))?;
+    let consistency = if report.crash_consistent {
+        Consistency::Crash
+    } else {
+        Consistency::Full
+    };
+    FlushRecord::new(identity, consistency).store(meta_dir)?;
+    inject_at_disk_step("rollback-record")?;
     Ok(report)
 }
 
@@ -287,19 +331,32 @@ impl OfflineReplica {
                 "check the file system of the directory and this node's log",
             )
         };
-        let meta_dir = create_meta_dir(self.tree()).map_err(failed)?;
-        let identity = check_restorable(&meta_dir, self.identity().cloned())?;
+        let trees = self.all_trees()?;
+        let meta_dirs = (trees.iter().map(create_meta_dir))
+            .collect::<io::Result<Vec<_>>>()
+            .map_err(failed)?;
+        let meta_dirs: Vec<&OwnedFd> = meta_dirs.iter().collect();
+        let identity = check_restorable(&meta_dirs, self.identity().cloned())?;
         if dry_run {
             return Ok(None);
         }
-        let root = self.tree().as_fd().try_clone_to_owned().map_err(failed)?;
-        let objects = Objects::open(root, &meta_dir).map_err(failed)?;
-        let report = restore_snapshot(&objects, &meta_dir, &identity, |change| {
+        let objects = (trees.iter().zip(&meta_dirs))
+            .map(|(tree, meta_dir)| {
+                Ok(Arc::new(Objects::open(
+                    tree.duplicate_root_fd()?,
+                    meta_dir,
+                )?))
+            })
+            .collect::<io::Result<Vec<_>>>()
+            .map_err(failed)?;
+        let report = restore_snapshot(&objects, &meta_dirs, &identity, |change| {
             self.update_identity(change)
         })?;
         // The next start must not mistake the rollback for an out-of-band modification.
-        if let Err(err) = super::ctime_scan::record_clean_stop(&meta_dir) {
-            tracing::warn!(%err, "failed to record that the pre-resync snapshot was restored");
+        for meta_dir in meta_dirs {
+            if let Err(err) = super::ctime_scan::record_clean_stop(meta_dir) {
+                tracing::warn!(%err, "failed to record that the pre-resync snapshot was restored");
+            }
         }
         Ok(Some(report))
     }

@@ -2,28 +2,32 @@
 //! replica's state at each step and after the session has ended.
 
 mod admit;
+mod directory;
 mod keepalive;
 mod preserve;
 mod scan;
 mod untracked;
 
+pub(super) use directory::SecondaryDirectory;
+
 use super::api::RESYNC_BLOCKED;
 use super::change::IdentityChange;
-use super::identity::{Cache, Identity, Side, boot_id};
-use super::markers::Marker;
+use super::identity::{Cache, Identity, IdentityStore, Side, boot_id};
+
 use super::options::ReceiveOptions;
 use super::registry::Registry;
 use super::status::StatusCell;
-use super::{consistency, ctime_scan, rollback};
-use crate::activity_log::{ActivityLog, DirtySet, RegionKey};
+use super::{consistency, rollback};
+use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
 use crate::conflict_copy::snapshot;
 use crate::connection_limiter::{LogRateLimiter, PortSlot};
-use crate::id::{ObjectId, Timestamp};
-use crate::limits::{LAZY_MTIME_DELAY, RESYNC_MARKS, SESSION_CLOSE_TIMEOUT};
-use crate::objects::{Housekeeper, Objects};
+use crate::id::ObjectId;
+use crate::limits::{LAZY_MTIME_DELAY, SESSION_CLOSE_TIMEOUT};
+use crate::objects::Housekeeper;
 use crate::op::{self, Query, QueryRequest, QueryResponse, QueryResult, kind};
-use crate::replica::secondary::{Session, SessionObserver};
+use crate::parallel::map_in_parallel;
+use crate::replica::secondary::{Session, SessionDirectory, SessionObserver};
 use crate::replica::{Compare, Hello, Refusal};
 use crate::report::{DataState, Failure, FailureKind, Reporter, State, StateLine};
 use crate::resync::digest;
@@ -31,10 +35,10 @@ use crate::transport::{self, Link, ReaderThread, Receiver, TransportStatus};
 use crate::verify;
 use crate::wire::{self, Channel, Established, FrameReader, HandshakeError, Header};
 use parking_lot::Mutex;
-use rustix::fd::OwnedFd;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::path::PathBuf;
+
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
@@ -47,13 +51,9 @@ struct AdmittedPrimary {
     session_id: Uuid,
     sender: Identity,
     from: SocketAddr,
-    exclude: Vec<String>,
     timeout: Duration,
     incarnation: Uuid,
-    id_high_water: ObjectId,
-    /// The objects that the primary's activity log named when it connected.
-    dirty: DirtySet,
-    compare: Compare,
+    directories: Vec<AdmittedDirectory>,
     /// The session. `None` until the ordered connection is established.
     active_session: Option<Arc<Session>>,
     /// The bulk connection, which carries the primary's queries. It is closed with the session,
@@ -61,29 +61,30 @@ struct AdmittedPrimary {
     bulk: Option<Arc<Link>>,
 }
 
+/// The primary's description of one directory, and the comparison that was decided for it.
+#[derive(Clone)]
+struct AdmittedDirectory {
+    exclude: Exclude,
+    id_high_water: ObjectId,
+    /// The objects that the primary's activity log named when it connected.
+    dirty: DirtySet,
+    compare: Compare,
+}
+
 /// The state of a secondary's engine.
 pub(super) struct Secondary {
     pub options: ReceiveOptions,
-    dir: PathBuf,
-    root: OwnedFd,
-    meta_dir: OwnedFd,
-    /// The regions that this node changed as primary, or that an unfinished resync left incomplete.
-    activity_log: Arc<ActivityLog>,
-    /// The dirty regions from out-of-band modifications that no session has queried yet. The lock
-    /// is held while the activity log is cleared or such regions are added to it.
-    out_of_band_keys: Mutex<Vec<RegionKey>>,
-    /// The timestamp of the last request for a conflict copy that was completed, so that a repeated
-    /// request makes no second copy. The lock is held while copying.
-    preserved_request: Mutex<Option<Timestamp>>,
+    /// The directories, in the order of `options.directories`.
+    pub directories: Vec<Arc<SecondaryDirectory>>,
+    /// Change it only through `identity_store`, with this lock held.
     identity: Mutex<Option<Identity>>,
+    identity_store: IdentityStore,
     registry: Registry,
     pub status: StatusCell,
     /// Held from a primary's greeting until it is stored in `current` or refused. It is taken
     /// before any other lock.
     admission_lock: Mutex<()>,
     current: Mutex<Option<AdmittedPrimary>>,
-    /// The objects of this replica, opened on first use and shared by consecutive sessions.
-    objects: Mutex<Option<Arc<Objects>>>,
     /// The status text for the running resync.
     resync_status: Mutex<Option<String>>,
     /// The reason why the last session ended before the pair was in sync.
@@ -91,8 +92,6 @@ pub(super) struct Secondary {
     /// The last rejected address and the reason, so that repetitions are not logged.
     last_rejection: Mutex<Option<(IpAddr, String)>>,
     rejection_log: LogRateLimiter,
-    copy_attempt: Mutex<preserve::CopyAttempt>,
-    scan: Arc<ctime_scan::StartupScan>,
     /// The reason why the last session was declined before anything was applied.
     declined: Mutex<Option<String>>,
     pub(super) stopping: AtomicBool,
@@ -111,9 +110,8 @@ pub(super) struct Secondary {
 impl Secondary {
     pub fn new(
         options: ReceiveOptions,
-        dir: PathBuf,
-        (root, meta_dir): (OwnedFd, OwnedFd),
-        activity_log: ActivityLog,
+        directories: Vec<Arc<SecondaryDirectory>>,
+        identity_store: IdentityStore,
         identity: Option<Identity>,
         registry: Registry,
         report: Reporter,
@@ -130,24 +128,19 @@ impl Secondary {
         };
         Arc::new(Secondary {
             options,
-            dir,
-            root,
-            meta_dir,
-            activity_log: Arc::new(activity_log),
-            out_of_band_keys: Mutex::default(),
-            preserved_request: Mutex::default(),
+            directories,
+            identity_store,
             identity: Mutex::new(identity),
             registry,
             status: StatusCell::new(report, line),
             admission_lock: Mutex::default(),
             current: Mutex::new(None),
-            objects: Mutex::new(None),
+
             resync_status: Mutex::new(None),
             last_resync_failure: Mutex::new(None),
             last_rejection: Mutex::new(None),
             rejection_log: LogRateLimiter::default(),
-            copy_attempt: Mutex::default(),
-            scan: Arc::default(),
+
             declined: Mutex::default(),
             stopping: AtomicBool::new(false),
             primary_stopped_cleanly: AtomicBool::new(false),
@@ -157,10 +150,16 @@ impl Secondary {
         })
     }
 
-    /// Closes the session permanently and admits no primary until the engine restarts. Anything
-    /// that the old session still sends is dropped. All applied operations are durable when this
-    /// returns.
+    /// Closes the session permanently and admits no primary until the engine restarts. All applied
+    /// operations are durable when this returns.
     pub fn quiesce_replication(&self) -> Result<(), String> {
+        self.close_session_permanently()?;
+        self.flush_after_last_session()
+    }
+
+    /// Closes the session and admits no primary until the engine restarts. Anything that the old
+    /// session still sends is dropped.
+    fn close_session_permanently(&self) -> Result<(), String> {
         self.quiesced.store(true, SeqCst);
         // After this, a primary whose admission was in progress is visible in `current`.
         drop(self.admission_lock.lock());
@@ -168,7 +167,7 @@ impl Secondary {
         loop {
             let current = self.current.lock();
             let Some(existing) = current.as_ref() else {
-                break;
+                return Ok(());
             };
             if let Some(session) = &existing.active_session {
                 session.close_with_reason(
@@ -183,11 +182,18 @@ impl Secondary {
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        self.persist_object_ids();
-        if let Err(err) = crate::sys::syncfs(&self.root) {
-            self.record_flush_failure();
-            return Err(format!("cannot flush {}: {err}", self.dir.display()));
-        }
+    }
+
+    fn flush_after_last_session(&self) -> Result<(), String> {
+        let results = map_in_parallel(&self.directories, |directory| {
+            directory.persist_object_ids();
+            crate::sys::syncfs(&directory.root)
+                .map_err(|err| format!("cannot flush {}: {err}", directory.path.display()))
+        });
+        results
+            .into_iter()
+            .collect::<Result<(), _>>()
+            .inspect_err(|_| self.record_flush_failure())?;
         self.flushed_on_close.store(true, SeqCst);
         let state = self.identity().map(|identity| identity.state);
         if state.is_some_and(|state| state.mark_secondary_flushed() != state)
@@ -208,7 +214,10 @@ impl Secondary {
     /// that it is still preferred to a crashed primary's data after a reboot of this node.
     pub fn prepare_for_exit(&self) {
         if self.data_state() == DataState::Inconsistent {
-            return self.persist_object_ids();
+            return self
+                .directories
+                .iter()
+                .for_each(|directory| directory.persist_object_ids());
         }
         // A promotion calls `quiesce_replication` first and should not wait for a second flush.
         if !self.flushed_on_close.load(SeqCst)
@@ -217,20 +226,9 @@ impl Secondary {
             return tracing::error!(%err, "cannot close the replica cleanly");
         }
         if let Some(identity) = self.identity() {
-            consistency::record_clean_secondary_stop(&self.meta_dir, &identity);
-        }
-    }
-
-    /// Writes the object table, so that every object keeps its ID if this node becomes primary.
-    /// Clients of file servers hold file handles that contain these IDs.
-    fn persist_object_ids(&self) {
-        let Some(objects) = self.objects.lock().clone() else {
-            return;
-        };
-        objects.write_pending_mtimes(0);
-        if let Err(err) = objects.table.commit(objects.table.id_high_water()) {
-            tracing::warn!(%err, "failed to write the object table: objects created since the \
-                 last checkpoint will get new inode numbers");
+            for directory in &self.directories {
+                consistency::record_clean_secondary_stop(&directory.meta_dir, &identity);
+            }
         }
     }
 
@@ -238,7 +236,11 @@ impl Secondary {
     /// or generation is refused.
     pub fn apply_identity_change(&self, change: &IdentityChange) -> Result<Identity, String> {
         if change.ends_session() {
-            self.quiesce_replication()?;
+            self.close_session_permanently()?;
+            // The failure is recorded. It must not keep the peer from continuing without this node.
+            if let Err(err) = self.flush_after_last_session() {
+                tracing::error!(%err, "cannot close the replica cleanly");
+            }
         }
         self.store_change_if_applicable(change)?;
         let data = self.data_state();
@@ -253,18 +255,15 @@ impl Secondary {
     }
 
     fn store_change_if_applicable(&self, change: &IdentityChange) -> Result<(), String> {
-        let is_applicable = self
-            .identity
-            .lock()
-            .as_ref()
-            .is_some_and(|identity| change.applies_to(identity));
-        if !is_applicable {
-            return Err(
-                "the update is obsolete, because the connection or the data generation has changed"
-                    .into(),
-            );
-        }
-        self.update_identity(|identity| change.apply(identity))
+        let mut identity = self.identity.lock();
+        let identity = (identity.as_mut())
+            .filter(|identity| change.applies_to(identity))
+            .ok_or(
+                "the update is obsolete, because the connection or the data generation has changed",
+            )?;
+        change
+            .store(identity, &self.identity_store)
+            .map_err(|failure| failure.to_string())
     }
 
     /// Returns true if no primary is admitted any more.
@@ -302,11 +301,6 @@ impl Secondary {
             .map(|current| current.from.to_string())
     }
 
-    /// Returns the metadata directory of this replica.
-    pub fn meta_dir(&self) -> &OwnedFd {
-        &self.meta_dir
-    }
-
     /// Returns the generation of the local data.
     pub fn generation(&self) -> Option<Uuid> {
         self.identity
@@ -315,15 +309,12 @@ impl Secondary {
             .map(|identity| identity.current)
     }
 
-    /// Returns the highest applied sequence number and the number of objects in the table.
-    pub fn applied_seq_and_object_count(&self) -> (u64, usize) {
-        let active_session = self
-            .current
-            .lock()
-            .as_ref()
-            .and_then(|current| current.active_session.clone());
-        active_session.map_or((0, 0), |session| {
-            (session.last_applied_seq(), session.objects().table.len())
+    /// Returns the highest applied sequence number, and the number of objects in the tables of the
+    /// `selected` directories.
+    pub fn applied_seq_and_object_count(&self, selected: &[usize]) -> (u64, usize) {
+        self.active_session().map_or((0, 0), |session| {
+            let count = |&index: &usize| session.directories()[index].objects.table.len();
+            (session.last_applied_seq(), selected.iter().map(count).sum())
         })
     }
 
@@ -341,7 +332,8 @@ impl Secondary {
         };
         let mut next = existing.clone();
         change(&mut next);
-        next.store(&self.root)
+        self.identity_store
+            .store(&next)
             .map_err(|failure| failure.to_string())?;
         *identity = Some(next);
         Ok(())
@@ -351,11 +343,7 @@ impl Secondary {
     /// then on.
     pub fn stop(&self) {
         self.stopping.store(true, SeqCst);
-        let active_session = self
-            .current
-            .lock()
-            .as_ref()
-            .and_then(|current| current.active_session.clone());
+        let active_session = self.active_session();
         // A session stays in `current` briefly after it has ended. Its primary can no longer be
         // notified, so it gives no reason to record this copy as outdated.
         let Some(session) = active_session.filter(|session| !session.has_ended()) else {
@@ -383,19 +371,6 @@ impl Secondary {
         }
     }
 
-    fn get_or_open_objects(&self) -> io::Result<Arc<Objects>> {
-        let mut cached = self.objects.lock();
-        if let Some(objects) = &*cached {
-            return Ok(objects.clone());
-        }
-        let objects = Arc::new(Objects::open(self.root.try_clone()?, &self.meta_dir)?);
-        // This only removes the leftovers of a primary that was killed.
-        objects.init_unlinked_files_dir(&self.meta_dir)?;
-        self.start_ctime_checks(&objects);
-        *cached = Some(objects.clone());
-        Ok(objects)
-    }
-
     fn serve_replication_stream(
         self: &Arc<Secondary>,
         stream: TcpStream,
@@ -403,33 +378,40 @@ impl Secondary {
     ) -> io::Result<()> {
         let (link, receiver) =
             transport::open_link(stream, self.options.transport, ReaderThread::Fixed)?;
-        let objects = self.get_or_open_objects()?;
-        let (timeout, exclude, from, compare, sender_dirty) = {
+        let objects = (self
+            .directories
+            .iter()
+            .map(|directory| directory.get_or_open_objects()))
+        .collect::<io::Result<Vec<_>>>()?;
+        let (timeout, from, admitted) = {
             let current = self.current.lock();
             let Some(current) = current.as_ref() else {
                 return Ok(());
             };
-            self.discard_ids_not_shared_with_primary(&objects, current)?;
-            (
-                current.timeout,
-                current.exclude.clone(),
-                current.from,
-                current.compare,
-                current.dirty.clone(),
-            )
+            for (directory, admitted) in self.directories.iter().zip(&current.directories) {
+                directory.discard_ids_not_shared_with_primary(admitted, current.incarnation)?;
+            }
+            (current.timeout, current.from, current.directories.clone())
         };
+        let budget = self.options.snapshot_budget;
         let snapshot =
-            rollback::activate_snapshot(&objects, &self.meta_dir, self.options.snapshot_budget);
-        let included = self.mark_dirty_if_exclusions_removed(&exclude)?;
-        let write_order = self.options.write_order.clone();
-        let session = Session::new(
-            objects.clone(),
-            link,
-            established.sealer,
-            self.clone(),
-            Some(self.activity_log.clone()),
-            write_order,
-        );
+            (self.directories.iter().zip(&objects)).try_for_each(|(directory, objects)| {
+                rollback::activate_snapshot(objects, &directory.meta_dir, budget)
+            });
+        let (mut removed_patterns, mut directories) = (Vec::new(), Vec::new());
+        for ((directory, admitted), objects) in self.directories.iter().zip(&admitted).zip(objects)
+        {
+            removed_patterns
+                .push(directory.mark_dirty_if_exclusions_removed(admitted.exclude.patterns())?);
+            directories.push(SessionDirectory {
+                name: directory.options.name.clone(),
+                objects,
+                meta_dir: directory.meta_dir.try_clone()?,
+                exclude: admitted.exclude.clone(),
+                activity_log: Some(directory.activity_log.clone()),
+            });
+        }
+        let session = Session::new(directories, link, established.sealer, self.clone());
         match self.current.lock().as_mut() {
             Some(current) => current.active_session = Some(session.clone()),
             None => return Ok(()),
@@ -439,21 +421,16 @@ impl Secondary {
         if self.last_resync_failure.lock().is_none() {
             self.publish_resync_status();
         }
-        let exclude = Exclude::new(&exclude).map_err(io::Error::other)?;
+
         let keepalive_thread = keepalive::spawn_monitor(self.clone(), session.clone(), timeout)?;
         let mtime_thread = spawn_mtime_writer(session.clone())?;
         let reader = FrameReader::new(receiver, established.opener);
         let prepared = snapshot
-            .and_then(|()| self.wait_for_scan(&session, compare))
-            .and_then(|()| {
-                self.save_conflict_copy_before_resync(&session, &exclude, compare, &sender_dirty)
-            })
-            .and_then(|()| self.preserve_recovered_files(&objects, &exclude))
-            .and_then(|()| self.save_conflict_copy_of_newly_included(&included, &exclude));
+            .and_then(|()| self.preserve_before_resync(&session, &admitted, &removed_patterns));
         *self.declined.lock() = prepared.clone().err();
         self.status.notify_watchers();
         let ended = match prepared {
-            Ok(()) => session.serve(reader, &self.meta_dir, exclude),
+            Ok(()) => session.serve(reader),
             Err(reason) => {
                 session.set_end_cause(reason.clone(), RESYNC_BLOCKED);
                 session.decline_session(reader, &reason)
@@ -461,11 +438,14 @@ impl Secondary {
         };
         let _ = keepalive_thread.join();
         let _ = mtime_thread.join();
-        if let Err(err) = objects.reset_staging_dir() {
-            tracing::warn!(
-                %err,
-                "failed to remove partially received files; this is retried at the next connection"
-            );
+        for directory in session.directories() {
+            if let Err(err) = directory.objects.reset_staging_dir() {
+                tracing::warn!(
+                    %err,
+                    "failed to remove partially received files; this is retried at the next \
+                     connection"
+                );
+            }
         }
         let (reason, code) = if self.primary_stopped_cleanly.load(SeqCst) {
             ("the primary stopped".to_owned(), "primary_left")
@@ -491,62 +471,31 @@ impl Secondary {
         Ok(())
     }
 
-    /// Discards the object IDs that may differ from the primary's. Before a full comparison, all
-    /// are discarded. If the primary has restarted, only IDs up to the common high-water mark are
-    /// retained, because it may have assigned higher ones to other objects.
-    fn discard_ids_not_shared_with_primary(
-        &self,
-        objects: &Objects,
-        current: &AdmittedPrimary,
-    ) -> io::Result<()> {
-        if current.compare != Compare::Changed {
-            objects.clear()?;
-        } else if objects.table.primary_run_id() != current.incarnation {
-            objects.forget_ids_above(
-                current
-                    .id_high_water
-                    .min(self.common_id_high_water(objects)),
-            )?;
+    /// Saves the local data that the resync would overwrite as conflict copies. No operation of the
+    /// session may be applied unless this succeeds.
+    fn preserve_before_resync(
+        self: &Arc<Secondary>,
+        session: &Session,
+        admitted: &[AdmittedDirectory],
+        removed_patterns: &[Exclude],
+    ) -> Result<(), String> {
+        let directories = || self.directories.iter().zip(admitted);
+        for (directory, admitted) in directories() {
+            directory.wait_for_scan(session, admitted.compare)?;
+            self.move_unrelated_data(directory, &admitted.exclude)?;
         }
-        objects.table.set_primary_run_id(current.incarnation);
+        self.create_pending_conflict_copies(session, admitted)?;
+        for ((directory, admitted), removed) in directories().zip(removed_patterns) {
+            self.preserve_recovered_files(directory, &admitted.exclude)?;
+            self.save_conflict_copy_of_newly_included(directory, removed, &admitted.exclude)?;
+        }
         Ok(())
     }
 
-    /// Returns the highest ID up to which this node's IDs certainly match the peer's.
-    fn common_id_high_water(&self, objects: &Objects) -> ObjectId {
-        self.activity_log
-            .dirty_regions()
-            .id_high_water
-            .min(objects.table.id_high_water())
-    }
-
-    /// Returns one batch of this node's dirty regions, starting at index `from`.
-    fn build_dirty_regions_batch(&self, from: u64) -> QueryResult {
-        let mut out_of_band_keys = self.out_of_band_keys.lock();
-        let dirty = self.activity_log.dirty_regions();
-        if from == 0 {
-            // The current session is now receiving the out-of-band dirty regions.
-            out_of_band_keys.clear();
-        }
-        drop(out_of_band_keys);
-        let id_high_water = self
-            .get_or_open_objects()
-            .map_or(ObjectId(0), |objects| objects.table.id_high_water());
-        let mut keys = dirty.to_wire();
-        keys.sort_unstable();
-        let rest: Vec<_> = keys.into_iter().skip(from as usize).collect();
-        let more = rest.len() > RESYNC_MARKS;
-        QueryResult::Marks {
-            keys: rest.into_iter().take(RESYNC_MARKS).collect(),
-            id_high_water_mark: dirty.id_high_water.min(id_high_water),
-            more,
-        }
-    }
-
-    /// Returns the lowest object ID that has not been used on this node.
-    fn next_object_id(&self) -> ObjectId {
-        self.get_or_open_objects()
-            .map_or(ObjectId(0), |objects| objects.table.next_id())
+    fn raise_id_high_water(&self, high_water: &[ObjectId]) -> Result<(), String> {
+        (self.directories.iter().zip(high_water))
+            .try_for_each(|(directory, id)| directory.activity_log.raise_id_high_water(*id))
+            .map_err(|err| err.to_string())
     }
 
     /// Publishes the resync status, if the resync is still running.
@@ -599,66 +548,66 @@ impl Secondary {
                 let Some(session) = self.wait_until_applied(frame.header.after.get()) else {
                     return Ok(());
                 };
-                let result = match &query.request {
-                    QueryRequest::Digests {
-                        block,
-                        ranges: chunks,
-                    } => {
-                        // Read with direct I/O if cached writes were lost: after a failed flush,
-                        // the page cache can hold data that is not on disk.
-                        let cache = self
-                            .identity()
-                            .and_then(|identity| identity.state.page_cache_state());
-                        let direct = cache == Some(Cache::Lost);
-                        QueryResult::Digests(digest::compute_digests(
-                            session.objects(),
-                            direct,
-                            *block,
-                            chunks,
-                        ))
-                    }
-                    QueryRequest::Stats(ids) => {
-                        QueryResult::Stats(digest::stat_files(session.objects(), ids))
-                    }
-                    QueryRequest::Marks(from) => self.build_dirty_regions_batch(*from),
-                    QueryRequest::Created => QueryResult::Created(session.take_created_ranges()),
-                    QueryRequest::PreserveModified {
-                        request,
-                        unmodified,
-                    } => QueryResult::PreservedModified(self.save_conflict_copy_of_modified(
-                        session.objects(),
-                        *request,
-                        unmodified,
-                    )),
-                    QueryRequest::Details(ids) => {
-                        QueryResult::Details(verify::build_details_response(session.objects(), ids))
-                    }
-                    QueryRequest::Entries { dir, after } => QueryResult::Entries(
-                        verify::build_entries_response(session.objects(), *dir, after),
-                    ),
-                    QueryRequest::Blocks {
-                        direct,
-                        block,
-                        ranges: chunks,
-                    } => QueryResult::Blocks(digest::compute_digests(
-                        session.objects(),
-                        *direct,
-                        *block,
-                        chunks,
-                    )),
-                    QueryRequest::Data(id, from) => QueryResult::Data(
-                        verify::find_next_data_offset(session.objects(), *id, *from),
-                    ),
-                    QueryRequest::Preserve(selection) => {
-                        let copy = crate::conflict_copy::save_selection_as_conflict_copy(
-                            session.objects(),
-                            &self.meta_dir,
-                            selection,
-                        );
-                        self.status.notify_watchers();
-                        QueryResult::Preserved(copy)
-                    }
+                let index = usize::from(frame.header.directory.get());
+                let Some(directory) = self.directories.get(index) else {
+                    return Err(io::Error::other(format!("there is no directory {index}")));
                 };
+                let objects = &session.directories()[index].objects;
+                let result =
+                    match &query.request {
+                        QueryRequest::Digests {
+                            block,
+                            ranges: chunks,
+                        } => {
+                            // Read with direct I/O if cached writes were lost: after a failed flush,
+                            // the page cache can hold data that is not on disk.
+                            let cache = self
+                                .identity()
+                                .and_then(|identity| identity.state.page_cache_state());
+                            let direct = cache == Some(Cache::Lost);
+                            QueryResult::Digests(digest::compute_digests(
+                                objects, direct, *block, chunks,
+                            ))
+                        }
+                        QueryRequest::Stats(ids) => {
+                            QueryResult::Stats(digest::stat_files(objects, ids))
+                        }
+                        QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
+                        QueryRequest::Created => {
+                            QueryResult::Created(session.take_created_ranges(index))
+                        }
+                        QueryRequest::PreserveModified {
+                            request,
+                            unmodified,
+                        } => QueryResult::PreservedModified(self.save_conflict_copy_of_modified(
+                            directory, &session, *request, unmodified,
+                        )),
+                        QueryRequest::Details(ids) => {
+                            QueryResult::Details(verify::build_details_response(objects, ids))
+                        }
+                        QueryRequest::Entries { dir, after } => QueryResult::Entries(
+                            verify::build_entries_response(objects, *dir, after),
+                        ),
+                        QueryRequest::Blocks {
+                            direct,
+                            block,
+                            ranges: chunks,
+                        } => QueryResult::Blocks(digest::compute_digests(
+                            objects, *direct, *block, chunks,
+                        )),
+                        QueryRequest::Data(id, from) => {
+                            QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
+                        }
+                        QueryRequest::Preserve(selection) => {
+                            let copy = crate::conflict_copy::save_selection_as_conflict_copy(
+                                objects,
+                                &directory.meta_dir,
+                                selection,
+                            );
+                            self.status.notify_watchers();
+                            QueryResult::Preserved(copy)
+                        }
+                    };
                 let response = QueryResponse {
                     number: query.number,
                     result,
@@ -736,10 +685,6 @@ impl Secondary {
         // Remove only this connection's session, because the next one may already have replaced it.
         let mut current = self.current.lock();
         let ended = current.take_if(|current| Some(current.session_id) == own_session_id);
-        // Do this under the lock, so that the next session is not mistaken for the one that ended.
-        ended
-            .as_ref()
-            .inspect(|_| self.options.write_order.end_session());
         drop(current);
         if ended.is_some() {
             // The last status was published while the session still existed.
@@ -752,7 +697,7 @@ impl Secondary {
 }
 
 impl SessionObserver for Secondary {
-    fn record_in_sync(&self, id_high_water: ObjectId) -> Result<(), String> {
+    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), String> {
         let (sender, from) = {
             let current = self.current.lock();
             let current = current
@@ -762,22 +707,11 @@ impl SessionObserver for Secondary {
         };
         // Clear the activity log before writing the identity, because the new identity states that
         // the activity log holds only the changes from now on.
-        let mut out_of_band_keys = self.out_of_band_keys.lock();
-        let cleared = if out_of_band_keys.is_empty() {
-            // The resync has undone every out-of-band modification that was found.
-            let undone = Marker::Modified
-                .list_marked_periods(&self.meta_dir)
-                .unwrap_or_default();
-            Marker::Modified.remove_for_periods(&self.meta_dir, &undone);
-            self.activity_log.clear_all(id_high_water)
-        } else {
-            // These out-of-band modifications were found after this session had queried the dirty
-            // regions. Retain the whole activity log for the next session.
-            out_of_band_keys.clear();
-            self.activity_log.raise_id_high_water(id_high_water)
-        };
-        cleared.map_err(|err| err.to_string())?;
-        drop(out_of_band_keys);
+        for (directory, high_water) in self.directories.iter().zip(high_water) {
+            directory
+                .clear_activity_log(*high_water)
+                .map_err(|err| err.to_string())?;
+        }
         let boot = boot_id().unwrap_or_default();
         self.update_identity(|identity| {
             identity.adopt_history(&sender);
@@ -786,9 +720,12 @@ impl SessionObserver for Secondary {
             identity.last_sync =
                 Some(super::handlers::format_rfc3339(std::time::SystemTime::now()));
         })?;
-        rollback::drop_snapshot(self.objects.lock().as_deref(), &self.meta_dir);
+        for directory in &self.directories {
+            rollback::drop_snapshot(directory.objects.lock().as_deref(), &directory.meta_dir);
+            *directory.copy_attempt.lock() = preserve::CopyAttempt::NotFailed;
+        }
         *self.last_rejection.lock() = None;
-        *self.copy_attempt.lock() = preserve::CopyAttempt::NotFailed;
+
         let mut resync_status = self.resync_status.lock();
         *resync_status = None;
         self.status.set(
@@ -800,10 +737,8 @@ impl SessionObserver for Secondary {
         Ok(())
     }
 
-    fn record_checkpoint(&self, id_high_water: ObjectId, number: u32) -> Result<(), String> {
-        self.activity_log
-            .raise_id_high_water(id_high_water)
-            .map_err(|err| err.to_string())?;
+    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), String> {
+        self.raise_id_high_water(high_water)?;
         self.update_identity(|identity| {
             identity.checkpoint = u64::from(number);
             if identity.data_state() == DataState::Uptodate {
@@ -813,17 +748,15 @@ impl SessionObserver for Secondary {
         })
     }
 
-    fn record_clean_shutdown(&self, id_high_water: ObjectId) -> Result<(), String> {
+    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), String> {
         self.primary_stopped_cleanly.store(true, SeqCst);
-        self.activity_log
-            .raise_id_high_water(id_high_water)
-            .map_err(|err| err.to_string())?;
+        self.raise_id_high_water(high_water)?;
         self.update_identity(Identity::record_clean_close)
     }
 
     fn record_flush_failure(&self) {
         if let Some(identity) = self.identity.lock().as_mut() {
-            identity.record_failed_flush(&self.root);
+            self.identity_store.record_failed_flush(identity);
         }
         self.status.notify_watchers();
     }
@@ -834,12 +767,19 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("times".into())
         .spawn(move || {
-            let mut housekeeper = Housekeeper::new(session.last_applied_seq());
+            let new_housekeeper = |_| Housekeeper::new(session.last_applied_seq());
+            let mut housekeepers: Vec<_> =
+                session.directories().iter().map(new_housekeeper).collect();
             let mut pause = LAZY_MTIME_DELAY;
             crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
             while !session.wait_for_end(pause) {
-                pause = housekeeper
-                    .write_mtimes_and_trim_table(session.objects(), session.last_applied_seq());
+                let seq = session.last_applied_seq();
+                pause = (housekeepers.iter_mut().zip(session.directories()))
+                    .map(|(housekeeper, directory)| {
+                        housekeeper.write_mtimes_and_trim_table(&directory.objects, seq)
+                    })
+                    .min()
+                    .unwrap_or(LAZY_MTIME_DELAY);
             }
         })
 }
@@ -847,9 +787,12 @@ fn spawn_mtime_writer(session: Arc<Session>) -> io::Result<JoinHandle<()>> {
 // Operator access to the pre-resync snapshot.
 
 impl Secondary {
-    /// Returns the status of the snapshot of a running or interrupted resync.
-    pub fn snapshot_status(&self) -> Option<snapshot::SnapshotStatus> {
-        let writer = self
+    /// Returns the status of the directory's snapshot of a running or interrupted resync.
+    pub fn snapshot_status(
+        &self,
+        directory: &SecondaryDirectory,
+    ) -> Option<snapshot::SnapshotStatus> {
+        let writer = directory
             .objects
             .lock()
             .as_ref()
@@ -857,7 +800,7 @@ impl Secondary {
         // Held so that the identity and the snapshot cannot belong to different sessions.
         let identity = self.identity.lock();
         let mut status = consistency::read_snapshot_status(
-            &self.meta_dir,
+            &directory.meta_dir,
             identity.as_ref()?,
             self.options.snapshot_budget,
         )?;
@@ -867,9 +810,10 @@ impl Secondary {
     }
 
     /// Returns true if the data is outdated and known to be only crash-consistent.
-    pub fn is_crash_consistent(&self) -> bool {
-        self.identity()
-            .is_some_and(|identity| consistency::is_crash_consistent(&self.meta_dir, &identity))
+    pub fn is_crash_consistent(&self, directory: &SecondaryDirectory) -> bool {
+        self.identity().is_some_and(|identity| {
+            consistency::is_crash_consistent(&directory.meta_dir, &identity)
+        })
     }
 
     /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
@@ -879,7 +823,12 @@ impl Secondary {
     ) -> Result<Option<snapshot::RollbackReport>, Failure> {
         // No primary may be admitted between the checks and setting `restoring`.
         let admission_lock = self.admission_lock.lock();
-        let identity = rollback::check_restorable(&self.meta_dir, self.identity())?;
+        let meta_dirs: Vec<_> = self
+            .directories
+            .iter()
+            .map(|directory| &directory.meta_dir)
+            .collect();
+        let identity = rollback::check_restorable(&meta_dirs, self.identity())?;
         {
             let current = self.current.lock();
             let refused = |cause: &str, hint: &str| {
@@ -915,14 +864,17 @@ impl Secondary {
                 "check the file system of the directory and this node's log",
             )
         };
-        let outcome = self
-            .get_or_open_objects()
-            .map_err(|cause| failed(cause.to_string()))
-            .and_then(|objects| {
-                rollback::restore_snapshot(&objects, &self.meta_dir, &identity, |change| {
-                    self.update_identity(change).map_err(failed)
-                })
-            });
+        let outcome = (self
+            .directories
+            .iter()
+            .map(|directory| directory.get_or_open_objects()))
+        .collect::<io::Result<Vec<_>>>()
+        .map_err(|cause| failed(cause.to_string()))
+        .and_then(|objects| {
+            rollback::restore_snapshot(&objects, &meta_dirs, &identity, |change| {
+                self.update_identity(change).map_err(failed)
+            })
+        });
         self.restoring.store(false, SeqCst);
         let report = outcome?;
         let reason = "the pre-resync snapshot was restored".to_owned();

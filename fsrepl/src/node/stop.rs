@@ -4,6 +4,7 @@ use crate::report::Failure;
 use crossbeam::channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
+use std::cell::Cell;
 use std::io;
 use std::time::Duration;
 
@@ -20,6 +21,8 @@ pub enum StopReason {
 pub struct StopSignal {
     receiver: Receiver<StopReason>,
     sender: Sender<StopReason>,
+    /// True once a further signal has arrived during the shutdown.
+    is_forced: Cell<bool>,
 }
 
 impl StopSignal {
@@ -37,12 +40,25 @@ impl StopSignal {
                     let _ = forward.try_send(StopReason::Terminate);
                 }
             })?;
-        Ok(StopSignal { receiver, sender })
+        Ok(StopSignal {
+            receiver,
+            sender,
+            is_forced: Cell::new(false),
+        })
     }
 
     /// Returns a sender with which other threads report fatal errors.
     pub fn sender(&self) -> Sender<StopReason> {
         self.sender.clone()
+    }
+
+    /// During the shutdown, waits up to `timeout` for a further signal. Returns true if one has
+    /// arrived, now or earlier, so that one signal forces the unmount of all directories.
+    pub fn wait_for_force(&self, timeout: Duration) -> bool {
+        if !self.is_forced.get() && matches!(self.wait(timeout), Some(StopReason::Terminate)) {
+            self.is_forced.set(true);
+        }
+        self.is_forced.get()
     }
 
     /// Waits up to `timeout` for a stop request. Returns `None` if there is none.

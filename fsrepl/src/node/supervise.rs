@@ -8,66 +8,153 @@
 //! (`flush_received_data`). The primary records that it is no longer alone before it sends
 //! SYNC_DONE, because the secondary may be promoted from then on.
 
+mod checkpoint;
 mod degraded;
 mod keepalive;
 
 use super::connect::{BulkClient, ConnectError, RunInfo, SessionConnections, connect_to_secondary};
 use super::faults;
-use super::identity::{Activity, Identity, Origin, Side, boot_id};
-use super::options::{Ack, MountOptions};
+use super::identity::{Activity, Identity, IdentityStore, Origin, Side, boot_id};
+use super::options::{Ack, DirectoryOptions, MountOptions};
+use super::out_of_band::OutOfBand;
 use super::status::StatusCell;
 use super::stop::StopReason;
+use super::writeback::Writeback;
 use crate::activity_log::{ActivityLog, RegionKey};
 use crate::apply::ReplicatedDir;
 use crate::arbiter::Arbiter;
 use crate::event_flag::EventFlag;
 use crate::id::ObjectId;
 use crate::limits::{
-    BUSY_TIMEOUT, CHECKPOINT_SEQUENCE_TIMEOUT, CHECKPOINT_TIMEOUT, HELLO_DIRTY_REGIONS,
-    HELLO_DIRTY_REGIONS_EXACT, LAZY_MTIME_DELAY, RECONNECT_MAX_DELAY, RECONNECT_MIN_DELAY,
-    RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,
+    BUSY_TIMEOUT, HELLO_DIRTY_REGIONS, HELLO_DIRTY_REGIONS_EXACT, RECONNECT_MAX_DELAY,
+    RECONNECT_MIN_DELAY, RESYNC_STALL_BACKOFF, RETRY_REPORT_DELAY,
 };
-use crate::objects::Housekeeper;
-use crate::op::{Op, kind};
+use crate::objects::Objects;
+use crate::parallel::map_in_parallel;
 use crate::replica::mode::PEER_STALLED;
-use crate::replica::primary::{Lost, Mode, Primary};
-use crate::replica::{Compare, Refusal, Welcome};
+use crate::replica::primary::{DirectoryStream, Lost, Mode, Primary};
+use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Refusal, Welcome};
 use crate::report::{DataState, Failure, FailureKind, State, StateLine};
 use crate::resync::{Plan, Progress, ResyncActivity, ResyncSource};
 use crossbeam::channel::{Receiver, Sender, bounded};
 use parking_lot::Mutex;
-use rustix::fd::OwnedFd;
+use rustix::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// The reason for disconnecting a healthy secondary because another directory of the module has
-/// lost it.
-const DIRECTORY_LOST: &str = "another directory of the module has lost the secondary";
 /// The reason code for a stalled resync.
 const RESYNC_STUCK: &str = "resync_stuck";
+
+/// One replicated directory of a primary.
+pub(super) struct PrimaryDirectory {
+    pub options: DirectoryOptions,
+    pub replicated_dir: Arc<ReplicatedDir>,
+    pub stream: Arc<DirectoryStream>,
+    pub activity_log: Arc<ActivityLog>,
+    pub meta_dir: OwnedFd,
+    /// Writes back the dirty pages of shared mappings while the directory is mounted.
+    pub writeback: Writeback,
+    /// Modifications to the tree that did not go through the mount.
+    pub out_of_band: Arc<OutOfBand>,
+    /// The next session compares everything. Set by a verify, after it has preserved what differs.
+    pub full_resync_requested: AtomicBool,
+    /// The regions that the next session overwrites on the secondary to repair it.
+    ///
+    /// They enter the activity log only after the secondary has recorded that it is inconsistent.
+    /// If they were logged earlier and this node then failed, the secondary would take over and
+    /// overwrite these regions here, where they have not been preserved.
+    pub repair_regions: Mutex<Vec<RegionKey>>,
+}
+
+impl PrimaryDirectory {
+    pub fn objects(&self) -> &Objects {
+        &self.replicated_dir.objects
+    }
+
+    /// Returns the highest object ID that has been assigned.
+    pub fn highest_id(&self) -> ObjectId {
+        ObjectId(self.objects().table.next_id().0 - 1)
+    }
+
+    /// Describes the directory to the secondary, with at most `max_regions` dirty regions.
+    fn build_hello(&self, max_regions: usize) -> DirectoryHello {
+        let dirty = self.activity_log.dirty_regions();
+        DirectoryHello {
+            id_high_water: dirty
+                .id_high_water
+                .min(self.objects().table.id_high_water()),
+            exclude: self.options.exclude.clone(),
+            dirty: dirty.coarsened(max_regions).to_wire(),
+        }
+    }
+
+    /// Determines the regions that this session must compare.
+    ///
+    /// It must run after the session has started. An operation that was logged earlier is then in
+    /// the dirty set, and one that is logged later is replicated normally, because it gets its
+    /// sequence number in this session.
+    fn build_resync_plan(&self, bulk: &mut BulkClient, compare: Compare) -> Result<Plan, String> {
+        self.mark_dirty(std::mem::take(&mut *self.repair_regions.lock()).into_iter())?;
+        let full = self.full_resync_requested.swap(false, SeqCst);
+        if full {
+            tracing::info!("comparing all files, as requested");
+        }
+        if full || compare != Compare::Changed {
+            // Mark everything dirty, so that the full comparison restarts after an interruption or
+            // a crash of this node.
+            self.mark_dirty(Plan::compare_everything().dirty.keys())?;
+            return Ok(Plan {
+                hash: full || compare == Compare::Content,
+                ..Plan::compare_everything()
+            });
+        }
+        let local_dirty = self.activity_log.dirty_regions();
+        let remote_dirty = bulk.fetch_dirty_regions()?;
+        // The secondary clears its dirty regions as soon as the resync completes, so keep them here
+        // until both disks are known to have the resynced data and its object IDs.
+        self.mark_dirty(remote_dirty.keys())?;
+        let plan = Plan::from_dirty_regions(
+            &local_dirty.with_dirty_above(self.objects().table.id_high_water()),
+            &remote_dirty,
+        );
+        tracing::debug!(
+            marks = plan.dirty.len(),
+            everything = plan.dirty.is_everything(),
+            "comparing the regions that have changed"
+        );
+        Ok(plan)
+    }
+
+    /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
+    /// the pair in sync.
+    fn mark_dirty(&self, keys: impl Iterator<Item = RegionKey>) -> Result<(), String> {
+        (self.activity_log.merge_peer_regions(keys))
+            .map_err(|err| format!("failed to write the activity log: {err}"))
+    }
+}
 
 /// The state that the threads of a primary share.
 pub(super) struct PrimaryShared {
     pub options: MountOptions,
-    pub replicated_dir: Arc<ReplicatedDir>,
+    /// The directories, in the order of `options.directories`.
+    pub directories: Vec<PrimaryDirectory>,
     pub primary: Arc<Primary>,
-    pub activity_log: Arc<ActivityLog>,
-    pub root: OwnedFd,
+    /// Change it only through `identity_store`, with this lock held.
     pub identity: Mutex<Identity>,
+    pub identity_store: IdentityStore,
     pub arbiter: Arc<dyn Arbiter>,
     /// The start time and the reason, while I/O is suspended.
     pub suspension: Mutex<Option<(Instant, String)>>,
-    /// The generation from which another engine of the same module has continued degraded. This
-    /// engine must do the same.
-    pub renew_from: Mutex<Option<Uuid>>,
     /// True if this node may no longer serve. No request is acknowledged.
     pub fenced: AtomicBool,
     pub status: StatusCell,
     pub progress: Mutex<Option<Arc<Progress>>>,
+    /// The index of the directory that the running or most recent resync has reached.
+    pub resync_directory: AtomicUsize,
     pub stopping: AtomicBool,
     /// The ID of this engine process.
     pub incarnation: Uuid,
@@ -79,9 +166,7 @@ pub(super) struct PrimaryShared {
     pub has_failed_flush: AtomicBool,
     /// Set to request an immediate checkpoint.
     pub checkpoint_due: EventFlag,
-    /// The next session compares everything. Set by a verify, after it has preserved what differs.
-    pub full_resync_requested: AtomicBool,
-    /// True while the directory is mounted.
+    /// True while the directories are mounted.
     pub mounted: AtomicBool,
     /// True once the application may use the directory. From then on, this node never waits for the
     /// secondary to connect.
@@ -93,10 +178,6 @@ pub(super) struct PrimaryShared {
     pub bulk: Mutex<Option<BulkClient>>,
     /// The running or most recent `verify` job.
     pub verify: super::verify_job::VerifySlot,
-    /// Writes back the dirty pages of shared mappings while the directory is mounted.
-    pub writeback: super::writeback::Writeback,
-    /// Modifications to the tree that did not go through the mount.
-    pub out_of_band: Arc<super::out_of_band::OutOfBand>,
 }
 
 /// The result of the first contact with the secondary.
@@ -114,36 +195,40 @@ impl PrimaryShared {
         if self.has_failed_flush.load(SeqCst) {
             next.state = next.state.mark_page_cache_lost();
         }
-        next.store(&self.root)?;
+        self.identity_store.store(&next)?;
         *identity = next;
         drop(identity);
         self.status.notify_watchers();
         Ok(())
     }
 
-    /// Flushes the backing file system.
+    /// Flushes the backing file systems concurrently.
     ///
     /// The kernel reports a writeback error once and may drop the affected pages, so a later
     /// success proves nothing. After a failure, and until this engine exits, the replica's identity
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
-    pub fn flush_backing_fs(&self) -> crate::sys::Sys<()> {
+    pub fn flush_backing_fs(&self) -> Result<(), Failure> {
         // Check for degraded mode before the flush. One that began while the pair was still in sync
         // may miss the last mirrored writes, so it must not be recorded as covering them.
         let completes_origin = self.unflushed_generation();
         if completes_origin.is_some() {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
-        crate::sys::syncfs(&self.root).inspect_err(|err| {
-            tracing::error!(
-                %err,
-                "cannot flush the replicated directory; its unflushed writes may be lost"
-            );
-            self.has_failed_flush.store(true, SeqCst);
-            self.activity_log.begin_op().report_unknown_outcome();
-            self.identity.lock().record_failed_flush(&self.root);
-            self.status.notify_watchers();
-        })?;
+        let results = map_in_parallel(&self.directories, |directory| {
+            directory.objects().write_pending_mtimes(0);
+            flush_directory(&directory.options, directory.objects().root())
+                .inspect_err(|_| directory.activity_log.begin_op().report_unknown_outcome())
+        });
+        results
+            .into_iter()
+            .collect::<Result<(), _>>()
+            .inspect_err(|_| {
+                self.has_failed_flush.store(true, SeqCst);
+                self.identity_store
+                    .record_failed_flush(&mut self.identity.lock());
+                self.status.notify_watchers();
+            })?;
         if let Some(generation) = completes_origin {
             let recorded = self.store_identity(|identity| {
                 if identity.current == generation {
@@ -159,6 +244,24 @@ impl PrimaryShared {
             }
         }
         Ok(())
+    }
+
+    /// Writes the identity again if there are several directories. A directory that is rolled back
+    /// to an earlier time is then recognised by its lower revision.
+    pub fn advance_identity_revision(&self) {
+        if self.directories.len() > 1
+            && let Err(err) = self.store_identity(|_| ())
+        {
+            tracing::warn!(%err, "failed to update the replica's metadata");
+        }
+    }
+
+    /// Returns the highest object ID that has been assigned in each directory.
+    pub fn highest_ids(&self) -> Vec<ObjectId> {
+        self.directories
+            .iter()
+            .map(PrimaryDirectory::highest_id)
+            .collect()
     }
 
     /// Returns the current generation if this node is degraded and has not yet flushed the writes
@@ -228,18 +331,7 @@ impl PrimaryShared {
             .disconnect_peer("this node is stopping", "stopping");
     }
 
-    /// Scans for modifications made in `spans`, while no engine held the directory.
-    pub fn scan_for_out_of_band_changes(&self, spans: &[super::markers::Span]) {
-        let objects = &self.replicated_dir.objects;
-        self.out_of_band
-            .scan_and_mark_dirty(objects, spans, &self.stopping);
-    }
-
     fn build_engine_run_info(&self) -> RunInfo {
-        let dirty = self.activity_log.dirty_regions();
-        let id_high_water = dirty
-            .id_high_water
-            .min(self.replicated_dir.objects.table.id_high_water());
         let max_regions = if self.identity.lock().state.origin().may_lack_writes() {
             HELLO_DIRTY_REGIONS_EXACT
         } else {
@@ -247,15 +339,37 @@ impl PrimaryShared {
         };
         RunInfo {
             incarnation: self.incarnation,
-            id_high_water,
             lost_power: self.lost_power.load(SeqCst),
-            dirty: dirty.coarsened(max_regions),
+            directories: (self.directories.iter())
+                .map(|directory| directory.build_hello(max_regions / self.directories.len()))
+                .collect(),
         }
     }
 
     fn is_stopping(&self) -> bool {
         self.stopping.load(SeqCst)
     }
+}
+
+/// Flushes the file system of `directory`, of which `root` is a descriptor, and logs a failure.
+pub(super) fn flush_directory(
+    directory: &DirectoryOptions,
+    root: impl AsFd,
+) -> Result<(), Failure> {
+    crate::sys::syncfs(root).map_err(|err| {
+        tracing::error!(
+            %err,
+            directory = %directory.path.display(),
+            "cannot flush the replicated directory; its unflushed writes may be lost"
+        );
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot flush {}", directory.path.display()),
+            err.to_string(),
+            "unflushed writes may be missing on this node; repair the file system and make the \
+             other node the primary",
+        )
+    })
 }
 
 fn spawn_named_thread(
@@ -274,7 +388,9 @@ pub(super) fn start_supervisor(
     stop: Sender<StopReason>,
 ) -> std::io::Result<JoinHandle<()>> {
     let housekeeping = shared.clone();
-    spawn_named_thread("housekeeping", move || run_housekeeping(&housekeeping))?;
+    spawn_named_thread("housekeeping", move || {
+        checkpoint::run_housekeeping(&housekeeping)
+    })?;
     spawn_named_thread("supervisor", move || {
         let mut supervisor = Supervisor {
             shared,
@@ -290,100 +406,6 @@ pub(super) fn start_supervisor(
             supervisor.shared.fail_fatally(failure, &stop);
         }
     })
-}
-
-/// Writes pending modification times, and periodically flushes both disks so that dirty regions can
-/// be cleared.
-fn run_housekeeping(shared: &Arc<PrimaryShared>) {
-    let mut last_checkpoint = Instant::now();
-    let (mut last_seq, mut housekeeper) = (0, Housekeeper::new(0));
-    let mut delay = LAZY_MTIME_DELAY;
-    crate::sys::set_timer_slack(LAZY_MTIME_DELAY / 10);
-    while !shared.is_stopping() {
-        let due = shared.checkpoint_due.wait(delay);
-        if due {
-            shared.checkpoint_due.clear();
-        }
-        let (seq, _) = shared.primary.assigned_and_acked_seq();
-        delay = housekeeper.write_mtimes_and_trim_table(&shared.replicated_dir.objects, seq);
-        let has_work = || seq != last_seq || shared.activity_log.has_clearable_regions();
-        if due || last_checkpoint.elapsed() >= faults::checkpoint_interval() && has_work() {
-            last_checkpoint = Instant::now();
-            last_seq = seq;
-            // The checkpoint consumes a sequence number, which must not trigger another checkpoint.
-            if take_checkpoint(shared) && shared.primary.assigned_and_acked_seq().0 == seq + 1 {
-                last_seq = seq + 1;
-            }
-        }
-    }
-}
-
-/// Flushes both nodes and commits the object table. Returns true if both disks were flushed.
-///
-/// Dirty regions are cleared and the ID high-water mark (above which all objects count as dirty) is
-/// raised only if the same session was in sync throughout, because recovery may rely only on data
-/// that is on both disks.
-fn take_checkpoint(shared: &Arc<PrimaryShared>) -> bool {
-    let table = &shared.replicated_dir.objects.table;
-    let highest_id = ObjectId(table.next_id().0 - 1);
-    shared.activity_log.end_epoch(highest_id);
-    wait_for_epoch_drain(&shared.activity_log);
-    let started = std::time::SystemTime::now();
-    let mirrored = shared.in_sync_session_epoch();
-    let (seq, _) = shared.primary.assigned_and_acked_seq();
-    // Write pending modification times first. Otherwise they would be covered by the checkpoint
-    // without being on any disk.
-    shared.replicated_dir.objects.write_pending_mtimes(0);
-    let (sender, remote_result) = bounded(1);
-    let number = shared.identity.lock().checkpoint + 1;
-    shared
-        .primary
-        .request_secondary_flush(kind::SYNC_ALL, (highest_id, number as u32), sender);
-    let local_flush = shared.flush_backing_fs();
-    let remote_flush = remote_result.recv_timeout(CHECKPOINT_TIMEOUT);
-    let both_flushed = matches!(remote_flush, Ok(Ok(())))
-        && mirrored.is_some()
-        && shared.in_sync_session_epoch() == mirrored;
-    faults::inject_at("checkpoint");
-    // Commit the object IDs in degraded mode too, because applications see them as inode numbers.
-    let committed = local_flush.map_err(Into::into).and_then(|()| {
-        table.commit(if both_flushed {
-            highest_id
-        } else {
-            table.id_high_water()
-        })
-    });
-    faults::inject_at("checkpoint-committed");
-    let record = |identity: &mut Identity| {
-        identity.checkpoint = number;
-        identity.last_sync = Some(humantime::format_rfc3339_millis(started).to_string());
-    };
-    if both_flushed && let Err(err) = shared.store_identity(record) {
-        tracing::error!(%err, "failed to record the checkpoint");
-    }
-    let trimmed = committed.and_then(|()| {
-        if both_flushed {
-            shared.activity_log.advance_stable_seq(seq)
-        } else {
-            Ok(())
-        }
-    });
-    if let Err(err) = trimmed {
-        tracing::error!(%err, "failed to trim the activity log");
-    }
-    both_flushed
-}
-
-/// Waits until the operations that were in flight when this checkpoint ended the activity log's
-/// epoch have sequence numbers, so that the following flush covers them.
-///
-/// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. That is
-/// costly after an initial sync, when the whole tree is dirty.
-fn wait_for_epoch_drain(activity_log: &ActivityLog) {
-    let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
-    while !activity_log.is_epoch_drained() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }
 
 struct Supervisor {
@@ -405,15 +427,11 @@ impl Supervisor {
     fn run(&mut self) -> Result<(), Failure> {
         let mut delay = RECONNECT_MIN_DELAY;
         while !self.shared.is_stopping() {
-            if self.shared.needs_new_generation() {
-                self.shared
-                    .enter_degraded_mode(DIRECTORY_LOST, "directory_lost")?;
-            }
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
             if self.shared.unflushed_generation().is_some() {
-                let _ = self.shared.flush_backing_fs();
+                self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
             }
             let identity = self.shared.identity.lock().clone();
             let record_session = |welcome: &Welcome| {
@@ -503,7 +521,10 @@ impl Supervisor {
             self.report_secondary_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }
-        let operation = format!("cannot replicate {}", self.shared.options.dir.display());
+        let operation = format!(
+            "cannot replicate {}",
+            self.shared.options.first_path().display()
+        );
         Err(Failure::new(
             FailureKind::Refused,
             operation,
@@ -520,9 +541,7 @@ impl Supervisor {
         let (link, sealer, reader) = connected.ordered;
         let links = [link.clone(), connected.bulk.link()];
         let primary = &shared.primary;
-        if let Err(err) =
-            primary.attach_connection(self.epoch, connected.version, link, sealer, reader)
-        {
+        if let Err(err) = primary.attach_connection(self.epoch, link, sealer, reader) {
             tracing::warn!(%err, "failed to start the send thread; retrying the connection");
             return Ok(());
         }
@@ -532,17 +551,10 @@ impl Supervisor {
                 .primary
                 .disconnect_peer("this node is stopping", "stopping");
         }
-        if shared.is_new_generation_requested() {
-            // A new generation was requested while connecting.
-            shared
-                .primary
-                .disconnect_peer(DIRECTORY_LOST, "directory_lost");
+        let welcomes = &connected.welcome.directories;
+        for (directory, welcome) in shared.directories.iter().zip(welcomes) {
+            directory.objects().table.reserve_ids_below(welcome.next);
         }
-        shared
-            .replicated_dir
-            .objects
-            .table
-            .reserve_ids_below(connected.welcome.next);
         let reason = format!("resync of the secondary: {}", connected.welcome.reason);
         keepalive::spawn_session_monitor(&shared, self.epoch, links, reason.clone());
         if let Some(first_contact) = self.first_contact.take() {
@@ -558,12 +570,7 @@ impl Supervisor {
         }
         self.flush_received_data(&shared);
         *shared.progress.lock() = Some(progress.clone());
-        let in_sync = self.run_resync(
-            &shared,
-            &progress,
-            connected.bulk,
-            connected.welcome.compare,
-        );
+        let in_sync = self.run_resync(&progress, connected.bulk, welcomes);
         *shared.progress.lock() = None;
         if let Some(in_sync) = in_sync {
             self.wait_until_in_sync(&shared, &in_sync)?;
@@ -584,9 +591,10 @@ impl Supervisor {
         }
         match shared.flush_backing_fs() {
             Ok(()) => self.received_data_flushed = true,
-            Err(err) => shared
-                .primary
-                .disconnect_peer(format!("failed to flush the local disk: {err}"), "disk"),
+            Err(err) => shared.primary.disconnect_peer(
+                format!("failed to flush the local disk: {}", err.reason),
+                "disk",
+            ),
         }
     }
 
@@ -594,98 +602,48 @@ impl Supervisor {
     /// `None` if the resync failed.
     fn run_resync(
         &self,
-        shared: &Arc<PrimaryShared>,
         progress: &Progress,
         mut bulk: BulkClient,
-        compare: Compare,
+        welcomes: &[DirectoryWelcome],
     ) -> Option<Receiver<()>> {
+        let shared = &self.shared;
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
-        if let Err(reason) = self.request_secondary_conflict_copy(progress, &mut bulk) {
-            shared.primary.disconnect_peer(
-                format!("the resync cannot start: {reason}"),
-                "resync_failed",
-            );
+        // Request all conflict copies first, so that nothing is overwritten if one of them fails.
+        let resynced = self
+            .for_each_directory(&mut bulk, |directory, _, bulk| {
+                self.request_secondary_conflict_copy(directory, progress, bulk)
+                    .map_err(|reason| format!("the resync cannot start: {reason}"))
+            })
+            .and_then(|()| {
+                self.for_each_directory(&mut bulk, |directory, index, bulk| {
+                    self.resync_directory(directory, progress, bulk, welcomes[index].compare)
+                })
+            });
+        if let Err(reason) = resynced {
+            shared.primary.disconnect_peer(reason, "resync_failed");
             return None;
         }
-        let plan = match self.build_resync_plan(shared, &mut bulk, compare) {
-            Ok(plan) => plan,
-            Err(err) => {
-                shared.primary.disconnect_peer(
-                    format!("failed to fetch the secondary's dirty regions: {err}"),
-                    "resync_failed",
-                );
-                return None;
-            }
-        };
-        let (sender, in_sync) = bounded(1);
-        let state_before_closing = std::cell::Cell::new(None);
-        let finish = || {
-            let sender = sender.clone();
-            let is_queue_empty = || shared.replicated_dir.resync_queue.lock().is_empty();
-            let floor = shared.replicated_dir.objects.table.next_id().0 - 1;
-            if state_before_closing.get().is_none() {
-                // Record that this node is no longer alone before the secondary can record that it
-                // is up to date, because from then on the secondary may be promoted.
-                let boot = boot_id().unwrap_or_default();
-                let previous = shared.identity.lock().state;
-                if let Err(err) = shared.store_identity(|identity| {
-                    identity.begin_mirroring(shared.role_when_in_sync(), boot)
-                }) {
-                    shared.primary.disconnect_peer(
-                        format!("failed to record the start of mirroring: {err}"),
-                        "disk",
-                    );
-                    return false;
-                }
-                state_before_closing.set(Some(previous));
-            }
-            shared.primary.finish_resync(
-                &Op {
-                    flags: crate::op::STABLE,
-                    offset: floor,
-                    ..Op::new(kind::SYNC_DONE, ObjectId::ROOT)
-                },
-                is_queue_empty,
-                Box::new(move |result| {
-                    if result.is_ok() {
-                        let _ = sender.try_send(());
-                    }
-                }),
-            )
-        };
-        let sync = ResyncSource::new(
-            &shared.replicated_dir,
-            &shared.primary,
-            progress,
-            self.epoch,
-            plan,
-            shared.options.resync_max_rate,
-        );
-        match sync.run(&mut bulk, finish) {
-            Ok(()) => {
-                *shared.bulk.lock() = Some(bulk);
-                Some(in_sync)
-            }
-            Err(err) => {
-                shared
-                    .primary
-                    .disconnect_peer(format!("the resync failed: {err}"), "resync_failed");
-                // SYNC_DONE was not sent, so the secondary cannot have recorded that it is up to
-                // date.
-                if let Some(previous) = state_before_closing.get()
-                    && shared.primary.mode() == Mode::Alone
-                    && let Err(err) = shared.store_identity(|identity| {
-                        identity.state = identity.state.abort_mirroring(previous)
-                    })
-                {
-                    tracing::error!(
-                        %err,
-                        "failed to record that this node continues without the secondary"
-                    );
-                }
-                None
-            }
+        let in_sync = self.finish_resync()?;
+        *shared.bulk.lock() = Some(bulk);
+        Some(in_sync)
+    }
+
+    /// Runs one step of the resync for each directory in turn, with `bulk` directed to it.
+    fn for_each_directory(
+        &self,
+        bulk: &mut BulkClient,
+        step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let directories = &self.shared.directories;
+        for (index, directory) in directories.iter().enumerate() {
+            self.shared.resync_directory.store(index, SeqCst);
+            bulk.select_directory(directory.stream.index());
+            step(directory, index, bulk).map_err(|reason| match directories.len() {
+                1 => reason,
+                _ => format!("{reason} (directory {})", directory.options.name),
+            })?;
         }
+        Ok(())
     }
 
     /// Makes the secondary save a conflict copy of the files that the resync would overwrite with
@@ -693,85 +651,75 @@ impl Supervisor {
     /// necessary.
     fn request_secondary_conflict_copy(
         &self,
+        directory: &PrimaryDirectory,
         progress: &Progress,
         bulk: &mut BulkClient,
     ) -> Result<(), String> {
-        let shared = &self.shared;
-        let is_connected = || shared.primary.connected_session_epoch() == Some(self.epoch);
-        shared.out_of_band.wait_for_scan(progress, is_connected);
+        let is_connected = || self.shared.primary.connected_session_epoch() == Some(self.epoch);
+        directory.out_of_band.wait_for_scan(progress, is_connected);
         if !is_connected() {
             return Err("the replication connection was closed".into());
         }
-        shared.out_of_band.request_conflict_copy_on_secondary(
-            &shared.replicated_dir.objects,
+        (directory.out_of_band).request_conflict_copy_on_secondary(
+            directory.objects(),
             bulk,
             progress,
         )
     }
 
-    /// Determines the regions that this session must compare.
-    ///
-    /// It must run after the session has started. An operation that was logged earlier is then in
-    /// the dirty set, and one that is logged later is replicated normally, because it gets its
-    /// sequence number in this session.
-    fn build_resync_plan(
+    fn resync_directory(
         &self,
-        shared: &Arc<PrimaryShared>,
+        directory: &PrimaryDirectory,
+        progress: &Progress,
         bulk: &mut BulkClient,
         compare: Compare,
-    ) -> Result<Plan, String> {
-        self.mark_dirty(shared, shared.verify.take_repair_regions().into_iter())?;
-        let full = shared.full_resync_requested.swap(false, SeqCst);
-        if full {
-            tracing::info!("comparing all files, as requested");
-        }
-        if full || compare != Compare::Changed {
-            // Mark everything dirty, so that the full comparison restarts after an interruption or
-            // a crash of this node.
-            self.mark_dirty(shared, Plan::compare_everything().dirty.keys())?;
-        }
-        if full {
-            return Ok(Plan::compare_everything());
-        }
-        match compare {
-            Compare::Content => Ok(Plan::compare_everything()),
-            Compare::Attributes => Ok(Plan {
-                hash: false,
-                ..Plan::compare_everything()
-            }),
-            Compare::Changed => {
-                let local_dirty = shared.activity_log.dirty_regions();
-                let remote_dirty = bulk.fetch_dirty_regions()?;
-                // The secondary clears its dirty regions as soon as the resync completes, so keep
-                // them here until both disks are known to have the resynced data and its object
-                // IDs.
-                self.mark_dirty(shared, remote_dirty.keys())?;
-                let plan = Plan::from_dirty_regions(
-                    &local_dirty
-                        .with_dirty_above(shared.replicated_dir.objects.table.id_high_water()),
-                    &remote_dirty,
-                );
-                tracing::debug!(
-                    marks = plan.dirty.len(),
-                    everything = plan.dirty.is_everything(),
-                    "comparing the regions that have changed"
-                );
-                Ok(plan)
-            }
-        }
+    ) -> Result<(), String> {
+        let plan = (directory.build_resync_plan(bulk, compare))
+            .map_err(|err| format!("failed to fetch the secondary's dirty regions: {err}"))?;
+        let replicated_dir = &directory.replicated_dir;
+        let max_rate = self.shared.options.resync_max_rate;
+        let is_queue_empty = || replicated_dir.resync_queue.lock().is_empty();
+        ResyncSource::new(
+            replicated_dir,
+            &*directory.stream,
+            progress,
+            self.epoch,
+            plan,
+            max_rate,
+        )
+        .run(bulk, || directory.stream.end_resync(is_queue_empty))
+        .map_err(|err| format!("the resync failed: {err}"))
     }
 
-    /// Marks the regions that this session will compare as dirty, until a checkpoint succeeds with
-    /// the pair in sync.
-    fn mark_dirty(
-        &self,
-        shared: &Arc<PrimaryShared>,
-        keys: impl Iterator<Item = RegionKey>,
-    ) -> Result<(), String> {
-        shared
-            .activity_log
-            .merge_peer_regions(keys)
-            .map_err(|err| format!("failed to write the activity log: {err}"))
+    /// Puts the pair in sync after the resync of all directories. Returns the channel that receives
+    /// the secondary's acknowledgement, or `None` if the session has ended.
+    fn finish_resync(&self) -> Option<Receiver<()>> {
+        let shared = &self.shared;
+        // Record that this node is no longer alone before the secondary can record that it is up to
+        // date, because from then on the secondary may be promoted.
+        let (previous, boot) = (shared.identity.lock().state, boot_id().unwrap_or_default());
+        let side = shared.role_when_in_sync();
+        if let Err(err) = shared.store_identity(|identity| identity.begin_mirroring(side, boot)) {
+            let reason = format!("failed to record the start of mirroring: {err}");
+            shared.primary.disconnect_peer(reason, "disk");
+            return None;
+        }
+        let (sender, in_sync) = bounded(1);
+        let done = Box::new(move |result: crate::sys::Sys<()>| {
+            if result.is_ok() {
+                let _ = sender.try_send(());
+            }
+        });
+        if shared.primary.finish_resync(&shared.highest_ids(), done) {
+            return Some(in_sync);
+        }
+        // SYNC_DONE was not sent, so the secondary cannot have recorded that it is up to date.
+        let abort =
+            |identity: &mut Identity| identity.state = identity.state.abort_mirroring(previous);
+        if let Err(err) = shared.store_identity(abort) {
+            tracing::error!(%err, "failed to record that this node continues without the secondary");
+        }
+        None
     }
 
     fn wait_until_in_sync(
@@ -811,11 +759,13 @@ impl Supervisor {
         shared.lost_power.store(false, SeqCst);
         faults::inject_at("in-sync-before-journal");
         let (seq, _) = shared.primary.assigned_and_acked_seq();
-        shared.activity_log.set_in_sync(seq);
+        for directory in &shared.directories {
+            directory.activity_log.set_in_sync(seq);
+        }
         // The resynced regions stay dirty until a checkpoint confirms that both disks have them.
         shared.checkpoint_due.set();
-        if let Ok(meta_dir) = crate::identity::create_meta_dir(&shared.root) {
-            super::exclusions::record_patterns(&meta_dir, &shared.options.exclude);
+        for directory in &shared.directories {
+            super::exclusions::record_patterns(&directory.meta_dir, &directory.options.exclude);
         }
         let to = shared.options.peer_label().unwrap_or_default();
         shared.status.set(
@@ -839,7 +789,7 @@ impl Supervisor {
             // No more writes are possible and the secondary has recorded all of them, so no new
             // generation is needed.
             if lost.suspended {
-                shared.primary.complete_suspended_ops(false);
+                shared.primary.complete_suspended_ops();
             }
             return Ok(());
         }
@@ -857,8 +807,9 @@ impl Supervisor {
         if self.stalled_resyncs > 0 {
             // Resolve the path here rather than in the keepalive thread, because it may block on
             // the disk.
-            let location =
-                resync_activity.describe(|id| crate::verify::place_of(&shared.replicated_dir, id));
+            let directory = &shared.directories[shared.resync_directory.load(SeqCst)];
+            let location = resync_activity
+                .describe(|id| crate::verify::place_of(&directory.replicated_dir, id));
             let next = if self.stalled_resyncs > 1 {
                 format!("retrying every {} s", RESYNC_STALL_BACKOFF.as_secs())
             } else {
@@ -886,7 +837,7 @@ impl Supervisor {
             );
         }
         if lost.suspended {
-            shared.primary.complete_suspended_ops(true);
+            shared.primary.complete_suspended_ops();
         }
         Ok(())
     }

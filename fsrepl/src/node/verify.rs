@@ -1,14 +1,14 @@
-//! Runs `verify` on the primary, one job at a time and in a dedicated thread. The result is kept
-//! until the next job.
+//! Runs `verify` on the primary, one request at a time and in a dedicated thread. The result for a
+//! directory is kept until it is verified again.
 //!
 //! A repair has four steps: compare, preserve the secondary's version of everything that differs,
 //! restart the session so that its resync overwrites those objects, and compare them again. The
-//! secondary is not modified unless the conflict copy is durable or has been waived (ADR 62).
+//! secondary is not modified until the conflict copies of all selected directories are durable or
+//! have been waived (ADR 62).
 
 use super::api::{self, ConflictCopy, Preserve, VerifyPhase as Phase, VerifyRequest};
 use super::connect::BulkClient;
-use super::identity::create_meta_dir;
-use super::supervise::PrimaryShared;
+use super::supervise::{PrimaryDirectory, PrimaryShared};
 use super::verify_job::{VerifyJob, build_verify_refusal};
 use crate::limits::{HANDSHAKE_TIMEOUT, VERIFY_RECHECKS, VERIFY_REPAIR_TIMEOUT};
 use crate::op::{PreserveError, PreserveFailure, Preserved, Selection};
@@ -22,11 +22,12 @@ use std::time::{Duration, Instant};
 /// The reason code for the disconnect that starts a repair.
 const REPAIR_REASON_CODE: &str = "verify_repair";
 
-/// Starts a verify job. Fails if one is already running or, except for a full resync, if the pair
-/// is not in sync.
+/// Starts verifying `directories`. Fails if a verify is already running or, except for a full
+/// resync, if the pair is not in sync.
 pub(super) fn start_job(
     shared: &Arc<PrimaryShared>,
     request: VerifyRequest,
+    directories: &[usize],
 ) -> Result<api::VerifyStatus, Failure> {
     if !request.full && shared.in_sync_session_epoch().is_none() {
         let cause = format!(
@@ -38,24 +39,34 @@ pub(super) fn start_job(
             "wait until the state is PRIM; the resync compares the differing data automatically",
         ));
     }
-    let mut slot = shared.verify.job.lock();
-    if slot.as_ref().is_some_and(|job| job.is_running()) {
+    let mut slot = shared.verify.jobs.lock();
+    if slot.iter().any(|job| job.is_running()) {
         return Err(build_verify_refusal(
             "a verify or a full resync is already running",
             "wait for it to finish, or stop it with `understudy verify NAME --stop`",
         ));
     }
-    let job = Arc::new(VerifyJob::new(request));
-    let (thread_job, shared) = (job.clone(), shared.clone());
+    let new_job = |&index: &usize| {
+        Arc::new(VerifyJob::new(
+            request,
+            index,
+            shared.directories[index].options.name.clone(),
+        ))
+    };
+    let jobs: Vec<_> = directories.iter().map(new_job).collect();
+    let (thread_jobs, thread_shared) = (jobs.clone(), shared.clone());
     let work = move || {
+        let shared = thread_shared;
         // Publish the status change, because the daemon postpones failback while a verify is
         // running.
         shared.status.notify_watchers();
-        let outcome = run_job(&shared, &thread_job);
+        let outcome = run_jobs(&shared, request, &thread_jobs);
         if let Err(cause) = &outcome {
             tracing::warn!(%cause, "the verify did not complete");
         }
-        thread_job.finish(outcome);
+        for job in &thread_jobs {
+            job.finish(&outcome);
+        }
         shared.status.notify_watchers();
     };
     let started = std::thread::Builder::new()
@@ -69,48 +80,62 @@ pub(super) fn start_job(
             "try again",
         )
     })?;
-    let summary = job.summary();
-    *slot = Some(job);
-    Ok(summary)
+    slot.retain(|job| !directories.contains(&job.directory));
+    slot.extend(jobs);
+    slot.sort_by_key(|job| job.directory);
+    drop(slot);
+    shared.verify.status(directories)
 }
 
-fn run_job(shared: &Arc<PrimaryShared>, job: &VerifyJob) -> Result<(), VerifyError> {
-    let request = job.request;
+/// A directory's job and the differences that it has found.
+type Finding<'a> = (&'a VerifyJob, Differences);
+
+fn run_jobs(
+    shared: &Arc<PrimaryShared>,
+    request: VerifyRequest,
+    jobs: &[Arc<VerifyJob>],
+) -> Result<(), VerifyError> {
     if request.full && request.repair && request.preserve == Preserve::Nothing {
-        return overwrite_secondary_by_resync(shared, job, &Differences::default());
+        let findings: Vec<Finding<'_>> = jobs
+            .iter()
+            .map(|job| (&**job, Differences::default()))
+            .collect();
+        return overwrite_secondary_by_resync(shared, &findings);
     }
-    if request.full {
-        // Let an ordinary resync first transfer the changes recorded in the activity logs, so that
-        // only the remaining, unexpected differences are saved as a conflict copy.
-        wait_until_in_sync(shared, job)?;
+    let mut findings = Vec::new();
+    for job in jobs {
+        if request.full {
+            // Let an ordinary resync first transfer the changes recorded in the activity logs, so
+            // that only the remaining, unexpected differences are saved as a conflict copy.
+            wait_until_in_sync(shared, job)?;
+        }
+        let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
+        {
+            let mut state = job.state.lock();
+            (state.listed, state.count) = (differences.listed.clone(), differences.count);
+        }
+        log_result(job, &differences);
+        if differences.count > 0 || request.full {
+            findings.push((&**job, differences));
+        }
     }
-    let differences = with_verifier(shared, job, &job.progress, |verify| verify.run())?;
-    {
-        let mut state = job.state.lock();
-        (state.listed, state.count) = (differences.listed.clone(), differences.count);
+    for (job, differences) in &findings {
+        create_conflict_copies(shared, job, differences)?;
     }
-    log_result(job, &differences);
-    if differences.count == 0 && !request.full {
-        return Ok(());
-    }
-    create_conflict_copies(shared, job, &differences)?;
-    if !request.repair {
+    if !request.repair || findings.is_empty() {
         return Ok(());
     }
     faults::inject_at("repair-preserved");
-    if request.wait_for_release {
-        job.state.lock().phase = Phase::Preserved;
-        let is_released = || job.released.load(SeqCst);
-        wait_until(shared, job, is_released, VerifyError::NotReleased)?;
+    overwrite_secondary_by_resync(shared, &findings)?;
+    for (job, differences) in &findings {
+        let remaining = count_remaining_differences(shared, job, differences)?;
+        tracing::info!(
+            repaired = differences.count.saturating_sub(remaining),
+            remaining,
+            "verify: repaired the secondary from the primary"
+        );
+        job.state.lock().remaining = Some(remaining);
     }
-    overwrite_secondary_by_resync(shared, job, &differences)?;
-    let remaining = count_remaining_differences(shared, job, &differences)?;
-    tracing::info!(
-        repaired = differences.count.saturating_sub(remaining),
-        remaining,
-        "verify: repaired the secondary from the primary"
-    );
-    job.state.lock().remaining = Some(remaining);
     Ok(())
 }
 
@@ -147,7 +172,11 @@ fn create_conflict_copies(
         }
         job.state.lock().phase = Phase::Preserving;
         let copy = match side {
-            Side::Primary => create_conflict_copy_on_primary(shared, selection),
+            Side::Primary => create_conflict_copy_on_primary(
+                shared,
+                &shared.directories[job.directory],
+                selection,
+            ),
             Side::Secondary => create_conflict_copy_on_secondary(shared, job, selection),
         }?;
         job.state
@@ -164,25 +193,18 @@ fn create_conflict_copies(
 
 fn create_conflict_copy_on_primary(
     shared: &PrimaryShared,
+    directory: &PrimaryDirectory,
     selection: &Selection,
 ) -> Result<Option<Preserved>, VerifyError> {
     let failed = |err| VerifyError::Preserve(Side::Primary, err);
-    let meta_dir = create_meta_dir(&shared.root).map_err(|err| {
-        failed(PreserveError {
-            code: PreserveFailure::Other,
-            reason: err.to_string(),
-        })
-    })?;
+    let meta_dir = &directory.meta_dir;
     // Only a secondary removes incomplete conflict copies when it starts, so the primary has to do
     // it here.
-    if let Err(err) = conflict_copy::remove_unfinished_copies(&meta_dir) {
+    if let Err(err) = conflict_copy::remove_unfinished_copies(meta_dir) {
         tracing::warn!(%err, "failed to remove an incomplete conflict copy");
     }
-    let copy = conflict_copy::save_selection_as_conflict_copy(
-        &shared.replicated_dir.objects,
-        &meta_dir,
-        selection,
-    );
+    let copy =
+        conflict_copy::save_selection_as_conflict_copy(directory.objects(), meta_dir, selection);
     shared.status.notify_watchers();
     copy.map_err(failed)
 }
@@ -229,13 +251,15 @@ fn with_verifier<T>(
     operation: impl FnOnce(Verifier<'_>) -> Result<T, VerifyError>,
 ) -> Result<T, VerifyError> {
     let mut bulk = take_resync_connection(shared)?;
+    let directory = &shared.directories[job.directory];
+    bulk.select_directory(directory.stream.index());
     let options = VerifyOptions {
         direct: job.request.direct,
         max_rate: job.request.max_rate,
     };
     let result = operation(Verifier::new(
-        &shared.replicated_dir,
-        &shared.primary,
+        &directory.replicated_dir,
+        &*directory.stream,
         &mut bulk,
         options,
         progress,
@@ -278,61 +302,71 @@ fn return_resync_connection(shared: &Arc<PrimaryShared>, bulk: BulkClient) {
 }
 
 /// Restarts the session and waits until its resync has overwritten the differing objects.
+/// `findings` must not be empty.
 fn overwrite_secondary_by_resync(
     shared: &PrimaryShared,
-    job: &VerifyJob,
-    differences: &Differences,
+    findings: &[Finding<'_>],
 ) -> Result<(), VerifyError> {
-    if job.stop.load(SeqCst) {
+    // All jobs have the same request and are stopped together.
+    let (first_job, _) = findings[0];
+    if first_job.stop.load(SeqCst) {
         return Err(VerifyError::Stopped);
     }
-    job.state.lock().phase = Phase::Repairing;
-    let regions = &shared.verify.repair_regions;
+    let directories = || {
+        findings
+            .iter()
+            .map(|(job, _)| &shared.directories[job.directory])
+    };
     let previous = shared.in_sync_session_epoch();
-    let (reason, code) = if job.request.full {
-        shared.full_resync_requested.store(true, SeqCst);
+    for ((job, differences), directory) in findings.iter().zip(directories()) {
+        job.state.lock().phase = Phase::Repairing;
+        if job.request.full {
+            directory.full_resync_requested.store(true, SeqCst);
+        } else {
+            *directory.repair_regions.lock() = differences.repair_regions();
+        }
+    }
+    let (reason, code) = if first_job.request.full {
         ("a full comparison was requested", "asked")
     } else {
-        *regions.lock() = differences.repair_regions();
         (
             "verify is repairing the secondary from this node",
             REPAIR_REASON_CODE,
         )
     };
     shared.primary.disconnect_peer(reason, code);
-    // Check first that a resync has consumed the repair request, and only then that a new session
+    // Check first that a resync has consumed the repair requests, and only then that a new session
     // is in sync. In this order, that session must have carried out the repair.
+    let is_planned = |directory: &PrimaryDirectory| {
+        directory.repair_regions.lock().is_empty() && !directory.full_resync_requested.load(SeqCst)
+    };
     let is_repaired = || {
-        let is_planned = regions.lock().is_empty() && !shared.full_resync_requested.load(SeqCst);
-        is_planned
+        directories().all(is_planned)
             && shared
                 .in_sync_session_epoch()
                 .is_some_and(|now| Some(now) != previous)
     };
-    let result = wait_until(shared, job, is_repaired, resync_timeout_error());
-    // Withdraw the request, so that a later session does not carry out a repair that was reported
+    let result = wait_until(shared, first_job, is_repaired);
+    // Withdraw the requests, so that a later session does not carry out a repair that was reported
     // as stopped or failed.
-    regions.lock().clear();
-    shared.full_resync_requested.store(false, SeqCst);
+    for directory in directories() {
+        directory.repair_regions.lock().clear();
+        directory.full_resync_requested.store(false, SeqCst);
+    }
     result
 }
 
 fn wait_until_in_sync(shared: &PrimaryShared, job: &VerifyJob) -> Result<(), VerifyError> {
     let is_in_sync = || shared.in_sync_session_epoch().is_some();
-    wait_until(shared, job, is_in_sync, resync_timeout_error())
+    wait_until(shared, job, is_in_sync)
 }
 
-fn resync_timeout_error() -> VerifyError {
-    VerifyError::Peer("timed out waiting for the nodes to get in sync".into())
-}
-
-/// Polls `condition` until it holds or the job is stopped. Fails with `timed_out` after
+/// Polls `condition`, which depends on a resync, until it holds or the job is stopped. Fails after
 /// [`VERIFY_REPAIR_TIMEOUT`].
 fn wait_until(
     shared: &PrimaryShared,
     job: &VerifyJob,
     condition: impl Fn() -> bool,
-    timed_out: VerifyError,
 ) -> Result<(), VerifyError> {
     let deadline = Instant::now() + VERIFY_REPAIR_TIMEOUT;
     while !condition() {
@@ -340,7 +374,9 @@ fn wait_until(
             return Err(VerifyError::Stopped);
         }
         if Instant::now() > deadline {
-            return Err(timed_out);
+            return Err(VerifyError::Peer(
+                "timed out waiting for the nodes to get in sync".into(),
+            ));
         }
         std::thread::sleep(Duration::from_millis(20));
     }

@@ -1,8 +1,8 @@
 //! The state and status reporting of a verify job. The job itself is implemented in
 //! [`super::verify`].
 
-use super::api::{self, VerifyPhase as Phase};
-use crate::activity_log::RegionKey;
+use super::api::{self, MergeResponses, VerifyPhase as Phase};
+
 use crate::op::PreserveFailure;
 use crate::report::{Failure, FailureKind};
 use crate::verify::{Difference, VerifyError, VerifyProgress};
@@ -10,16 +10,10 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed, Ordering::SeqCst};
 
-/// Holds the current or most recent verify job of a replica.
+/// Holds the current or most recent verify job of each directory.
 #[derive(Default)]
 pub(super) struct VerifySlot {
-    pub(super) job: Mutex<Option<Arc<VerifyJob>>>,
-    /// The regions that the next replication session overwrites on the secondary to repair it.
-    ///
-    /// They enter the activity log only after the secondary has recorded that it is inconsistent.
-    /// If they were logged earlier and this node then failed, the secondary would take over and
-    /// overwrite these regions here, where they have not been preserved.
-    pub(super) repair_regions: Mutex<Vec<RegionKey>>,
+    pub(super) jobs: Mutex<Vec<Arc<VerifyJob>>>,
 }
 
 pub(super) struct VerifyState {
@@ -35,17 +29,24 @@ pub(super) struct VerifyState {
     pub(super) seconds: Option<f64>,
 }
 
-/// One verify job. It is kept until the next one starts.
+/// The verify of one directory. It is kept until the next verify starts.
 pub(super) struct VerifyJob {
+    /// The index of the directory.
+    pub(super) directory: usize,
+    directory_name: String,
     pub(super) request: api::VerifyRequest,
     pub(super) progress: VerifyProgress,
     pub(super) stop: AtomicBool,
-    pub(super) released: AtomicBool,
+
     pub(super) state: Mutex<VerifyState>,
 }
 
 impl VerifyJob {
-    pub(super) fn new(request: api::VerifyRequest) -> VerifyJob {
+    pub(super) fn new(
+        request: api::VerifyRequest,
+        directory: usize,
+        directory_name: String,
+    ) -> VerifyJob {
         let state = VerifyState {
             phase: Phase::Comparing,
             reason: None,
@@ -58,7 +59,8 @@ impl VerifyJob {
         };
         VerifyJob {
             request,
-            released: AtomicBool::new(false),
+            directory,
+            directory_name,
             progress: VerifyProgress::default(),
             stop: AtomicBool::new(false),
             state: Mutex::new(state),
@@ -69,7 +71,7 @@ impl VerifyJob {
         self.state.lock().phase.is_running()
     }
 
-    pub(super) fn finish(&self, outcome: Result<(), VerifyError>) {
+    pub(super) fn finish(&self, outcome: &Result<(), VerifyError>) {
         let mut state = self.state.lock();
         state.seconds = Some(self.progress.elapsed_seconds());
         match outcome {
@@ -136,44 +138,43 @@ impl VerifyJob {
 }
 
 impl VerifySlot {
-    /// Returns the job's summary, or `None` if no verify has been requested since the engine
-    /// started.
-    pub(super) fn summary(&self) -> Option<api::VerifyStatus> {
-        self.job.lock().as_ref().map(|job| job.summary())
+    /// Returns the status without the differences, or `None` if none of `directories` has been
+    /// verified since the engine started.
+    pub(super) fn summary(&self, directories: &[usize]) -> Option<api::VerifyStatus> {
+        self.merge_statuses(directories, VerifyJob::summary)
     }
 
-    /// Returns the job's status, including the differences found. Fails if there is no job.
-    pub(super) fn status(&self) -> Result<api::VerifyStatus, Failure> {
-        let job = self.job.lock().clone();
-        job.map(|job| job.detailed_status()).ok_or_else(|| {
-            build_verify_refusal(
-                "no verify has been run since replication was started",
-                "start one with `understudy verify NAME`",
-            )
-        })
+    /// Returns the status, including the differences found. Fails if there is no job.
+    pub(super) fn status(&self, directories: &[usize]) -> Result<api::VerifyStatus, Failure> {
+        self.merge_statuses(directories, VerifyJob::detailed_status)
+            .ok_or_else(|| {
+                build_verify_refusal(
+                    "no verify has been run since the replication engine started",
+                    "start one with `understudy verify NAME`",
+                )
+            })
     }
 
-    /// Lets a repair that is paused after creating its conflict copies ([`Phase::Preserved`])
-    /// continue.
-    pub(super) fn resume_paused_repair(&self) {
-        if let Some(job) = self.job.lock().as_ref() {
-            job.released.store(true, SeqCst);
-        }
+    fn merge_statuses(
+        &self,
+        directories: &[usize],
+        status: fn(&VerifyJob) -> api::VerifyStatus,
+    ) -> Option<api::VerifyStatus> {
+        let jobs = self.jobs.lock().clone();
+        let statuses: Vec<_> = (jobs.iter())
+            .filter(|job| directories.contains(&job.directory))
+            .map(|job| (job.directory_name.clone(), status(job)))
+            .collect();
+        (!statuses.is_empty()).then(|| api::VerifyStatus::merge_if_several(statuses))
     }
 
-    /// Removes and returns the regions that the next resync must repair. Called while that resync
-    /// is planned.
-    pub(super) fn take_repair_regions(&self) -> Vec<RegionKey> {
-        std::mem::take(&mut self.repair_regions.lock())
-    }
-
-    /// Requests that the job stop, without waiting for it. Returns true if it was running.
+    /// Requests that the verify stop, without waiting for it. Returns true if it was running.
     pub(super) fn request_stop(&self) -> bool {
-        let job = self.job.lock().clone();
-        job.is_some_and(|job| {
+        let jobs = self.jobs.lock().clone();
+        for job in &jobs {
             job.stop.store(true, SeqCst);
-            job.is_running()
-        })
+        }
+        jobs.iter().any(|job| job.is_running())
     }
 }
 

@@ -212,6 +212,13 @@ fn open_file_limit() -> Option<usize> {
 }
 
 impl DescriptorCache {
+    /// Lowers the limit so that `caches` caches in this process together stay within it.
+    pub(super) fn share_limit(&mut self, caches: usize) {
+        if let Some(max_files) = open_file_limit() {
+            self.limit = self.limit.min(max_files / 2 / caches.max(1));
+        }
+    }
+
     fn shard_for(&self, id: ObjectId) -> &DescriptorShard {
         &self.shards[id.0 as usize % SHARDS]
     }

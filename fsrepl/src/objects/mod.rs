@@ -92,6 +92,13 @@ impl Objects {
         ))
     }
 
+    /// Divides the process's open file limit among its `directories` directories.
+    #[must_use]
+    pub fn with_shared_file_limit(mut self, directories: usize) -> Objects {
+        self.descriptors.share_limit(directories);
+        self
+    }
+
     fn with_table(root: OwnedFd, table: Table, entry: Entry) -> Objects {
         table.insert(ObjectId::ROOT, entry);
         Objects {

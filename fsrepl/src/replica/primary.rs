@@ -9,17 +9,20 @@
 //! lock, except for large writes that are acknowledged early.
 
 mod acknowledge;
+mod directory;
+
+pub use directory::DirectoryStream;
 
 use super::in_flight::{Backlog, CompletionPoint, InFlight};
 use super::mode::{self, Ack, Action, Event, Reason};
 pub use super::mode::{Lost, Mode};
-use super::write_order::{LOST, WriteOrder};
-use crate::apply::{Completion, ReplicationSink};
+
+use crate::apply::Completion;
 use crate::id::{ObjectId, Seq};
-use crate::limits::{FRAME_PAYLOAD, STREAM_BATCH, WRITE_ORDER_POLL_INTERVAL};
+use crate::limits::{DRAIN_POLL_INTERVAL, FRAME_PAYLOAD, MAX_DIRECTORIES, STREAM_BATCH};
 use crate::op::{self, Op, kind};
 use crate::transport::{Link, Receiver, SendQueue, TransportStatus};
-use crate::wire::{FrameReader, Header, Sealer, WRITE_ORDER_VERSION, WireError};
+use crate::wire::{FrameReader, Header, Sealer, WireError};
 use crossbeam::channel::Sender;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::io;
@@ -45,9 +48,9 @@ struct Stream {
     /// Set if the loss of the secondary could not be recorded or the arbiter refused degraded mode.
     /// Suspended operations then fail with this error.
     refused: Option<rustix::io::Errno>,
-    /// For each other engine of the module, the last of its sequence numbers that the secondary was
-    /// instructed to wait for in this session (with an `AFTER` frame).
-    sent_dependencies: Vec<Seq>,
+    /// For each directory, whether its resync has ended in this session. Its changes are then
+    /// replicated in full, even while another directory is still being resynchronised.
+    is_resynced: [bool; MAX_DIRECTORIES],
 }
 
 impl Stream {
@@ -120,7 +123,8 @@ pub struct Counters {
     pub secondary_failures: AtomicU64,
 }
 
-/// The primary's replication state for one directory.
+/// The primary's replication state. All directories of a module share it, so their operations form
+/// one sequence.
 pub struct Primary {
     stream: Mutex<Stream>,
     /// The thread that reads the acknowledgements of the latest connection.
@@ -142,10 +146,7 @@ pub struct Primary {
     /// True if changes are acknowledged before the secondary has them, so that at most flushes
     /// wait. Set for [`Ack::Fsync`] and [`Ack::Async`] until this node begins to shut down.
     write_behind: AtomicBool,
-    write_order: WriteOrder,
-    /// True if the secondary's protocol version cannot preserve the order across directories.
-    /// Write-behind is then disabled.
-    peer_lacks_write_order: AtomicBool,
+
     /// The number of requests that may be blocked on the stream lock or on adding an operation to
     /// the send queue.
     blocked_requests: AtomicUsize,
@@ -155,7 +156,7 @@ pub struct Primary {
 
 impl Primary {
     /// Creates a primary in [`Mode::Alone`]. Connection losses are reported to `losses`.
-    pub fn new(ack: Ack, write_order: WriteOrder, losses: Sender<Lost>) -> Primary {
+    pub fn new(ack: Ack, losses: Sender<Lost>) -> Primary {
         Primary {
             stream: Mutex::new(Stream {
                 mode: Mode::Alone,
@@ -167,7 +168,7 @@ impl Primary {
                 unflushed: 0,
                 suspended: Vec::new(),
                 refused: None,
-                sent_dependencies: Vec::new(),
+                is_resynced: Default::default(),
             }),
             ack_thread: Mutex::new(None),
             in_flight: Mutex::default(),
@@ -182,8 +183,7 @@ impl Primary {
             start: Instant::now(),
             ack,
             write_behind: AtomicBool::new(matches!(ack, Ack::Fsync | Ack::Async)),
-            write_order,
-            peer_lacks_write_order: AtomicBool::new(false),
+
             blocked_requests: AtomicUsize::new(0),
             counters: Counters::default(),
         }
@@ -304,15 +304,15 @@ impl Primary {
         self.stream.lock().mode
     }
 
-    /// Starts resync session `epoch` on a new connection that speaks protocol `version`. Sequence
-    /// numbers continue from the previous session.
+    /// Starts resync session `epoch` on a new connection. Sequence numbers continue from the
+    /// previous session.
     ///
     /// # Errors
     /// Fails, without starting a session, if the send queue's thread cannot be started.
     pub fn attach_connection(
         self: &Arc<Self>,
         epoch: u32,
-        version: u16,
+
         link: Arc<Link>,
         sealer: Sealer,
         reader: FrameReader<Receiver>,
@@ -332,11 +332,7 @@ impl Primary {
         stream.apply_event(Event::Attached(epoch));
         (stream.epoch, stream.session_start_seq) = (epoch, stream.seq);
         (stream.queue, stream.sealer) = (Some(queue.clone()), sealer);
-        stream.sent_dependencies = self.write_order.other_engine_seqs().map(|_| 0).collect();
-        self.peer_lacks_write_order.store(
-            self.write_order.is_shared() && version < WRITE_ORDER_VERSION,
-            SeqCst,
-        );
+        stream.is_resynced = Default::default();
         stream.unflushed = 0;
         self.in_flight.lock().clear_backlog();
         let now = self.micros_since_start();
@@ -403,7 +399,7 @@ impl Primary {
         let earlier = std::mem::take(&mut *self.connection.lock()).close_reason;
         let (reason, code) = earlier.unwrap_or(reason);
         let is_suspended = stream.apply_event(Event::Lost) == Action::Suspend;
-        self.write_order.set_suspended(is_suspended);
+
         if is_suspended {
             // Changes that were acknowledged early still count towards the write-behind limits, so
             // the same limits apply until the arbiter decides whether this node may continue.
@@ -423,12 +419,12 @@ impl Primary {
     }
 
     /// Completes the suspended operations successfully. Call this when the loss of the secondary is
-    /// durably recorded and the arbiter has `granted` degraded mode, or when the engine exits.
-    pub fn complete_suspended_ops(&self, granted: bool) {
+    /// durably recorded and the arbiter has granted degraded mode, or when the engine exits.
+    pub fn complete_suspended_ops(&self) {
         let suspended = {
             let mut stream = self.stream.lock();
             stream.apply_event(Event::Granted);
-            self.write_order.set_suspended(!granted);
+
             self.in_flight.lock().clear_backlog();
             std::mem::take(&mut stream.suspended)
         };
@@ -475,69 +471,69 @@ impl Primary {
             };
             match mode {
                 Mode::Alone | Mode::Syncing(_) => return true,
-                // Wait for the engines of the module's other directories too. If they lose the
-                // secondary, the module can continue degraded only while this engine is still
-                // running.
-                Mode::Mirror
-                    if self.acked.load(SeqCst) >= last
-                        && self
-                            .write_order
-                            .other_engine_seqs()
-                            .all(|(_, early)| early == 0) =>
-                {
-                    return true;
-                }
+                Mode::Mirror if self.acked.load(SeqCst) >= last => return true,
                 Mode::Mirror | Mode::Suspended if refused || Instant::now() >= deadline => {
                     return false;
                 }
                 Mode::Mirror => drop(self.flush_queue()),
                 Mode::Suspended => {}
             }
-            // The arbiter and the module's other engines do not notify, hence the timeout.
+            // The arbiter does not notify, hence the timeout.
             self.progress_made
-                .wait_for(&mut self.in_flight.lock(), WRITE_ORDER_POLL_INTERVAL);
+                .wait_for(&mut self.in_flight.lock(), DRAIN_POLL_INTERVAL);
         }
     }
 
-    /// Finishes a resync. If `is_done` confirms that nothing is left to resynchronise, the mode
-    /// becomes [`Mode::Mirror`] atomically, and `done` runs once the secondary has recorded that it
-    /// is up to date.
+    /// Ends the resync of `directory` if `is_done` confirms that nothing is left to resynchronise.
+    /// No change to the directory can come between the check and the end.
     ///
-    /// Returns false if the resync cannot finish yet.
-    pub fn finish_resync(
-        &self,
-        op: &Op<'_>,
-        is_done: impl FnOnce() -> bool,
-        done: Completion,
-    ) -> bool {
-        // A short resync can finish before all engines of the module have resumed. Its final
-        // operation would then depend on lost changes and end the session.
-        if self.write_behind.load(SeqCst) && self.write_order.is_any_other_suspended() {
-            std::thread::sleep(WRITE_ORDER_POLL_INTERVAL);
-            return false;
-        }
+    /// Returns false if the resync cannot end yet.
+    fn end_directory_resync(&self, directory: u16, is_done: impl FnOnce() -> bool) -> bool {
         let mut stream = self.stream.lock();
         if !matches!(stream.mode, Mode::Syncing(_)) || !is_done() {
             return false;
         }
+        stream.is_resynced[usize::from(directory)] = true;
+        let op = Op::new(kind::SYNC_END, ObjectId::ROOT);
+        let queued = self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now);
+        drop(stream);
+        queued.reply_and_flush_queue();
+        true
+    }
+
+    /// Finishes the resync, which must have ended in every directory. The mode becomes
+    /// [`Mode::Mirror`], and `done` runs once the secondary has recorded that it is up to date,
+    /// with each directory's object IDs up to its element of `high_water`.
+    ///
+    /// Returns false, without sending anything, if the session has ended.
+    pub fn finish_resync(&self, high_water: &[ObjectId], done: Completion) -> bool {
+        let mut stream = self.stream.lock();
+        if !matches!(stream.mode, Mode::Syncing(_)) {
+            return false;
+        }
         stream.apply_event(Event::Synced);
-        let queued = self.encrypt_and_enqueue_op(&mut stream, op, Some(done), Urgency::Now);
+        self.send_barrier(stream, build_barrier(kind::SYNC_DONE, high_water), done);
+        true
+    }
+
+    /// Sends an operation that flushes all directories, and releases the stream lock.
+    fn send_barrier(&self, mut stream: MutexGuard<'_, Stream>, op: Op<'_>, done: Completion) {
+        let queued = self.encrypt_and_enqueue_op(&mut stream, 0, &op, Some(done), Urgency::Now);
         drop(stream);
         debug_assert!(
             queued.completed.is_none(),
             "the operation must not complete before the secondary has flushed"
         );
         queued.reply_and_flush_queue();
-        true
     }
 
     /// Sends an operation of the resync itself, which has no completion callback. Returns its
     /// sequence number, or `None` if the connection is closed.
-    pub fn send_resync_op(&self, op: &Op<'_>, flush: bool) -> Option<Seq> {
+    pub fn send_resync_op(&self, directory: u16, op: &Op<'_>, flush: bool) -> Option<Seq> {
         let mut stream = self.stream.lock();
         stream.queue.as_ref()?;
         let urgency = if flush { Urgency::Now } else { Urgency::Later };
-        let queued = self.encrypt_and_enqueue_op(&mut stream, op, None, urgency);
+        let queued = self.encrypt_and_enqueue_op(&mut stream, directory, op, None, urgency);
         let seq = stream.queue.as_ref().map(|_| stream.seq);
         drop(stream);
         queued.reply_and_flush_queue();
@@ -545,38 +541,31 @@ impl Primary {
     }
 
     /// Requests that the secondary flush everything sent so far ([`kind::SYNC_ALL`] or
-    /// [`kind::LEAVE`]), including object IDs up to `high_water`. `checkpoint` is the checkpoint
-    /// number, or 0 if this is not a checkpoint.
+    /// [`kind::LEAVE`]), including each directory's object IDs up to its element of `high_water`.
+    /// `checkpoint` is the checkpoint number, or 0 if this is not a checkpoint.
     ///
     /// The result is sent to `reply`, immediately if the pair is not in sync.
     pub fn request_secondary_flush(
         &self,
         kind: u8,
-        (high_water, checkpoint): (ObjectId, u32),
+        high_water: &[ObjectId],
+        checkpoint: u32,
         reply: Sender<crate::sys::Sys<()>>,
     ) {
         let done: Completion = Box::new(move |result| {
             // The requester may have stopped waiting.
             let _ = reply.try_send(result);
         });
-        let mut stream = self.stream.lock();
+        let stream = self.stream.lock();
         if stream.mode != Mode::Mirror {
             drop(stream);
             return done(Ok(()));
         }
         let op = Op {
-            flags: op::STABLE,
-            offset: high_water.0,
             aux: checkpoint,
-            ..Op::new(kind, ObjectId::ROOT)
+            ..build_barrier(kind, high_water)
         };
-        let queued = self.encrypt_and_enqueue_op(&mut stream, &op, Some(done), Urgency::Now);
-        drop(stream);
-        debug_assert!(
-            queued.completed.is_none(),
-            "the operation must not complete before the secondary has flushed"
-        );
-        queued.reply_and_flush_queue();
+        self.send_barrier(stream, op, done);
     }
 
     /// Flushes the send queue. Returns false if there is no connection.
@@ -606,7 +595,7 @@ impl Primary {
     fn completion_point(&self, op: &Op<'_>) -> CompletionPoint {
         // These flushes are requested by the engine, never by an application.
         let is_engine_flush = matches!(op.kind, kind::SYNC_ALL | kind::LEAVE | kind::SYNC_DONE);
-        let early = self.write_behind.load(SeqCst) && !self.peer_lacks_write_order.load(SeqCst);
+        let early = self.write_behind.load(SeqCst);
         match self.ack {
             Ack::Async if early && !is_engine_flush => CompletionPoint::Ordered,
             _ if op.flags & op::STABLE != 0 => CompletionPoint::Stable,
@@ -622,6 +611,7 @@ impl Primary {
     fn encrypt_and_enqueue_op(
         &self,
         stream: &mut Stream,
+        directory: u16,
         op: &Op<'_>,
         done: Option<Completion>,
         mut urgency: Urgency,
@@ -632,15 +622,13 @@ impl Primary {
         tracing::trace!(seq, kind = op.kind, "sent");
         let (mut flags, mut early_completion) = (op.flags, None);
         let now = self.time_since_start();
-        let dependencies_sealed = self.enqueue_dependency_frames(stream, op);
+
         {
             let mut in_flight = self.in_flight.lock();
             in_flight.record_queued_op(seq, op.size(), now);
             if let Some(done) = done {
                 let point = self.completion_point(op);
-                if point == CompletionPoint::Ordered {
-                    self.write_order.publish_seq(seq);
-                }
+
                 flags |= if point == CompletionPoint::Stable {
                     op::STABLE
                 } else {
@@ -656,9 +644,7 @@ impl Primary {
                 };
             }
         }
-        // Defer sending only if the module has a single directory. With several, a request in
-        // another directory's engine may depend on this operation.
-        if early_completion.is_some() && !self.write_order.is_shared() {
+        if early_completion.is_some() {
             urgency = Urgency::Soon;
         }
         // The operation's position in the stream is fixed, and later operations wait for the stream
@@ -667,8 +653,7 @@ impl Primary {
         if let Some(done) = early_completion.take_if(|_| op.payload.len() >= STREAM_BATCH) {
             done(Ok(()));
         }
-        match dependencies_sealed.and_then(|()| self.encrypt_op_into_frames(stream, seq, flags, op))
-        {
+        match self.encrypt_op_into_frames(stream, directory, seq, flags, op) {
             Ok(()) => drop(self.counters.operations.fetch_add(1, SeqCst)),
             Err(err) => {
                 tracing::error!(
@@ -714,32 +699,16 @@ impl Primary {
         let (mut in_flight, now) = (self.in_flight.lock(), self.time_since_start());
         let has_capacity = !in_flight.is_full(now);
         if has_capacity {
-            self.write_order.publish_seq(LOST);
             in_flight.record_queued_op(seq, op.size(), now);
         }
         has_capacity
-    }
-
-    /// Sends AFTER frames for the operations that the module's other engines have acknowledged
-    /// early, because `op` may depend on them. They are unnecessary during a resync, when the copy
-    /// is inconsistent anyway, and for SYNC_ALL and LEAVE, which modify nothing.
-    fn enqueue_dependency_frames(&self, stream: &mut Stream, op: &Op<'_>) -> Result<(), WireError> {
-        if stream.mode != Mode::Mirror || matches!(op.kind, kind::SYNC_ALL | kind::LEAVE) {
-            return Ok(());
-        }
-        for (index, (engine, seq)) in self.write_order.other_engine_seqs().enumerate() {
-            if std::mem::replace(&mut stream.sent_dependencies[index], seq) != seq && seq > 0 {
-                let mut header = Header::new(kind::AFTER).with_object(0, seq);
-                self.append_frame(stream, &mut header, engine.as_bytes(), &[])?;
-            }
-        }
-        Ok(())
     }
 
     /// Seals `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
     fn encrypt_op_into_frames(
         &self,
         stream: &mut Stream,
+        directory: u16,
         seq: Seq,
         flags: u8,
         op: &Op<'_>,
@@ -752,6 +721,7 @@ impl Primary {
             let (chunk, remaining) = rest.split_at(rest.len().min(FRAME_PAYLOAD));
             let more = if remaining.is_empty() { 0 } else { op::MORE };
             let mut header = Header::new(op.kind)
+                .with_directory(directory)
                 .with_sequence(seq, after)
                 .with_object(op.object.0, offset)
                 .with_mtime(op.mtime.sec, op.mtime.nsec)
@@ -789,11 +759,11 @@ impl Primary {
         self.counters.bytes.fetch_add(sealed as u64, SeqCst);
         Ok(())
     }
-}
 
-impl ReplicationSink for Primary {
+    /// Implements [`crate::apply::ReplicationSink::submit`] for `directory`.
     fn submit<'a>(
         &self,
+        directory: u16,
         done: Completion,
         build_op: &dyn Fn(Option<u32>) -> Option<Op<'a>>,
     ) -> Seq {
@@ -807,8 +777,13 @@ impl ReplicationSink for Primary {
         match stream.mode {
             Mode::Mirror => {
                 if let Some(op) = build_op(None) {
-                    let queued =
-                        self.encrypt_and_enqueue_op(&mut stream, &op, Some(done), Urgency::Now);
+                    let queued = self.encrypt_and_enqueue_op(
+                        &mut stream,
+                        directory,
+                        &op,
+                        Some(done),
+                        Urgency::Now,
+                    );
                     let seq = stream.seq;
                     drop(stream);
                     queued.reply_and_flush_queue();
@@ -816,9 +791,10 @@ impl ReplicationSink for Primary {
                 }
             }
             Mode::Syncing(epoch) => {
-                if let Some(op) = build_op(Some(epoch)) {
+                let is_resynced = stream.is_resynced[usize::from(directory)];
+                if let Some(op) = build_op((!is_resynced).then_some(epoch)) {
                     let mut queued = self.run_counted_as_blocked(|| {
-                        self.encrypt_and_enqueue_op(&mut stream, &op, None, Urgency::Now)
+                        self.encrypt_and_enqueue_op(&mut stream, directory, &op, None, Urgency::Now)
                     });
                     let seq = stream.seq;
                     drop(stream);
@@ -849,12 +825,12 @@ impl ReplicationSink for Primary {
         done(Ok(()));
         seq
     }
+}
 
-    fn acks_are_durable(&self) -> bool {
-        self.ack == Ack::Disk
-    }
-
-    fn disconnect(&self, reason: &str, code: &'static str) {
-        self.disconnect_peer(reason, code);
+/// Builds an operation that flushes all directories.
+fn build_barrier(kind: u8, high_water: &[ObjectId]) -> Op<'static> {
+    Op {
+        flags: op::STABLE,
+        ..Op::new(kind, ObjectId::ROOT).with_body(&high_water)
     }
 }

@@ -1,14 +1,13 @@
 //! The secondary's side of a session.
 //!
-//! One thread applies operations in the order of arrival. A small pool performs flushes, so that
-//! only the operations that requested one wait for the disk. One acknowledgement covers all frames
-//! of one receive.
+//! One thread applies the operations of all directories in the order of arrival. Each directory has
+//! a small pool that performs its flushes, so that only the operations that requested one wait for
+//! that disk. One acknowledgement covers all frames of one receive.
 //!
 //! Prefix consistency holds by construction: each operation carries in `after` the last
 //! acknowledgement that the primary had seen, and this node acknowledges only operations that it
 //! has applied. This is also checked.
 
-use super::write_order::WriteOrder;
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
 use crate::apply::{Exclude, flush_object};
@@ -16,11 +15,11 @@ use crate::event_flag::EventFlag;
 use crate::faults::inject_at;
 use crate::id::{ObjectId, Seq, Timestamp};
 use crate::limits::{
-    APPLY_FLUSHERS, FLUSH_QUEUE, FLUSH_STALL_TIMEOUT, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US,
-    RESYNC_WRITEBACK_BYTES,
+    APPLY_FLUSHERS, FLUSH_QUEUE, INLINE_FLUSH_PAUSE, INLINE_FLUSH_US, RESYNC_WRITEBACK_BYTES,
 };
 use crate::objects::{Objects, OpenObject};
 use crate::op::{self, CreatedRange, kind};
+use crate::parallel::map_in_parallel;
 use crate::resync::target::{PendingObjects, Purger, ResyncTarget, is_tree_mismatch};
 use crate::sys;
 use crate::transport::{self, Link, TransportStatus};
@@ -29,25 +28,27 @@ use crossbeam::channel::{Receiver, Sender, bounded};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// Reason code: this node ended the session because it cannot continue to replicate.
 pub const CANNOT_FOLLOW: &str = "cannot_follow";
 
 /// Callbacks through which a session updates its node's durable state. They are called from the
-/// session's threads.
+/// session's threads. `high_water` has one element for each directory.
 pub trait SessionObserver: Send + Sync {
     /// Records that both replicas are equal and flushed to this disk, with all objects up to
     /// `high_water`. Called before the end of the resync is acknowledged.
-    fn record_in_sync(&self, high_water: ObjectId) -> Result<(), String>;
+    fn record_in_sync(&self, high_water: &[ObjectId]) -> Result<(), String>;
     /// Records checkpoint `number`: this disk has all earlier operations, with all objects up to
     /// `high_water`.
-    fn record_checkpoint(&self, high_water: ObjectId, number: u32) -> Result<(), String>;
+    fn record_checkpoint(&self, high_water: &[ObjectId], number: u32) -> Result<(), String>;
     /// Records that the primary shut down cleanly. This disk has everything, with all objects up to
     /// `high_water`.
-    fn record_clean_shutdown(&self, high_water: ObjectId) -> Result<(), String>;
+    fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), String>;
     /// A flush has failed, so acknowledged writes may be missing from this disk.
     fn record_flush_failure(&self);
 }
@@ -58,10 +59,6 @@ pub enum SessionEnd {
     /// The connection closed or failed.
     #[error("the connection to the primary ended: {0}")]
     Wire(#[from] WireError),
-    /// The next operation depends on changes that another directory's session did not deliver. This
-    /// is not a failure of this node.
-    #[error("the changes of another directory of the module did not arrive")]
-    MissingDependency,
     /// An operation could not be applied.
     #[error("{0}")]
     Apply(#[from] ApplyError),
@@ -78,6 +75,8 @@ struct FrameWriter {
 /// A flush request.
 struct Flush {
     seq: Seq,
+    /// The index of the directory, unless the scope is all of them.
+    directory: usize,
     data_only: bool,
     scope: FlushScope,
 }
@@ -87,16 +86,84 @@ enum FlushScope {
     /// arrives. No request waits for it.
     StartWriteback(Arc<OpenObject>, u64),
     Objects(FlushSet),
-    /// Flushes everything, with object IDs up to the given one. The number identifies the
-    /// checkpoint, or is 0.
-    All(ObjectId, u32),
-    InSync(ObjectId),
-    CleanShutdown(ObjectId),
+    /// Flushes all directories, each with object IDs up to its element of the list.
+    All(Barrier, Vec<ObjectId>),
+}
+
+/// The purpose of a flush of all directories.
+#[derive(Clone, Copy)]
+enum Barrier {
+    /// The number identifies the checkpoint, or is 0 for `understudy sync`.
+    Checkpoint(u32),
+    InSync,
+    CleanShutdown,
+}
+
+/// The queues of the flush threads.
+struct FlushQueues {
+    /// One queue for each directory, so that a slow disk does not delay the flushes of another.
+    directories: Vec<Sender<Flush>>,
+    /// The queue for flushes of all directories.
+    all: Sender<Flush>,
+}
+
+/// A directory into which a session applies operations.
+pub struct SessionDirectory {
+    /// The name in the module's configuration, for messages.
+    pub name: String,
+    pub objects: Arc<Objects>,
+    /// The directory's `.understudy` directory.
+    pub meta_dir: OwnedFd,
+    /// The primary's exclude patterns.
+    pub exclude: Exclude,
+    /// Records the regions in which this node may have diverged from the primary.
+    pub activity_log: Option<Arc<ActivityLog>>,
+}
+
+impl SessionDirectory {
+    fn begin_resync(&self) -> Result<ResyncTarget, ApplyError> {
+        let target = self.objects.reset_staging_dir().and_then(|()| {
+            let (exclude, activity_log) = (self.exclude.clone(), self.activity_log.clone());
+            ResyncTarget::new(&self.objects, &self.meta_dir, exclude, activity_log)
+        });
+        with_context("resync preparation", target)
+    }
+
+    /// Marks everything dirty, so that the next resync compares everything. Used when this copy
+    /// differs from its assumed state to an unknown extent.
+    fn mark_all_dirty(&self) {
+        let Some(activity_log) = &self.activity_log else {
+            return;
+        };
+        let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
+        if let Err(err) = activity_log.begin_op().mark_regions_dirty(everything) {
+            tracing::error!(%err, "failed to write the activity log");
+        }
+    }
+
+    /// Frees the space that the resync occupies. `target` is its state, unless it has ended.
+    fn free_resync_space(&self, target: Option<ResyncTarget>) {
+        let freed = match target {
+            Some(mut target) => target.reclaim_space(&self.objects),
+            None => with_context(
+                "pre-resync snapshot",
+                (self.objects.snapshot_writer())
+                    .map_or(Ok(()), |writer| writer.abandon_to_free_space()),
+            ),
+        };
+        if let Err(err) = freed {
+            tracing::error!(
+                %err,
+                "failed to free space by discarding the pre-resync snapshot or the temporary \
+                 files of the resync"
+            );
+        }
+    }
 }
 
 /// One session with a primary.
 pub struct Session {
-    objects: Arc<Objects>,
+    directories: Vec<SessionDirectory>,
     link: Arc<Link>,
     writer: Mutex<FrameWriter>,
     applied: AtomicU64,
@@ -110,32 +177,26 @@ pub struct Session {
     /// The reason why this node ended the session, if it did.
     cause: Mutex<Option<(String, &'static str)>>,
     observer: Arc<dyn SessionObserver>,
-    /// Records the regions in which this node may have diverged from the primary.
-    activity_log: Option<Arc<ActivityLog>>,
-    /// The objects that the primary still has to send in this resync.
-    pending_objects: Mutex<Arc<Mutex<PendingObjects>>>,
-    /// The background removal of objects that the primary does not have. The pair is in sync only
-    /// when it has finished.
-    purging: Mutex<Option<Purger>>,
+    /// For each directory, the objects that the primary still has to send in this resync.
+    pending_objects: Mutex<Vec<Arc<Mutex<PendingObjects>>>>,
+    /// The background removals of objects that the primary does not have. The pair is in sync only
+    /// when they have finished.
+    purging: Mutex<Vec<Purger>>,
     start: Instant,
     /// The duration of the last flush, in microseconds.
     flush_us: AtomicU64,
-    write_order: WriteOrder,
-    is_closed: AtomicBool,
 }
 
 impl Session {
     /// Creates a session on a connection that has completed its handshake.
     pub fn new(
-        objects: Arc<Objects>,
+        directories: Vec<SessionDirectory>,
         link: Arc<Link>,
         sealer: Sealer,
         observer: Arc<dyn SessionObserver>,
-        activity_log: Option<Arc<ActivityLog>>,
-        write_order: WriteOrder,
     ) -> Arc<Session> {
         Arc::new(Session {
-            objects,
+            directories,
             link,
             writer: Mutex::new(FrameWriter {
                 sealer,
@@ -149,13 +210,10 @@ impl Session {
             end_flag: EventFlag::default(),
             cause: Mutex::default(),
             observer,
-            activity_log,
             pending_objects: Mutex::default(),
             purging: Mutex::default(),
             start: Instant::now(),
             flush_us: AtomicU64::new(u64::MAX),
-            write_order,
-            is_closed: AtomicBool::new(false),
         })
     }
 
@@ -212,7 +270,6 @@ impl Session {
 
     /// Closes the connection.
     pub fn close(&self) {
-        self.is_closed.store(true, SeqCst);
         self.link.shutdown();
     }
 
@@ -226,9 +283,9 @@ impl Session {
         self.end_flag.wait(timeout)
     }
 
-    /// Returns the object store of this session.
-    pub fn objects(&self) -> &Arc<Objects> {
-        &self.objects
+    /// Returns the directories, in the order of the module's configuration.
+    pub fn directories(&self) -> &[SessionDirectory] {
+        &self.directories
     }
 
     /// Returns the highest sequence number applied.
@@ -312,47 +369,59 @@ impl Session {
         );
     }
 
-    /// Serves the session until it ends. `meta_dir` is this replica's `.understudy` directory.
-    pub fn serve(
-        self: &Arc<Session>,
-        reader: FrameReader<transport::Receiver>,
-        meta_dir: &OwnedFd,
-        exclude: Exclude,
-    ) -> SessionEnd {
-        let (flushes, jobs) = bounded::<Flush>(FLUSH_QUEUE);
-        let workers: Vec<_> = (0..APPLY_FLUSHERS)
-            .filter_map(|number| {
-                let (session, jobs) = (self.clone(), jobs.clone());
-                std::thread::Builder::new()
-                    .name(format!("disk-{number}"))
-                    .spawn(move || session.run_flush_worker(&jobs))
-                    .ok()
-            })
-            .collect();
-        let ready = self.objects.reset_staging_dir().and_then(|()| {
-            ResyncTarget::new(&self.objects, meta_dir, exclude, self.activity_log.clone())
-        });
-        let (ended, target) = match ready {
-            Ok(target) => {
-                *self.pending_objects.lock() = target.pending.clone();
-                self.apply_until_session_ends(reader, target, &flushes)
-            }
-            Err(err) => (
-                ApplyError::System {
-                    operation: "resync preparation",
-                    err,
-                }
-                .into(),
-                None,
-            ),
+    /// Serves the session until it ends.
+    pub fn serve(self: &Arc<Session>, mut reader: FrameReader<transport::Receiver>) -> SessionEnd {
+        let mut workers = Vec::new();
+        let flushes = FlushQueues {
+            directories: (self.directories.iter())
+                .map(|_| self.start_flush_workers(APPLY_FLUSHERS, &mut workers))
+                .collect(),
+            all: self.start_flush_workers(1, &mut workers),
         };
-        self.free_space_if_disk_full(&ended, target);
+        let mut applier = Applier {
+            session: self,
+            targets: Vec::new(),
+            flushes,
+            directory: 0,
+            open: None,
+            first: true,
+            pending_flushes: Vec::new(),
+            no_waiter_ops: 0,
+            inline_flush: InlineFlushPolicy::new(self),
+        };
+        let Err(ended) = applier.run(&mut reader);
+        let Applier {
+            targets,
+            flushes,
+            directory,
+            ..
+        } = applier;
+        let directory = &self.directories[directory];
+        // Without free space, the next resync would fail at the same point. Any directory may share
+        // the file system, and the snapshot is useful only if it covers all of them.
+        if let SessionEnd::Apply(ApplyError::System {
+            err: Errno::NOSPC | Errno::DQUOT,
+            ..
+        }) = ended
+        {
+            let mut targets = targets.into_iter();
+            for directory in &self.directories {
+                directory.free_resync_space(targets.next().flatten());
+            }
+        }
         let has_diverged = matches!(&ended, SessionEnd::Apply(error) if is_tree_mismatch(error));
         if has_diverged {
-            self.mark_all_dirty();
+            directory.mark_all_dirty();
         }
-        if !matches!(ended, SessionEnd::Wire(_) | SessionEnd::MissingDependency) {
-            self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}"));
+        match &ended {
+            SessionEnd::Wire(_) => {}
+            SessionEnd::Apply(_) if self.directories.len() > 1 => {
+                self.report_failure_to_primary(&format!(
+                    "the secondary cannot continue: {ended} (directory {})",
+                    directory.name
+                ))
+            }
+            _ => self.report_failure_to_primary(&format!("the secondary cannot continue: {ended}")),
         }
         drop(flushes);
         self.has_ended.store(true, SeqCst);
@@ -364,10 +433,28 @@ impl Session {
         if has_diverged {
             // Mark everything dirty again, because a flush thread may just have cleared the
             // activity log.
-            self.mark_all_dirty();
+            directory.mark_all_dirty();
         }
-        self.objects.write_pending_mtimes(0);
+        for directory in &self.directories {
+            directory.objects.write_pending_mtimes(0);
+        }
         ended
+    }
+
+    /// Starts `count` flush threads that share one queue, and adds them to `workers`.
+    fn start_flush_workers(
+        self: &Arc<Session>,
+        count: usize,
+        workers: &mut Vec<JoinHandle<()>>,
+    ) -> Sender<Flush> {
+        let (queue, jobs) = bounded(FLUSH_QUEUE);
+        for _ in 0..count {
+            let (session, jobs) = (self.clone(), jobs.clone());
+            let thread = std::thread::Builder::new().name(format!("disk-{}", workers.len()));
+            // Without any thread, the first use of the queue ends the session.
+            workers.extend(thread.spawn(move || session.run_flush_worker(&jobs)));
+        }
+        queue
     }
 
     /// Rejects the session without applying anything. Reports `reason` to the primary and discards
@@ -393,82 +480,11 @@ impl Session {
         ended
     }
 
-    /// Marks everything dirty, so that the next resync compares everything. Used when this copy
-    /// differs from its assumed state to an unknown extent.
-    fn mark_all_dirty(&self) {
-        let Some(activity_log) = &self.activity_log else {
-            return;
-        };
-        if let Err(err) = activity_log
-            .begin_op()
-            .mark_regions_dirty(Aspect::ALL.into_iter().map(RegionKey::for_all_objects))
-        {
-            tracing::error!(%err, "failed to write the activity log");
-        }
-    }
-
-    /// Takes the next batch of objects that this node has created during the resync and has not yet
-    /// reported to the primary.
-    pub fn take_created_ranges(&self) -> Vec<CreatedRange> {
-        let pending_objects = self.pending_objects.lock().clone();
-        let mut pending_objects = pending_objects.lock();
-        pending_objects.take_unreported()
-    }
-
-    /// Applies operations until the session ends. Returns the reason, and the resync state if the
-    /// resync had not finished.
-    fn apply_until_session_ends(
-        &self,
-        mut reader: FrameReader<transport::Receiver>,
-        target: ResyncTarget,
-        flushes: &Sender<Flush>,
-    ) -> (SessionEnd, Option<ResyncTarget>) {
-        let mut applier = Applier {
-            session: self,
-            target: Some(target),
-            flushes,
-            open: None,
-            first: true,
-            pending_flushes: Vec::new(),
-            no_waiter_ops: 0,
-            inline_flush: InlineFlushPolicy::default(),
-        };
-        let ended = loop {
-            if let Err(ended) = applier.receive_and_apply_batch(&mut reader) {
-                break ended;
-            }
-        };
-        (ended, applier.target)
-    }
-
-    /// Frees space if the session ended on a full disk. Otherwise the next resync would fail at the
-    /// same point.
-    fn free_space_if_disk_full(&self, ended: &SessionEnd, target: Option<ResyncTarget>) {
-        if !matches!(
-            ended,
-            SessionEnd::Apply(ApplyError::System {
-                err: Errno::NOSPC | Errno::DQUOT,
-                ..
-            })
-        ) {
-            return;
-        }
-        let freed = match target {
-            Some(mut target) => target.reclaim_space(&self.objects),
-            None => with_context(
-                "pre-resync snapshot",
-                self.objects
-                    .snapshot_writer()
-                    .map_or(Ok(()), |keep| keep.abandon_to_free_space()),
-            ),
-        };
-        if let Err(err) = freed {
-            tracing::error!(
-                %err,
-                "failed to free space by discarding the pre-resync snapshot or the temporary \
-                 files of the resync"
-            );
-        }
+    /// Takes the next batch of objects that this node has created in `directory` during the resync
+    /// and has not yet reported to the primary.
+    pub fn take_created_ranges(&self, directory: usize) -> Vec<CreatedRange> {
+        let pending_objects = self.pending_objects.lock().get(directory).cloned();
+        pending_objects.map_or_else(Vec::new, |pending| pending.lock().take_unreported())
     }
 
     fn run_flush_worker(&self, jobs: &Receiver<Flush>) {
@@ -500,52 +516,61 @@ impl Session {
     }
 
     fn perform_flush(&self, job: &Flush) -> Result<(), String> {
-        let report_failure = |err: Errno| {
-            self.observer.record_flush_failure();
-            err.to_string()
-        };
-        match &job.scope {
-            FlushScope::Objects(FlushSet::Nothing) | FlushScope::StartWriteback(..) => Ok(()),
-            FlushScope::Objects(FlushSet::Objects(objects)) => objects
-                .iter()
-                .filter(|object| object.is_flushable())
-                .try_for_each(|object| flush_object(object, job.data_only))
-                .map_err(report_failure),
-            FlushScope::All(high_water, _)
-            | FlushScope::InSync(high_water)
-            | FlushScope::CleanShutdown(high_water) => {
-                self.objects.write_pending_mtimes(0);
-                sys::syncfs(self.objects.root()).map_err(report_failure)?;
-                inject_at("flushed-all");
-                self.objects
-                    .table
-                    .commit(*high_water)
-                    .map_err(|commit_err| commit_err.to_string())?;
-                inject_at("committed");
-                match job.scope {
-                    FlushScope::InSync(_) if self.has_failed() => {
-                        Err("the replication connection has already failed".into())
-                    }
-                    FlushScope::InSync(high_water) => {
-                        if let Some(purging) = self.purging.lock().take() {
-                            purging.wait_for_removals().map_err(|err| err.to_string())?;
-                            sys::syncfs(self.objects.root()).map_err(report_failure)?;
-                        }
-                        inject_at("done-before-record");
-                        self.observer.record_in_sync(high_water)?;
-                        inject_at("done-recorded");
-                        self.synced.store(true, SeqCst);
-                        Ok(())
-                    }
-                    FlushScope::CleanShutdown(high_water) => {
-                        self.observer.record_clean_shutdown(high_water)
-                    }
-                    FlushScope::All(high_water, number) if number > 0 => {
-                        self.observer.record_checkpoint(high_water, number)
-                    }
-                    _ => Ok(()),
-                }
+        let (barrier, high_water) = match &job.scope {
+            FlushScope::Objects(FlushSet::Nothing) | FlushScope::StartWriteback(..) => {
+                return Ok(());
             }
+            FlushScope::Objects(FlushSet::Objects(objects)) => {
+                return (objects.iter())
+                    .filter(|object| object.is_flushable())
+                    .try_for_each(|object| flush_object(object, job.data_only))
+                    .map_err(|err| self.record_flush_failure(job.directory, err));
+            }
+            FlushScope::All(barrier, high_water) => (*barrier, high_water),
+        };
+        self.flush_file_systems()?;
+        inject_at("flushed-all");
+        for (directory, high_water) in self.directories.iter().zip(high_water) {
+            (directory.objects.table.commit(*high_water)).map_err(|err| err.to_string())?;
+        }
+        inject_at("committed");
+        match barrier {
+            Barrier::InSync if self.has_failed() => {
+                Err("the replication connection has already failed".into())
+            }
+            Barrier::InSync => {
+                for purging in std::mem::take(&mut *self.purging.lock()) {
+                    purging.wait_for_removals().map_err(|err| err.to_string())?;
+                }
+                self.flush_file_systems()?;
+                inject_at("done-before-record");
+                self.observer.record_in_sync(high_water)?;
+                inject_at("done-recorded");
+                self.synced.store(true, SeqCst);
+                Ok(())
+            }
+            Barrier::CleanShutdown => self.observer.record_clean_shutdown(high_water),
+            Barrier::Checkpoint(0) => Ok(()),
+            Barrier::Checkpoint(number) => self.observer.record_checkpoint(high_water, number),
+        }
+    }
+
+    fn flush_file_systems(&self) -> Result<(), String> {
+        let results = map_in_parallel(&self.directories, |directory| {
+            directory.objects.write_pending_mtimes(0);
+            sys::syncfs(directory.objects.root())
+        });
+        (results.into_iter().enumerate()).try_for_each(|(index, result)| {
+            result.map_err(|err| self.record_flush_failure(index, err))
+        })
+    }
+
+    /// Records a failed flush of `directory`, and returns its description.
+    fn record_flush_failure(&self, directory: usize, err: Errno) -> String {
+        self.observer.record_flush_failure();
+        match self.directories.as_slice() {
+            [_] => err.to_string(),
+            all => format!("{err} (directory {})", all[directory].name),
         }
     }
 }
@@ -553,8 +578,11 @@ impl Session {
 /// Validates and applies the operations of a session in sequence order.
 struct Applier<'a> {
     session: &'a Session,
-    target: Option<ResyncTarget>,
-    flushes: &'a Sender<Flush>,
+    /// The state of each directory's resync, until it ends.
+    targets: Vec<Option<ResyncTarget>>,
+    flushes: FlushQueues,
+    /// The directory of the latest frame.
+    directory: usize,
     /// The operation of which more frames are expected.
     open: Option<Seq>,
     /// True until the first operation, which may have any sequence number.
@@ -568,20 +596,36 @@ struct Applier<'a> {
 
 /// Decides whether the session thread performs a flush itself. That has the lowest latency if no
 /// other operation is waiting and the disk is fast. Otherwise one flush would delay all operations.
-#[derive(Default)]
 struct InlineFlushPolicy {
+    /// False if the directories are on several file systems. One of them could become slow at any
+    /// time and must not delay the others.
+    is_enabled: bool,
     /// The number of upcoming flushes that go to the pool, because operations queued up behind the
     /// last inline flush.
     backoff: u32,
 }
 
 impl InlineFlushPolicy {
+    fn new(session: &Session) -> InlineFlushPolicy {
+        let device = |directory: &SessionDirectory| {
+            rustix::fs::fstat(directory.objects.root())
+                .ok()
+                .map(|stat| stat.st_dev)
+        };
+        InlineFlushPolicy {
+            is_enabled: (session.directories.windows(2))
+                .all(|pair| device(&pair[0]) == device(&pair[1])),
+            backoff: 0,
+        }
+    }
+
     fn should_flush_inline(&mut self, session: &Session) -> bool {
         if self.backoff > 0 {
             self.backoff -= 1;
             return false;
         }
-        session.flush_us.load(SeqCst) <= INLINE_FLUSH_US
+        self.is_enabled
+            && session.flush_us.load(SeqCst) <= INLINE_FLUSH_US
             && !session.link.wait_readable(Duration::ZERO).unwrap_or(true)
     }
 
@@ -593,6 +637,25 @@ impl InlineFlushPolicy {
 }
 
 impl Applier<'_> {
+    /// Applies operations until the session ends, and returns the reason.
+    fn run(
+        &mut self,
+        reader: &mut FrameReader<transport::Receiver>,
+    ) -> Result<Infallible, SessionEnd> {
+        for (index, directory) in self.session.directories.iter().enumerate() {
+            self.directory = index;
+            let target = directory.begin_resync()?;
+            self.session
+                .pending_objects
+                .lock()
+                .push(target.pending.clone());
+            self.targets.push(Some(target));
+        }
+        loop {
+            self.receive_and_apply_batch(reader)?;
+        }
+    }
+
     /// Receives once, applies all complete frames, and sends at most one cumulative
     /// acknowledgement.
     fn receive_and_apply_batch(
@@ -641,7 +704,11 @@ impl Applier<'_> {
         for flush in self.pending_flushes.drain(..) {
             // The queue is bounded. If the disk falls far behind, receiving blocks, which throttles
             // the primary.
-            if self.flushes.send(flush).is_err() {
+            let queue = match flush.scope {
+                FlushScope::All(..) => &self.flushes.all,
+                _ => &self.flushes.directories[flush.directory],
+            };
+            if queue.send(flush).is_err() {
                 return Err(SessionEnd::ProtocolError(
                     "the flush threads have exited".into(),
                 ));
@@ -650,30 +717,18 @@ impl Applier<'_> {
         Ok(())
     }
 
-    /// Waits until another engine of the module has applied `seq`. Pending flushes are dispatched
-    /// first, so they are not delayed.
-    fn wait_for_dependency(&mut self, engine: &[u8], seq: Seq) -> Result<(), SessionEnd> {
-        let (session, began) = (self.session, Instant::now());
-        if !session.write_order.wait_until_applied(engine, seq, || true) {
-            self.dispatch_flushes()?;
-        }
-        let should_abort =
-            || session.is_closed.load(SeqCst) || began.elapsed() > FLUSH_STALL_TIMEOUT;
-        session
-            .write_order
-            .wait_until_applied(engine, seq, should_abort)
-            .then_some(())
-            .ok_or(SessionEnd::MissingDependency)
-    }
-
     fn process_frame(&mut self, frame: &Frame<'_>) -> Result<(), SessionEnd> {
         let header = frame.header;
         if header.kind == kind::PING {
             return Ok(());
         }
-        if header.kind == kind::AFTER {
-            return self.wait_for_dependency(frame.body, header.offset.get());
+        let directory = usize::from(header.directory.get());
+        if directory >= self.targets.len() {
+            return Err(SessionEnd::ProtocolError(format!(
+                "there is no directory {directory}"
+            )));
         }
+        self.directory = directory;
         let seq = header.seq.get();
         let _span = tracing::debug_span!("operation", seq, kind = header.kind).entered();
         let applied = self.session.applied.load(SeqCst);
@@ -681,7 +736,6 @@ impl Applier<'_> {
             .map_err(SessionEnd::ProtocolError)?;
         self.first = false;
         let (object, offset) = validate_object_and_offset(
-            header.kind,
             header.object.get(),
             header.offset.get(),
             frame.payload.len(),
@@ -726,15 +780,16 @@ impl Applier<'_> {
             return Ok(());
         }
         self.open = None;
-        if self.target.is_some() {
+        if self.targets[directory].is_some() {
             inject_at("resync-applied");
         }
         self.session.applied.store(seq, SeqCst);
-        self.session.write_order.publish_seq(seq);
+
         self.no_waiter_ops += Seq::from(header.flags & op::NO_WAITER != 0);
         if let Some(scope) = scope {
             let flush = Flush {
                 seq,
+                directory,
                 data_only: op.flags & op::VARIANT != 0 || op.kind == kind::WRITE,
                 scope,
             };
@@ -745,13 +800,20 @@ impl Applier<'_> {
 
     /// Applies one frame. Returns the flush that is needed to complete the operation, if any.
     fn apply_frame(&mut self, op: &Incoming<'_>) -> Result<Option<FlushScope>, SessionEnd> {
-        let objects = &self.session.objects;
+        let barrier = match op.kind {
+            kind::SYNC_DONE => Some(Barrier::InSync),
+            kind::SYNC_ALL => Some(Barrier::Checkpoint(op.aux)),
+            kind::LEAVE => Some(Barrier::CleanShutdown),
+            _ => None,
+        };
+        if let Some(barrier) = barrier {
+            return self.check_barrier(barrier, op.body).map(Some);
+        }
+        let objects = &self.session.directories[self.directory].objects;
+        let target = &mut self.targets[self.directory];
         let stable = op.flags & op::STABLE != 0;
         let resync_finished =
             || SessionEnd::ProtocolError("resync operation after the end of the resync".into());
-        if let (kind::SYNC_ALL | kind::LEAVE, Some(target)) = (op.kind, &self.target) {
-            target.check_deferred_error()?;
-        }
         let touched = match op.kind {
             kind::SYNC_NAMES
             | kind::PARK
@@ -759,24 +821,21 @@ impl Applier<'_> {
             | kind::SYNC_PURGE
             | kind::SYNC_META
             | kind::SYNC_GONE => {
-                self.target
+                target
                     .as_mut()
                     .ok_or_else(resync_finished)?
                     .apply_resync_op(objects, op)?;
                 FlushSet::Nothing
             }
-            kind::SYNC_DONE => {
-                let purging = self
-                    .target
+            kind::SYNC_END => {
+                let purging = target
                     .take()
                     .ok_or_else(resync_finished)?
                     .complete_resync(objects)?;
-                *self.session.purging.lock() = Some(purging);
-                return Ok(Some(FlushScope::InSync(ObjectId(op.offset))));
+                self.session.purging.lock().push(purging);
+                FlushSet::Nothing
             }
-            kind::SYNC_ALL => return Ok(Some(FlushScope::All(ObjectId(op.offset), op.aux))),
-            kind::LEAVE => return Ok(Some(FlushScope::CleanShutdown(ObjectId(op.offset)))),
-            _ => match &mut self.target {
+            _ => match target {
                 Some(target) => target.apply_live_op(objects, op)?,
                 None => apply_incoming_op(objects, op)?,
             },
@@ -786,32 +845,48 @@ impl Applier<'_> {
         let streamed = op.kind == kind::WRITE
             && op.mtime == Timestamp::default()
             && op.offset / RESYNC_WRITEBACK_BYTES < end / RESYNC_WRITEBACK_BYTES;
+        let flushes = &self.flushes.directories[self.directory];
         if streamed
-            && self.flushes.is_empty()
+            && flushes.is_empty()
             && let Ok(object) = objects.get_or_open(op.object)
         {
-            let _ = self.flushes.try_send(Flush {
+            let _ = flushes.try_send(Flush {
                 seq: 0,
+                directory: self.directory,
                 data_only: true,
                 scope: FlushScope::StartWriteback(object, end),
             });
         }
         Ok(stable.then_some(FlushScope::Objects(touched)))
     }
+
+    /// Validates a request to flush all directories. `body` lists their ID high-water marks.
+    fn check_barrier(&self, barrier: Barrier, body: &[u8]) -> Result<FlushScope, SessionEnd> {
+        let high_water: Vec<ObjectId> = op::decode(body).map_err(SessionEnd::ProtocolError)?;
+        if high_water.len() != self.targets.len() {
+            return Err(SessionEnd::ProtocolError(
+                "wrong number of directories".into(),
+            ));
+        }
+        for target in self.targets.iter().flatten() {
+            if matches!(barrier, Barrier::InSync) {
+                return Err(SessionEnd::ProtocolError(
+                    "the resync of a directory has not ended".into(),
+                ));
+            }
+            target.check_deferred_error()?;
+        }
+        Ok(FlushScope::All(barrier, high_water))
+    }
 }
 
 /// Validates the object ID and offset of a frame, so that later arithmetic on them cannot overflow.
 fn validate_object_and_offset(
-    kind: u8,
     object: u64,
     offset: u64,
     length: usize,
 ) -> Result<(ObjectId, u64), String> {
     let object = ObjectId::try_from(object)?;
-    if matches!(kind, kind::SYNC_DONE | kind::SYNC_ALL | kind::LEAVE) {
-        // For these kinds, the offset field holds the ID high-water mark.
-        return Ok((object, ObjectId::try_from(offset)?.0));
-    }
     match offset.checked_add(length as u64) {
         Some(end) if end <= i64::MAX as u64 => Ok((object, offset)),
         _ => Err(format!(
@@ -850,26 +925,22 @@ fn validate_sequence_number(
 mod tests {
     use super::{validate_object_and_offset, validate_sequence_number};
     use crate::id::ObjectId;
-    use crate::op::kind;
+    use crate::op;
 
     /// Regression test: a high-water mark near `u64::MAX` made all later objects share one ID.
     #[test]
     fn out_of_range_ids_and_offsets_are_rejected() {
         assert_eq!(
-            validate_object_and_offset(kind::WRITE, 17, 4096, 10),
+            validate_object_and_offset(17, 4096, 10),
             Ok((ObjectId(17), 4096))
         );
         assert!(
-            validate_object_and_offset(kind::WRITE, 17, i64::MAX as u64, 1).is_err()
-                && validate_object_and_offset(kind::WRITE, 17, u64::MAX, 1).is_err()
+            validate_object_and_offset(17, i64::MAX as u64, 1).is_err()
+                && validate_object_and_offset(17, u64::MAX, 1).is_err()
         );
-        assert!(validate_object_and_offset(kind::CREATE, u64::MAX - 1, 0, 0).is_err());
-        for kind in [kind::SYNC_DONE, kind::SYNC_ALL, kind::LEAVE] {
-            assert!(
-                validate_object_and_offset(kind, 1, 1000, 0).is_ok()
-                    && validate_object_and_offset(kind, 1, u64::MAX - 1, 0).is_err()
-            );
-        }
+        assert!(validate_object_and_offset(u64::MAX - 1, 0, 0).is_err());
+        let decode_high_water = |id: u64| op::decode::<Vec<ObjectId>>(&op::encode(&[id]));
+        assert!(decode_high_water(1000).is_ok() && decode_high_water(u64::MAX - 1).is_err());
         assert!(validate_sequence_number((1, 0), u64::MAX, None, false).is_err());
     }
 

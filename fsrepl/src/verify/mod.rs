@@ -110,9 +110,6 @@ pub enum VerifyError {
     /// A conflict copy could not be created, so the repair did not start.
     #[error("cannot preserve the {0}'s version: {1}; nothing was overwritten")]
     Preserve(Side, PreserveError),
-    /// The other directories of the module did not become ready for the repair in time.
-    #[error("timed out waiting for the module's other directories; nothing was overwritten")]
-    NotReleased,
     /// The verification was stopped on request.
     #[error("stopped on request")]
     Stopped,

@@ -274,8 +274,8 @@ impl Opener {
 pub struct Header {
     pub kind: u8,
     pub flags: u8,
-    /// Sent as 0, ignored when received.
-    pub reserved: U16,
+    /// The index of the replicated directory to which the frame refers.
+    pub directory: U16,
     /// The body length in bytes, which `Sealer::seal` sets.
     pub body_len: U32,
     /// The payload length in bytes, which `Sealer::seal` sets.
@@ -309,6 +309,13 @@ impl Header {
     pub fn with_sequence(mut self, seq: u64, after: u64) -> Self {
         self.seq = seq.into();
         self.after = after.into();
+        self
+    }
+
+    /// Sets the index of the replicated directory.
+    #[must_use]
+    pub fn with_directory(mut self, directory: u16) -> Self {
+        self.directory = directory.into();
         self
     }
 

@@ -32,9 +32,6 @@ const VERSIONS: VersionRange = VersionRange {
     oldest: 4,
     newest: 4,
 };
-/// The first version in which the secondary preserves write order across the directories of a
-/// module ([`crate::op::kind::AFTER`]).
-pub const WRITE_ORDER_VERSION: u16 = 3;
 
 /// Returns the versions that this node advertises.
 fn advertised_versions() -> VersionRange {

@@ -14,7 +14,7 @@ pub mod keys;
 mod tests;
 
 pub use frame::{Frame, FrameReader, Header, Opener, Recv, Sealer};
-pub use handshake::{Channel, Established, HandshakeError, WRITE_ORDER_VERSION, accept, connect};
+pub use handshake::{Channel, Established, HandshakeError, accept, connect};
 pub use keys::{Auth, Key, KeyError, KeyRing};
 use std::io;
 

@@ -20,8 +20,8 @@ use cluster::witness::WitnessedCluster;
 use fsrepl::activity_log::{ActivityLog, Limits};
 use fsrepl::conflict_copy::snapshot::{PreResyncSnapshot, UndoHeader};
 use fsrepl::id::ObjectId;
-use fsrepl::identity::flags::IdentityFlags;
-use fsrepl::identity::{Identity, boot_id};
+
+use fsrepl::identity::{Identity, IdentityStore, Location, boot_id};
 use fsrepl::node::registry::Registry;
 use fsrepl::objects::Objects;
 use fsrepl::wire::KeyRing;
@@ -235,15 +235,18 @@ fn append_checksum_line(input: &[u8]) -> Vec<u8> {
 
 fn fuzz_identity_file(input: &[u8]) -> bool {
     let scratch = Scratch::new();
-    let root = open_dir(scratch.path());
+    let open = || {
+        let location = Location::read("data", "/data".into(), open_dir(scratch.path()).into())?;
+        IdentityStore::open(vec![location])
+    };
     scratch.write(".understudy/identity", input);
-    let _ = Identity::load(&root);
+    let _ = open();
     scratch.write(".understudy/identity", append_checksum_line(input));
-    let Ok(Some(identity)) = Identity::load(&root) else {
+    let Ok((store, Some(identity))) = open() else {
         return false;
     };
-    identity.store(&root).expect("store the identity");
-    assert_eq!(Identity::load(&root).expect("reload"), Some(identity));
+    store.store(&identity).expect("store the identity");
+    assert_eq!(open().expect("reload").1, Some(identity));
     true
 }
 
@@ -252,10 +255,16 @@ fn build_identity_seeds() -> Vec<Vec<u8>> {
     identity.begin_generation(ID, &[], "boot".into());
     let mut file = json!(identity);
     file["schema"] = 2.into();
-    let mut previous = json!(IdentityFlags::from(identity));
-    previous["schema"] = 1.into();
-    previous["state"].take();
-    serialize_json_seeds([file, previous])
+    let mut current = file.clone();
+    current["schema"] = 3.into();
+    current["directories"] = json!([{"id": ID, "name": "data", "set": ID, "state": "current"}]);
+    current["placement"] = json!({"directory": ID, "revision": 2, "durable": {ID.to_string(): 1}});
+    let flags = json!({
+        "schema": 1, "set": ID, "name": "data", "node": ID, "current": ID, "history": [],
+        "role": "primary", "data": "uptodate", "peer_outdated": true, "in_sync_open": false,
+        "boot_id": "boot", "checkpoint": 3, "last_sync": null, "alone": true,
+    });
+    serialize_json_seeds([current, file, flags])
 }
 
 fn fuzz_witness_record(input: &[u8]) -> bool {

@@ -11,12 +11,12 @@ use fsrepl::activity_log::DirtySet;
 use fsrepl::apply::Exclude;
 use fsrepl::id::ObjectId;
 use fsrepl::identity::Identity;
-use fsrepl::identity::flags::IdentityFlags;
+
 use fsrepl::objects::Objects;
 use fsrepl::op::{self, Op, QueryRequest, QueryResult, kind};
 use fsrepl::replica::primary::Primary;
-use fsrepl::replica::secondary::{Session, SessionEnd, SessionObserver};
-use fsrepl::replica::write_order::WriteOrder;
+use fsrepl::replica::secondary::{Session, SessionDirectory, SessionEnd, SessionObserver};
+
 use fsrepl::replica::{Ack, Hello, Refusal, Welcome};
 use fsrepl::resync::digest;
 use fsrepl::transport::{self, Link, ReaderThread, Receiver, Transport};
@@ -152,8 +152,10 @@ fn fuzz_message_bodies(input: &[u8]) -> bool {
         check_msgpack_round_trip::<Hello>(input),
         check_msgpack_round_trip::<op::QueryResponse>(input),
     );
-    if let Some(Hello::Ordered { exclude, .. }) = &hello {
-        let _ = Exclude::new(exclude);
+    if let Some(Hello::Ordered { directories, .. }) = &hello {
+        for directory in directories {
+            let _ = Exclude::new(&directory.exclude);
+        }
     }
     if let Some(QueryResult::Marks {
         keys,
@@ -194,10 +196,11 @@ fn build_body_seeds() -> Vec<Vec<u8>> {
     let response = |result| encode_body::<op::QueryResponse>(json!([1, result]));
     let mut seeds = vec![
         encode_body::<Hello>(json!({"Ordered": {
-            "session": id, "sender": IdentityFlags::from(Identity::for_new_replica_set("data")), "incarnation": id, "floor": 16,
-            "lost_power": false, "exclude": ["/a/**", "*.{pid,tmp}"], "timeout_ms": 1000,
+            "session": id, "sender": Identity::for_new_replica_set("data"), "incarnation": id,
+            "lost_power": false, "timeout_ms": 1000,
+            "directories": [[16, ["/a/**", "*.{pid,tmp}"], [[16, 0]]]],
         }})),
-        encode_body::<Welcome>(json!(["reason", "code", "Changed", 1, 16, id])),
+        encode_body::<Welcome>(json!(["reason", "code", 1, id, [["Changed", 16]]])),
         response(json!({"Digests": [[4096, [1, 0, 0]]]})),
         response(json!({"Stats": [[1, [2, 3]], null]})),
         response(
@@ -227,15 +230,15 @@ struct NoRecords;
 impl SessionObserver for NoRecords {
     fn record_flush_failure(&self) {}
 
-    fn record_in_sync(&self, _: ObjectId) -> Result<(), String> {
+    fn record_in_sync(&self, _: &[ObjectId]) -> Result<(), String> {
         Ok(())
     }
 
-    fn record_checkpoint(&self, _: ObjectId, _: u32) -> Result<(), String> {
+    fn record_checkpoint(&self, _: &[ObjectId], _: u32) -> Result<(), String> {
         Ok(())
     }
 
-    fn record_clean_shutdown(&self, _: ObjectId) -> Result<(), String> {
+    fn record_clean_shutdown(&self, _: &[ObjectId]) -> Result<(), String> {
         Ok(())
     }
 }
@@ -256,7 +259,7 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
         }
         header.seq = expected.wrapping_add(header.seq.get()).into();
         let continues = header.kind == kind::WRITE && header.flags & op::MORE != 0;
-        expected += u64::from(!continues && !matches!(header.kind, kind::PING | kind::AFTER));
+        expected += u64::from(!continues && header.kind != kind::PING);
         frame.seal(&mut sealer, &mut wire);
     }
     let (link, reader, peer) = open_loopback_link();
@@ -279,15 +282,20 @@ fn fuzz_secondary_session(input: &[u8]) -> bool {
         objects
             .init_unlinked_files_dir(&meta_dir)
             .expect("prepare the replica");
+        let directory = SessionDirectory {
+            name: "data".into(),
+            objects: objects.clone(),
+            meta_dir: meta_dir.into(),
+            exclude: Exclude::default(),
+            activity_log: None,
+        };
         let session = Session::new(
-            objects.clone(),
+            vec![directory],
             link,
             Sealer::insecure(),
             Arc::new(NoRecords),
-            None,
-            WriteOrder::default(),
         );
-        let session_end = session.serve(reader, &meta_dir, Exclude::default());
+        let session_end = session.serve(reader);
         for query in queries {
             run_query(&objects, &query.request);
         }
@@ -341,7 +349,9 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
             encode_body::<op::Query>(json!([1, request])),
         )
     };
-    let done = frame(Header::new(kind::SYNC_DONE), vec![]);
+    let high_water = op::encode(&[symlink]);
+    let end = frame(Header::new(kind::SYNC_END), vec![]);
+    let done = frame(Header::new(kind::SYNC_DONE), high_water.clone());
 
     let names = encode_body::<op::SyncNames>(json!([entries]));
     let resync = [
@@ -363,6 +373,7 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
         meta(file, 0o100_600, Some(7)),
         meta(dir, 0o040_700, None),
         meta(symlink, 0o120_777, None),
+        end.clone(),
         done.clone(),
         query(json!({"Digests": {"block": 4096, "pieces": [[file, 0, 1]]}})),
         query(json!({"Details": [root, file, symlink]})),
@@ -400,12 +411,15 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
             encode_body::<op::Name>(name(dir, "l")),
         ),
         frame(header(kind::FSYNC, file).with_flags(op::STABLE), vec![]),
-        frame(Header::new(kind::SYNC_ALL).with_flags(op::STABLE), vec![]),
+        frame(
+            Header::new(kind::SYNC_ALL).with_flags(op::STABLE),
+            high_water,
+        ),
     ];
     vec![
         join_records(resync),
         join_records([&created[..], &live].concat()),
-        join_records([&[done][..], &created, &live].concat()),
+        join_records([&[end, done][..], &created, &live].concat()),
     ]
 }
 
@@ -413,20 +427,14 @@ fn build_secondary_seeds() -> Vec<Vec<u8>> {
 fn fuzz_acknowledgements(input: &[u8]) -> bool {
     let (link, reader, peer) = open_loopback_link();
     let (losses, lost) = crossbeam::channel::unbounded();
-    let primary = Arc::new(Primary::new(Ack::Memory, WriteOrder::default(), losses));
+    let primary = Arc::new(Primary::new(Ack::Memory, losses));
     primary
-        .attach_connection(
-            1,
-            wire::WRITE_ORDER_VERSION,
-            link,
-            Sealer::insecure(),
-            reader,
-        )
+        .attach_connection(1, link, Sealer::insecure(), reader)
         .expect("attach the link");
     let operation = Op::new(kind::FSYNC, ObjectId::ROOT);
-    primary.send_resync_op(&operation, false);
+    primary.send_resync_op(0, &operation, false);
     let last = primary
-        .send_resync_op(&operation, true)
+        .send_resync_op(0, &operation, true)
         .expect("the link is up");
     send_and_shut_down(&peer, &to_wire_frames(input));
     lost.recv_timeout(sockets::TIMEOUT)

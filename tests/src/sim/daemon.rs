@@ -486,6 +486,7 @@ impl World {
             exists: disk.identity.is_some(),
             replica: disk.replica.clone(),
             session,
+            unavailable: None,
         }
     }
 

@@ -546,8 +546,7 @@ fn check_directory_is_distinct(
         );
         return false;
     }
-    // The first directory's engine has the module's name. The names of the other engines include
-    // the directory's name.
+    // `--directory` takes a name or a path, so a name among several must not look like a path.
     if !taken.is_empty()
         && (replicate.name.contains('/') || replicate.name.len() > limits::MAX_DIRECTORY_NAME_LEN)
     {

@@ -1,27 +1,31 @@
 //! The state of this node's replicated directories, and the processes that still use them. The
-//! state comes from the engines while they run, and is read from disk otherwise.
+//! state comes from the engine while it runs, and is read from disk otherwise.
 
 use super::super::node::Node;
-use super::{FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL, Mirror};
+use super::{
+    AVAILABILITY_POLL_INTERVAL, FORCED_UNMOUNT_DELAY, HOLDER_KILL_DELAY, HOLDER_SCAN_INTERVAL,
+    Mirror,
+};
 use crate::config::Module;
 use crate::controller::{Session, Stored};
 use crate::daemon::status_store::StatusStore;
-use crate::engine::{self, EngineGroup};
+use crate::engine::{self, Engine};
 use crate::module::process::{ProcessIdentity, signal_process};
-use crate::replica::{Generation, Replica, merge_replicas};
+use crate::replica::{Generation, Replica};
 use fsrepl::conflict_copy::snapshot::RollbackReport;
 use fsrepl::node::api::{ConflictCopyInfo, EngineView};
 use fsrepl::node::change::IdentityChange;
 use fsrepl::node::holders::{Holder, find_processes_using_device};
-use fsrepl::node::identity::{Identity, LeaseHolder};
+use fsrepl::node::identity::{Identity, LeaseHolder, META_DIR};
 use fsrepl::node::mount_guard::ReadOnlyCover;
 use fsrepl::node::mounts::engine_device_on;
 use fsrepl::node::offline::OfflineReplica;
+use fsrepl::node::options::DirectoryOptions;
 use fsrepl::node::{conflict_commands, mount};
 use fsrepl::report::{Failure, FailureKind};
 use parking_lot::Mutex;
 use rustix::process::Signal;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 use uuid::Uuid;
@@ -29,8 +33,9 @@ use uuid::Uuid;
 /// The local replica of one module.
 #[derive(Debug)]
 pub struct LocalReplica {
-    /// Never empty. The replica set of the first directory identifies the module to the quorum.
-    directories: Vec<Directory>,
+    directories: Vec<DirectoryOptions>,
+    /// The last known identity.
+    identity: Option<Identity>,
     state: PathBuf,
     run: PathBuf,
     module: String,
@@ -38,40 +43,26 @@ pub struct LocalReplica {
     durable: bool,
     /// The conflict copies in the directories, as last read while no engine was running.
     conflict_copies: Vec<ConflictCopyInfo>,
-    /// The error from the last attempt to read the replica, if it failed.
-    pub read_error: Option<String>,
-}
-
-/// One replicated directory.
-#[derive(Debug)]
-struct Directory {
-    path: PathBuf,
-    engine: String,
-    /// The last known identity.
-    identity: Option<Identity>,
+    /// The reason why the replica could not be read or written at the last attempt. No engine is
+    /// started while it is set.
+    pub unavailable: Option<String>,
+    /// The earliest time for the next check whether the directories are available again.
+    next_poll: Instant,
 }
 
 impl LocalReplica {
     pub fn new(node: &Node, module: &Module) -> LocalReplica {
-        let directory = |(path, engine): (&crate::config::ReplicateConfig, String)| Directory {
-            path: path.directory.clone(),
-            engine,
-            identity: None,
-        };
         LocalReplica {
-            directories: module
-                .replicate
-                .iter()
-                .zip(module.engine_names())
-                .map(directory)
-                .collect(),
+            directories: module.directory_options(),
+            identity: None,
             state: node.paths.state.clone(),
             run: node.paths.run.clone(),
             module: module.name.clone(),
             boot: node.boot.clone(),
             durable: module.ack == fsrepl::node::options::Ack::Disk,
             conflict_copies: Vec::new(),
-            read_error: None,
+            unavailable: None,
+            next_poll: Instant::now(),
         }
     }
 
@@ -81,140 +72,93 @@ impl LocalReplica {
         &self.conflict_copies
     }
 
-    /// Returns the merged state of all directories, on which decisions are based.
-    pub fn merged_replica(&self) -> Replica {
-        let all: Vec<Replica> = self
-            .directories
-            .iter()
-            .map(|directory| self.replica_state_from_identity(directory.identity.as_ref()))
-            .collect();
-        merge_replicas(&all)
+    /// Returns the state of the replica, on which decisions are based.
+    pub fn replica_state(&self) -> Replica {
+        self.identity
+            .as_ref()
+            .map_or_else(Replica::default, |identity| {
+                Replica::from_identity(identity, &self.boot, self.durable)
+            })
     }
 
-    /// Returns the merged state together with the other stored values that the controller needs.
+    /// Returns the replica's state together with the other stored values that the controller needs.
     pub fn build_persisted_controller_state(&self) -> Stored {
         Stored {
-            replica: self.merged_replica(),
-            exists: self.has_any_replica_directory(),
-            session: self.generation_and_session_hash(),
+            replica: self.replica_state(),
+            exists: self.is_replica(),
+            session: self
+                .identity
+                .as_ref()
+                .map(|identity| (identity.current, identity.session)),
+            unavailable: self.unavailable.clone(),
         }
     }
 
-    fn replica_state_from_identity(&self, identity: Option<&Identity>) -> Replica {
-        identity.map_or_else(Replica::default, |identity| {
-            Replica::from_identity(identity, &self.boot, self.durable)
-        })
-    }
-
-    /// Returns the ID of the module's replica set. Returns `None` before the initial sync, or if
-    /// one of several directories is unreadable.
+    /// Returns the ID of the module's replica set, or `None` before the first start.
     pub fn replica_set_id(&self) -> Option<Uuid> {
-        let [first, others @ ..] = self.directories.as_slice() else {
-            return None;
-        };
-        let is_readable = others.is_empty() || self.read_error.is_none();
-        first
-            .identity
+        self.identity.as_ref().map(|identity| identity.set)
+    }
+
+    /// Returns true if at least one directory has been replicated.
+    pub fn is_replica(&self) -> bool {
+        self.identity.is_some()
+    }
+
+    /// Returns true if the directories have never held a complete copy of this module's data, so
+    /// that they may be replaced with the peer's.
+    pub fn has_no_generation(&self) -> bool {
+        self.identity
             .as_ref()
-            .filter(|_| is_readable)
-            .map(|identity| identity.set)
+            .is_none_or(|identity| identity.current.is_nil())
     }
 
-    /// Returns true if at least one directory is a replica.
-    pub fn has_any_replica_directory(&self) -> bool {
-        self.directories
-            .iter()
-            .any(|directory| directory.identity.is_some())
-    }
-
-    /// Returns true if the directory at `index` is not a copy of this module's data and may be
-    /// replaced with the peer's.
-    ///
-    /// A directory without a replica identity qualifies only if none of the module's directories is
-    /// a replica. Otherwise it was added to the module later, and must be empty unless the operator
-    /// confirms.
-    pub fn may_overwrite_directory(&self, index: usize) -> bool {
-        match self
-            .directories
-            .get(index)
-            .map(|directory| &directory.identity)
-        {
-            Some(Some(identity)) => identity.current.is_nil(),
-            _ => !self.has_any_replica_directory(),
-        }
-    }
-
-    /// Returns the generations that the directory at `index` has missed compared with the others.
-    /// They must enter its history when all directories start a new generation.
-    pub fn list_missed_generations(&self, index: usize) -> Vec<Generation> {
-        let local = self.replica_state_from_identity(
-            self.directories
-                .get(index)
-                .and_then(|directory| directory.identity.as_ref()),
-        );
-        if local.current.is_none() {
-            return Vec::new();
-        }
-        self.merged_replica()
-            .current_and_past_generations()
-            .into_iter()
-            .filter(|generation| !local.has_generation(*generation))
-            .collect()
-    }
-
-    /// Updates the identities from the engines' status. Returns true if any has changed.
+    /// Updates the identity from the engine's status. Returns true if it has changed.
     pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
-        let mut changed = false;
-        for (directory, identity) in self.directories.iter_mut().zip(&view.identities) {
-            if identity.is_some() && directory.identity != *identity {
-                directory.identity.clone_from(identity);
-                changed = true;
-            }
+        let has_changed = view.identity.is_some() && self.identity != view.identity;
+        if has_changed {
+            self.identity.clone_from(&view.identity);
         }
-        changed
+        has_changed
     }
 
-    /// Returns the current generation and one session number that combines those of all
-    /// directories, or `None` unless every directory has a replica identity.
-    pub fn generation_and_session_hash(&self) -> Option<Session> {
-        let all: Option<Vec<&Identity>> = self
-            .directories
-            .iter()
-            .map(|directory| directory.identity.as_ref())
-            .collect();
-        let all = all?;
-        let first = all.first()?;
-        Some((
-            first.current,
-            hash_session_numbers(all.iter().map(|identity| identity.session)),
-        ))
-    }
-
-    /// Reads the replica from disk. No engine may be running.
+    /// Reads the replica from disk. No engine may be running. If no directory can be read, the last
+    /// known identity remains.
     pub fn read_from_disk(&mut self) {
-        let mut read_error = None;
-        self.conflict_copies.clear();
-        for directory in &mut self.directories {
-            if let Ok(listing) = conflict_commands::list_copies_offline(&directory.path) {
-                self.conflict_copies
-                    .extend(conflict_commands::summarize_newest_copies(listing.kept));
+        let copies = (self.directories.iter())
+            .filter_map(|directory| conflict_commands::list_copies_offline(&directory.path).ok())
+            .flat_map(|listing| listing.kept);
+        self.conflict_copies = conflict_commands::summarize_newest_copies(copies.collect());
+        let failure = match OfflineReplica::open(&self.directories, &self.state) {
+            Ok(offline) => {
+                self.identity = offline.identity().cloned();
+                offline.unavailable_reason().cloned()
             }
-            match OfflineReplica::open(&directory.path, &self.state) {
-                Ok(offline) => directory.identity = offline.identity().cloned(),
-                Err(failure) => drop(read_error.get_or_insert(failure.to_string())),
-            }
-        }
-        if let Some(reason) = read_error
-            .as_ref()
-            .filter(|_| self.read_error != read_error)
-        {
+            Err(failure) => Some(failure),
+        };
+        self.set_unavailable(failure.as_ref());
+    }
+
+    fn set_unavailable(&mut self, failure: Option<&Failure>) {
+        let reason = failure.map(Failure::to_string);
+        if reason.is_some() && reason != self.unavailable {
             tracing::warn!(
                 module = self.module,
                 reason,
-                "failed to read the replication metadata"
+                "a replicated directory is unavailable"
             );
         }
-        self.read_error = read_error;
+        self.unavailable = reason;
+        self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
+    }
+
+    /// Returns true if the replica was unavailable and is worth reading again. The disks are
+    /// checked at most once per [`AVAILABILITY_POLL_INTERVAL`].
+    pub fn has_become_available(&mut self) -> bool {
+        if self.unavailable.is_none() || Instant::now() < self.next_poll {
+            return false;
+        }
+        self.next_poll = Instant::now() + AVAILABILITY_POLL_INTERVAL;
+        OfflineReplica::is_available(&self.directories, &self.state)
     }
 
     /// Restores the pre-resync snapshot. With `dry_run`, only checks that this is possible.
@@ -222,33 +166,20 @@ impl LocalReplica {
         &mut self,
         dry_run: bool,
     ) -> Result<Option<RollbackReport>, Failure> {
-        let [directory] = self.directories.as_mut_slice() else {
-            // One directory may have completed its resync and dropped its snapshot while another
-            // has not.
-            let (reason, hint) = (
-                "such a snapshot is kept only for a module with a single replicated directory",
-                "let the resync complete",
-            );
-            return Err(Failure::new(
-                FailureKind::Refused,
-                "cannot restore the pre-resync snapshot",
-                reason,
-                hint,
-            ));
-        };
-        let mut offline = OfflineReplica::open(&directory.path, &self.state)?;
+        let mut offline = OfflineReplica::open(&self.directories, &self.state)?;
         let result = offline.restore_snapshot(dry_run);
-        directory.identity = offline.identity().cloned();
+        self.identity = offline.identity().cloned();
         result
     }
 
     /// Makes the directories read-only while the module is not running, because changes would be
-    /// missing on the peer. A directory that is not a replica yet is left writable.
+    /// missing on the peer. A directory that is not a replica yet is left writable, and so is
+    /// the mount point of a missing disk.
     pub fn attach_read_only_guard(&self) {
         for directory in self
             .directories
             .iter()
-            .filter(|directory| directory.identity.is_some())
+            .filter(|directory| directory.path.join(META_DIR).join("identity").exists())
         {
             if mount::has_write_guard(&directory.path) {
                 continue;
@@ -286,42 +217,15 @@ impl LocalReplica {
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        if let [only] = self.directories.as_mut_slice() {
-            let dirs = NodeDirs {
-                run: &self.run,
-                state: &self.state,
-            };
-            return only.record_identity_change(
-                &dirs,
-                &IdentityChange::MoveLease {
-                    holder,
-                    generation,
-                    session,
-                },
-                engine_running,
-                app_running,
-            );
-        }
-        if self.generation_and_session_hash() != Some((generation, session)) {
-            let reason = "the update is obsolete because the nodes have reconnected or changed \
-                 roles since it was requested";
-            return Err(Failure::new(
-                FailureKind::Refused,
-                "cannot update the replication metadata",
-                reason,
-                "",
-            ));
-        }
-        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
-            identity.map(|identity| IdentityChange::MoveLease {
-                holder,
-                generation: identity.current,
-                session: identity.session,
-            })
-        })
+        let change = IdentityChange::MoveLease {
+            holder,
+            generation,
+            session,
+        };
+        self.record_identity_change(&change, engine_running, app_running)
     }
 
-    /// Records consent to the peer's generation `next`. Fails if a directory has started a
+    /// Records consent to the peer's generation `next`. Fails if the engine has started a
     /// generation that the daemon has not seen yet.
     pub fn record_consent_to_peer_generation(
         &mut self,
@@ -329,79 +233,36 @@ impl LocalReplica {
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
-            identity.map(|identity| IdentityChange::YieldTo {
-                next,
-                from: identity.current,
-            })
-        })
+        let from = match (&self.identity, &self.unavailable) {
+            (Some(identity), _) => identity.current,
+            // The missing disk may hold the newest data, and nothing can be recorded on it.
+            (None, Some(reason)) => {
+                let operation = "cannot update the replication metadata";
+                return Err(Failure::new(FailureKind::Failed, operation, reason, ""));
+            }
+            // A directory that has never been a replica has no data that could become outdated.
+            (None, None) => return Ok(()),
+        };
+        self.record_identity_change(
+            &IdentityChange::YieldTo { next, from },
+            engine_running,
+            app_running,
+        )
     }
 
-    /// Durably records a change to the replica's identity, through the engines if they are running
-    /// and directly on disk otherwise.
+    /// Durably records a change to the replica's identity, through the engine if it is running and
+    /// directly on disk otherwise.
     ///
-    /// It is never recorded directly while the application is running. That would remove the mount
-    /// left by a dead engine, and the application would continue on the backing directory.
+    /// It is never recorded directly while the application is running. That would remove the mounts
+    /// left by a dead engine, and the application would continue on the backing directories.
     pub fn record_identity_change(
         &mut self,
         change: &IdentityChange,
         engine_running: bool,
         app_running: bool,
     ) -> Result<(), Failure> {
-        let several = self.directories.len() > 1;
-        // Skip a directory that was added to the module and is not a replica yet.
-        self.record_identity_change_per_directory(engine_running, app_running, |identity| {
-            (identity.is_some() || !several).then(|| change.clone())
-        })
-    }
-
-    /// Records an identity change in every directory, even if some fail. Returns the first failure.
-    fn record_identity_change_per_directory(
-        &mut self,
-        engine_running: bool,
-        app_running: bool,
-        change: impl Fn(Option<&Identity>) -> Option<IdentityChange>,
-    ) -> Result<(), Failure> {
-        let dirs = NodeDirs {
-            run: &self.run,
-            state: &self.state,
-        };
-        let mut outcome = Ok(());
-        for directory in &mut self.directories {
-            if let Some(change) = change(directory.identity.as_ref()) {
-                let recorded =
-                    directory.record_identity_change(&dirs, &change, engine_running, app_running);
-                outcome = outcome.and(recorded);
-            }
-        }
-        outcome
-    }
-}
-
-/// Combines the session numbers of all directories into one. A single number is returned unchanged.
-fn hash_session_numbers(sessions: impl Iterator<Item = u64>) -> u64 {
-    // This is an FNV hash. A collision between two lists of small counters is practically
-    // impossible.
-    sessions.fold(0, |sum, session| {
-        sum.wrapping_mul(0x0000_0100_0000_01b3) ^ session
-    })
-}
-
-struct NodeDirs<'a> {
-    run: &'a Path,
-    state: &'a Path,
-}
-
-impl Directory {
-    fn record_identity_change(
-        &mut self,
-        dirs: &NodeDirs<'_>,
-        change: &IdentityChange,
-        engine_running: bool,
-        app_running: bool,
-    ) -> Result<(), Failure> {
         if engine_running {
-            match engine::record_identity_change(dirs.run, &self.engine, change) {
+            match engine::record_identity_change(&self.run, &self.module, change) {
                 // Apply the change to the cached identity, which the engine's next status update
                 // replaces.
                 Ok(()) => {
@@ -428,8 +289,18 @@ impl Directory {
                 "wait until the application has been stopped",
             ));
         }
-        let mut offline = OfflineReplica::open(&self.path, dirs.state)?;
-        self.identity = Some(offline.record_identity_change(change)?.clone());
+        let recorded = OfflineReplica::open(&self.directories, &self.state)
+            .and_then(|mut offline| offline.record_identity_change(change).cloned());
+        match recorded {
+            Ok(identity) => self.identity = Some(identity),
+            Err(failure) => {
+                // Without a durable intent, this node cannot be promoted.
+                if matches!(change, IdentityChange::RecordIntent(_)) && self.is_replica() {
+                    self.set_unavailable(Some(&failure));
+                }
+                return Err(failure);
+            }
+        }
         Ok(())
     }
 }
@@ -445,7 +316,7 @@ impl Directory {
 
 /// The state of the thread that releases the directories.
 struct UnmountWorker {
-    engine: EngineGroup,
+    engine: Engine,
     /// The mounted directories and their device numbers.
     mounted: Vec<(PathBuf, String)>,
     spared: Arc<Mutex<Vec<u32>>>,
@@ -454,9 +325,9 @@ struct UnmountWorker {
 }
 
 impl Mirror {
-    /// Requests that a primary's engines exit, and starts a thread that stops any process that
+    /// Requests that a primary's engine exit, and starts a thread that stops any process that
     /// blocks the unmount. Returns immediately.
-    pub(super) fn begin_unmounting_directories(&self, engine: &EngineGroup) {
+    pub(super) fn begin_unmounting_directories(&self, engine: &Engine) {
         let directories = self
             .module
             .replicate
@@ -570,22 +441,4 @@ impl UnmountWorker {
 /// Returns true unless `pid` is init, this daemon or an engine.
 fn may_be_killed(pid: u32, engines: &[u32]) -> bool {
     pid != 1 && pid != std::process::id() && !engines.contains(&pid)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::hash_session_numbers;
-
-    #[test]
-    fn session_hash_depends_on_values_and_order() {
-        assert_eq!(hash_session_numbers([7].into_iter()), 7);
-        assert_ne!(
-            hash_session_numbers([1, 2].into_iter()),
-            hash_session_numbers([2, 1].into_iter())
-        );
-        assert_ne!(
-            hash_session_numbers([1, 2].into_iter()),
-            hash_session_numbers([1, 3].into_iter())
-        );
-    }
 }

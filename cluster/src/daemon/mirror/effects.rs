@@ -42,14 +42,14 @@ impl Mirror {
         match effect {
             Effect::PublishTransition(step, serves) => self.publish_transition(&step, serves),
             Effect::StartSecondary(save_conflict_copy) => {
-                if self.disk.has_any_replica_directory() {
+                if self.disk.is_replica() {
                     self.stale.kill_application_on_secondary();
                     self.stale.refresh_systemd_drop_ins();
                 }
                 // A directory that has never been a replica is replaced with the peer's, because
                 // the operator has chosen the initial copy.
-                let role = |mirror: &Mirror, index| RoleSpec::Secondary {
-                    discard: save_conflict_copy || mirror.disk.may_overwrite_directory(index),
+                let role = RoleSpec::Secondary {
+                    discard: save_conflict_copy || self.disk.has_no_generation(),
                 };
                 inputs.extend(
                     self.start_engine(role)
@@ -70,7 +70,7 @@ impl Mirror {
                 self.stop_engine();
                 inputs.push_back(Input::Stored(self.disk.build_persisted_controller_state()));
             }
-            Effect::Quiesce => self.quiesce_engines(inputs),
+            Effect::Quiesce => self.quiesce_engine(inputs),
             Effect::KillEngine => {
                 tracing::error!(
                     module = self.module.name,
@@ -228,29 +228,19 @@ impl Mirror {
         if let Some(missing) = missing {
             return Err(missing);
         }
-        if self.disk.has_any_replica_directory() {
+        if self.disk.is_replica() {
             self.stale.kill_stale_application_before_mount()?;
         } else {
             self.stale.ensure_stopped_before_first_mount()?;
         }
-        self.start_engine(|mirror, index| {
-            let mut superseded = superseded.clone();
-            superseded.extend(
-                mirror
-                    .disk
-                    .list_missed_generations(index)
-                    .into_iter()
-                    .filter(|missed| *missed != generation),
-            );
-            RoleSpec::Primary(GenerationSpec {
-                generation,
-                superseded,
-                accepted,
-            })
-        })
+        self.start_engine(RoleSpec::Primary(GenerationSpec {
+            generation,
+            superseded,
+            accepted,
+        }))
     }
 
-    /// Stops the engines, waits for them to exit, and rereads the replica from disk.
+    /// Stops the engine, waits for it to exit, and rereads the replica from disk.
     pub(super) fn stop_engine(&mut self) {
         if let Some((_, engine)) = self.engine.take() {
             let primary = self.view.as_ref().is_some_and(|view| view.is_primary());
@@ -275,9 +265,9 @@ impl Mirror {
         self.reread_replica();
     }
 
-    /// Quiesces the engines. A primary drains and unmounts asynchronously, without a time limit
+    /// Quiesces the engine. A primary drains and unmounts asynchronously, without a time limit
     /// here. A secondary has closed its session when this returns.
-    fn quiesce_engines(&mut self, inputs: &mut VecDeque<Input>) {
+    fn quiesce_engine(&mut self, inputs: &mut VecDeque<Input>) {
         let Some((_, engine)) = &self.engine else {
             return;
         };
@@ -286,10 +276,10 @@ impl Mirror {
         }
         // Kill any application instance on this secondary, because the directory is writable
         // between this engine's exit and the mount by the engine that starts as primary.
-        if self.disk.has_any_replica_directory() {
+        if self.disk.is_replica() {
             self.stale.kill_application_on_secondary();
         }
-        if let Err(cause) = engine.send_to_all_engines(&api::Request::Quiesce {}) {
+        if let Err(cause) = engine.send_request(&api::Request::Quiesce {}) {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
@@ -305,7 +295,7 @@ impl Mirror {
         let Some((_, engine)) = &self.engine else {
             return;
         };
-        if let Err(cause) = engine.send_to_all_engines(&api::Request::Fence {}) {
+        if let Err(cause) = engine.send_request(&api::Request::Fence {}) {
             tracing::warn!(
                 module = self.module.name,
                 %cause,
@@ -324,18 +314,18 @@ impl Mirror {
         inputs: &mut VecDeque<Input>,
     ) {
         self.persist_identity_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
+        if self.disk.unavailable.is_some() {
+            // The controller withdraws the request. The local data is still as current as it was.
+            return;
+        }
         candidate.replica = self
             .controller
             .failover_state_machine()
             .decision_inputs()
             .policy
-            .normalize_replica_for_comparison(self.disk.merged_replica());
+            .normalize_replica_for_comparison(self.disk.replica_state());
         let (Some(set), Some(next)) = (self.disk.replica_set_id(), candidate.replica.intent) else {
-            let cause = self
-                .disk
-                .read_error
-                .clone()
-                .unwrap_or_else(|| "this node has no copy of the data".into());
+            let cause = "this node has no copy of the data".into();
             return inputs.push_back(Input::Event(Event::Refused(cause)));
         };
         self.last_id += 1;
@@ -455,6 +445,17 @@ impl Mirror {
                 "cannot reread the replication metadata because the application has not exited; \
                  using the last known state"
             );
+        }
+    }
+
+    /// Rereads the replica if the module is waiting for directories that have become available.
+    pub(super) fn poll_unavailable_directories(&mut self) {
+        let is_waiting = self.controller.failover_state_machine().phase() == Phase::Waiting;
+        if is_waiting && self.engine.is_none() && self.disk.has_become_available() {
+            self.reread_replica();
+            self.feed_input_to_controller(Input::Stored(
+                self.disk.build_persisted_controller_state(),
+            ));
         }
     }
 

@@ -1,37 +1,31 @@
-//! Starts the module's engines, reattaches to those of an earlier daemon, and handles their events.
+//! Starts the module's engine, reattaches to that of an earlier daemon, and handles its events.
 
 use super::super::mailbox::ModuleMessage;
 use super::{APP_KILL_TIMEOUT, Mirror};
 use crate::controller::{EngineReport, Input};
 use crate::daemon::node::runs_different_binary;
-use crate::engine::{EngineExit, EngineGroup, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
+use crate::engine::{Engine, EngineExit, EngineSpec, ProcessEvent, RoleSpec, SPEC_SCHEMA};
 use crate::failover::Event;
 use crate::module::systemd::Systemd;
-use fsrepl::node::api::{Confirmed, EngineView, Request};
+use fsrepl::node::api::{EngineView, Request};
 use fsrepl::report::{Cause, State};
 use std::time::{Duration, Instant};
 
 impl Mirror {
-    /// Starts one engine for each directory. `role` returns the role for the directory at the given
-    /// index.
-    pub(super) fn start_engine(
-        &mut self,
-        role: impl Fn(&Mirror, usize) -> RoleSpec,
-    ) -> Result<(), String> {
+    /// Starts the engine in the given role.
+    pub(super) fn start_engine(&mut self, role: RoleSpec) -> Result<(), String> {
         if !self.ensure_application_stopped() {
             return Err(
                 "the previous instance of the application is still using the replicated directory"
                     .into(),
             );
         }
-        let specs: Vec<EngineSpec> = (0..self.module.replicate.len())
-            .map(|index| self.build_engine_spec(index, role(self, index)))
-            .collect();
+        let spec = self.build_engine_spec(role);
         let (id, on_event) = self.create_event_handler();
-        let engine = EngineGroup::start(&self.node.paths, &specs, self.directory_names(), on_event)
+        let engine = Engine::start(&self.node.paths, &spec, on_event)
             .map_err(|failure| failure.to_string())?;
         self.engine_outdated = false;
-        self.register_engine_pids(engine.pids());
+        self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
         self.view = None;
         Ok(())
@@ -45,22 +39,22 @@ impl Mirror {
         })
     }
 
-    /// Records the engines' PIDs and moves them to their own systemd scope, so that they survive a
-    /// stop or restart of the daemon's unit.
-    fn register_engine_pids(&self, pids: Vec<u32>) {
-        self.engine_pids.lock().clone_from(&pids);
+    /// Records the engine's PID and moves it to its own systemd scope, so that it survives a stop or
+    /// restart of the daemon's unit.
+    fn register_engine_pid(&self, pid: u32) {
+        *self.engine_pids.lock() = vec![pid];
         let (Some(systemd), name) = (Systemd::detect(), self.module.name.clone()) else {
             return;
         };
         let move_to_scope = move || {
             systemd
-                .move_engines_to_scope(&name, &pids)
+                .move_engine_to_scope(&name, pid)
                 .unwrap_or_else(|cause| {
                     tracing::debug!(
                         module = name,
                         cause,
-                        "failed to move the replication engines out of the daemon's systemd unit \
-                         into their own scope"
+                        "failed to move the replication engine out of the daemon's systemd unit \
+                         into its own scope"
                     )
                 })
         };
@@ -70,23 +64,13 @@ impl Mirror {
             .spawn(move_to_scope);
     }
 
-    fn directory_names(&self) -> Vec<String> {
-        self.module
-            .replicate
-            .iter()
-            .map(|replicate| replicate.name.clone())
-            .collect()
-    }
-
-    fn build_engine_spec(&self, index: usize, role: RoleSpec) -> EngineSpec {
+    fn build_engine_spec(&self, role: RoleSpec) -> EngineSpec {
         let (node, module) = (&self.node, &self.module);
-        let replicate = &module.replicate[index];
+
         EngineSpec {
             schema: SPEC_SCHEMA,
             module: module.name.clone(),
-            engines: module.engine_names(),
-            index,
-            write_order: module.replicate.len() > 1,
+
             cluster: node.cluster.name.clone(),
             me: node.local_id,
             me_serial: node.cluster.node_serial(node.local_id),
@@ -100,70 +84,54 @@ impl Mirror {
             quorum: node.quorum(),
             fence: node.cluster.fence_agent_if_no_quorum().cloned(),
             profile: node.cluster.profile,
-            directory: replicate.directory.clone(),
-            exclude: replicate.exclude.clone(),
-            durable: module.ack == fsrepl::node::options::Ack::Disk,
-            ack: Some(module.ack),
+            directories: module.directory_options(),
+            ack: module.ack,
             low_latency: module.low_latency,
             transport: module.transport,
             idmap: module.idmap,
-            // The module's limit is divided among its directories. The minimum is 1, because 0
-            // means unlimited.
-            resync_max_rate: module
-                .resync_max_rate
-                .map(|rate| (rate / module.replicate.len() as u64).max(1)),
-            // Snapshots of several directories would not be from the same point in time.
-            keep_budget: if module.replicate.len() > 1 {
-                Some(0)
-            } else {
-                module.snapshot_budget
-            },
+            resync_max_rate: module.resync_max_rate,
+            keep_budget: module.snapshot_budget,
             role,
         }
     }
 
-    /// Writes the current quorum configuration to the engines' specification files, for engines
-    /// that started before it changed.
-    fn write_quorum_to_engine_specs(&self) {
-        let fence = self.node.cluster.fence_agent_if_no_quorum();
-        for engine in self.module.engine_names() {
-            match self
-                .node
-                .paths
-                .update_quorum(&engine, &self.node.quorum(), fence)
-            {
-                Err(cause) if cause.kind() != std::io::ErrorKind::NotFound => {
-                    tracing::warn!(
-                        engine,
-                        %cause,
-                        "failed to send the new quorum settings to the replication engine; if it \
-                         is running, it uses the previous settings until the next switchover"
-                    );
-                }
-                _ => {}
-            }
+    /// Writes the current quorum configuration to the specification file of an engine that started
+    /// before it changed.
+    fn write_quorum_to_engine_spec(&self) {
+        let (module, fence) = (
+            &self.module.name,
+            self.node.cluster.fence_agent_if_no_quorum(),
+        );
+        if let Err(cause) = self
+            .node
+            .paths
+            .update_quorum(module, &self.node.quorum(), fence)
+            && cause.kind() != std::io::ErrorKind::NotFound
+        {
+            tracing::warn!(
+                module,
+                %cause,
+                "failed to send the new quorum settings to the replication engine; if it is \
+                 running, it uses the previous settings until the next switchover"
+            );
         }
     }
 
-    /// Reattaches to the engines and the application that an earlier daemon started. If there are
-    /// none, reads the replica from disk.
-    pub(super) fn reattach_engines_and_application(&mut self) {
-        self.write_quorum_to_engine_specs();
+    /// Reattaches to the engine and the application that an earlier daemon started. If there is no
+    /// engine, reads the replica from disk.
+    pub(super) fn reattach_engine_and_application(&mut self) {
+        self.write_quorum_to_engine_spec();
         let (id, on_event) = self.create_event_handler();
-        let Some((engine, view)) = EngineGroup::reattach(
-            &self.node.paths,
-            &self.module.engine_names(),
-            self.directory_names(),
-            on_event,
-        ) else {
+        let Some((engine, view)) = Engine::reattach(&self.node.paths, &self.module.name, on_event)
+        else {
             return self.stop_leftover_processes();
         };
-        self.engine_outdated = engine.pids().into_iter().any(runs_different_binary);
-        self.register_engine_pids(engine.pids());
+        self.engine_outdated = runs_different_binary(engine.pid());
+        self.register_engine_pid(engine.pid());
         self.engine = Some((id, engine));
         self.view = Some(view.clone());
         if view.is_retired {
-            // The engines were already shutting down, so they cannot be reused.
+            // The engine was already shutting down, so it cannot be reused.
             return self.stop_leftover_processes();
         }
         self.disk.update_from_engine_status(&view);
@@ -266,22 +234,20 @@ impl Mirror {
         }
     }
 
-    /// Makes the engines connect immediately, because the peer's engine has just started as
+    /// Makes the engine connect immediately, because the peer's engine has just started as
     /// secondary.
     pub(super) fn request_immediate_peer_connection(&self) {
-        let (run, engines) = (self.node.paths.run.clone(), self.module.engine_names());
+        let Some((_, engine)) = self.engine.clone() else {
+            return;
+        };
+        let module = self.module.name.clone();
         self.node.outboxes.spawn_job(move || {
-            for engine in engines {
-                if let Err(cause) =
-                    crate::engine::call_engine::<Confirmed>(&run, &engine, &Request::ConnectNow {})
-                {
-                    tracing::debug!(
-                        engine,
-                        %cause,
-                        "failed to make the replication engine connect to the peer immediately; \
-                         it will retry by itself"
-                    );
-                }
+            if let Err(cause) = engine.send_request(&Request::ConnectNow {}) {
+                tracing::debug!(
+                    module,
+                    %cause,
+                    "failed to make the replication engine connect immediately; it retries by itself"
+                );
             }
         });
     }

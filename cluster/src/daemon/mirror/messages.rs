@@ -150,7 +150,7 @@ impl Mirror {
     /// Records that the peer's server was replaced. Its previous disk is refused from now on, and
     /// the new one gets an initial sync.
     fn on_peer_replaced(&mut self) -> Result<(), Failure> {
-        if self.disk.has_any_replica_directory() {
+        if self.disk.is_replica() {
             self.disk.record_identity_change(
                 &IdentityChange::ReplacePeer,
                 self.engine.is_some(),
@@ -182,7 +182,7 @@ impl Mirror {
     /// `--accept` override.
     fn restore_pre_resync_snapshot(&mut self, dry_run: bool) -> Result<RestoreResponse, Failure> {
         let name = self.module.name.clone();
-        if self.engine.is_some() && self.module.replicate.len() == 1 {
+        if self.engine.is_some() {
             return control::call_engine(
                 &self.node.paths.run,
                 &name,
@@ -231,7 +231,12 @@ impl Mirror {
         // The file system may have been repaired, remounted or replaced while the module was
         // stopped.
         let is_stopped = self.controller.failover_state_machine().phase() == Phase::Stopped;
-        if command == Command::Start && is_stopped && self.engine.is_none() {
+        let may_have_changed = match command {
+            Command::Start => is_stopped,
+            Command::Promote(_) => self.disk.unavailable.is_some(),
+            _ => false,
+        };
+        if may_have_changed && self.engine.is_none() {
             self.reread_replica();
             self.feed_input_to_controller(Input::Stored(
                 self.disk.build_persisted_controller_state(),

@@ -33,7 +33,7 @@ use crate::config::load::compute_module_digest;
 use crate::controller::{Controller, Input, LeaseState};
 use crate::daemon::mailbox::{ModuleSnapshot, collect_check_statuses};
 use crate::daemon::quorum_poller::QuorumPoller;
-use crate::engine::EngineGroup;
+use crate::engine::Engine;
 use crate::failover::{Event, FailedComponent, Machine, Phase, Policy, Readiness, State, Step};
 use crate::fencer::Fencer;
 use crate::heartbeat::Presence;
@@ -77,10 +77,10 @@ pub struct Mirror {
     mailbox: Sender<ModuleMessage>,
     controller: Controller,
     disk: LocalReplica,
-    engine: Option<(u64, EngineGroup)>,
-    /// The engines' PIDs, which are spared when the users of the directories are killed.
+    engine: Option<(u64, Engine)>,
+    /// The engine's PID, which is spared when the users of the directories are killed.
     engine_pids: Arc<Mutex<Vec<u32>>>,
-    /// True if the engines run a different executable than this daemon.
+    /// True if the engine runs a different executable than this daemon.
     engine_outdated: bool,
     view: Option<EngineView>,
     last_id: u64,
@@ -207,7 +207,7 @@ impl Mirror {
 
     /// Runs the module until the daemon stops. The engine and the application keep running.
     pub fn run(mut self, mailbox: &Receiver<ModuleMessage>) {
-        self.reattach_engines_and_application();
+        self.reattach_engine_and_application();
         fsrepl::sys::set_timer_slack(TICK / 10);
         let mut due = Instant::now() + self.tick_interval();
         loop {
@@ -267,6 +267,7 @@ impl Mirror {
     fn run_periodic_tasks(&mut self) {
         self.compare_config_with_peer();
         self.poll_quorum();
+        self.poll_unavailable_directories();
         self.poll_fence_result();
         self.feed_input_to_controller(Input::Tick);
         self.update_systemd_drop_ins();
@@ -277,7 +278,7 @@ impl Mirror {
     fn update_systemd_drop_ins(&mut self) {
         if !self.guarded && self.controller.failover_state_machine().phase() == Phase::Stopped {
             self.stale.set_systemd_drop_ins_enabled(false);
-        } else if self.disk.has_any_replica_directory() {
+        } else if self.disk.is_replica() {
             self.stale.set_systemd_drop_ins_enabled(true);
         }
         // Otherwise leave the systemd drop-ins as they are. Before the first start, the application
@@ -423,6 +424,8 @@ pub const FORCED_UNMOUNT_DELAY: Duration = Duration::from_secs(2);
 pub const APP_KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout for each request to the witness when an operator overrides its record.
 pub const WITNESS_OVERRIDE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The interval at which a waiting module checks whether its unavailable directories are back.
+pub const AVAILABILITY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The capacity of the module's message queue.
 pub const MAILBOX_CAPACITY: usize = 4096;
 
@@ -442,9 +445,7 @@ fn build_module_status(
     let (reason, code) = machine.reason_and_code();
     let state = phase.state(machine.decision_inputs().in_sync);
     // A directory that has never been a replica has no data state.
-    let data = disk
-        .has_any_replica_directory()
-        .then(|| disk.merged_replica().data);
+    let data = disk.is_replica().then(|| disk.replica_state().data);
     let serves = matches!(phase, Phase::Alone | Phase::Prim);
     let blocked = view.and_then(|view| view.resync_blocked.as_deref());
     let (reason, code) = blocked.map_or((reason, code), |reason| (reason, RESYNC_BLOCKED));
@@ -455,7 +456,7 @@ fn build_module_status(
         reason_code: code.into(),
         since: Some(String::new()),
         data: Some(json!(data).as_str().unwrap_or_default().into()),
-        generation: disk.merged_replica().current,
+        generation: disk.replica_state().current,
         phase: format!("{phase:?}"),
         trouble: machine.decision_inputs().last_failure.clone(),
         session: Some(machine.decision_inputs().replication),

@@ -3,12 +3,11 @@
 mod commands;
 mod config;
 pub mod create;
-mod engines;
+mod engine;
 mod first_start;
-mod repair;
 pub mod status;
 
-pub(super) use engines::query_merged_status as engine_status;
+pub(super) use engine::query_engine_status as engine_status;
 
 use super::node::{ModuleHandle, Node};
 use crate::NodeId;
@@ -380,7 +379,7 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
 /// Sends a request to a module's engines on this node.
 pub fn send_request_to_local_engines(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
     let module = find_module(node, &to.module)?.module;
-    let response = engines::call_engines(
+    let response = engine::forward_to_engine(
         node,
         &module,
         &to.request,

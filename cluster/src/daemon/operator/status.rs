@@ -443,7 +443,7 @@ fn query_local_lag(node: &Node, handle: &ModuleHandle, local: &PeerStatus) -> Op
         return None;
     }
     let counters =
-        super::engines::query_merged_status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
+        super::engine::query_engine_status(node, &handle.module, ENGINE_TIMEOUT)?.counters;
     Some(Lag {
         bytes: *counters.get("on_way_bytes")?,
         seconds: *counters.get("on_way_milliseconds")? as f64 / 1000.0,
@@ -472,7 +472,7 @@ fn query_conflict_copies(node: &Node, handle: &ModuleHandle) -> Option<ConflictC
     if handle.module.kind != ModuleKind::Mirror {
         return None;
     }
-    let response = super::engines::call_engines(
+    let response = super::engine::forward_to_engine(
         node,
         &handle.module,
         &Request::ListConflictCopies {},

@@ -151,6 +151,26 @@ pub struct SnapshotStatus {
     pub crash_consistent: bool,
 }
 
+impl SnapshotStatus {
+    /// Combines the snapshots of two directories. They can be restored only together.
+    #[must_use]
+    pub fn merge(self, other: SnapshotStatus) -> SnapshotStatus {
+        match (self.state, other.state) {
+            (SnapshotState::GivenUp, _) => self,
+            (_, SnapshotState::GivenUp) => other,
+            (SnapshotState::Kept, SnapshotState::Kept) => SnapshotStatus {
+                budget_bytes: self.budget_bytes.saturating_add(other.budget_bytes),
+                bytes: self
+                    .bytes
+                    .zip(other.bytes)
+                    .map(|(first, second)| first + second),
+                crash_consistent: self.crash_consistent || other.crash_consistent,
+                ..self
+            },
+        }
+    }
+}
+
 fn create_or_open_dir(parent: impl AsFd, name: &CStr) -> Sys<OwnedFd> {
     match mkdirat(&parent, name, Mode::RWXU) {
         Ok(()) | Err(Errno::EXIST) => copy::open_directory(parent.as_fd(), name),

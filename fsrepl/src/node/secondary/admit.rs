@@ -1,26 +1,32 @@
 //! Admits a primary: checks its greeting, records the session durably before accepting it, and
 //! preserves the local data that the primary's data will replace.
 
-use super::super::admission::{
-    Admission, Local, Preserve, Sender, contains_application_data, decide_admission,
-};
-use super::{AdmittedPrimary, Secondary};
+use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
-use crate::apply::{Exclude, read_directory};
-use crate::id::ObjectId;
-use crate::identity::{Cache, Identity, boot_id};
+use crate::apply::Exclude;
+use crate::identity::{Cache, Identity, MemberState, boot_id};
+use crate::node::admission::{Admission, Local, Preserve, Sender, decide_admission};
 use crate::node::rollback;
-use crate::objects::Objects;
-use crate::replica::secondary::Session;
-use crate::replica::{Compare, Hello, Refusal, Welcome};
+use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
 use crate::report::{Cause, State, StateLine};
 use crate::wire::Channel;
 use crate::{conflict_copy, op};
 use std::net::SocketAddr;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
+
+/// The admission of the primary for one directory.
+struct Accepted {
+    reason: String,
+    reason_code: &'static str,
+    compare: Compare,
+    preserve: Preserve,
+    /// True if the directory holds a copy of the sender's directory, however old or incomplete.
+    is_same_set: bool,
+}
 
 impl Secondary {
     /// Decides whether to accept a connection, and returns the encoded response to its greeting.
@@ -44,19 +50,33 @@ impl Secondary {
                     session: session_id,
                     sender,
                     incarnation,
-                    id_high_water,
                     lost_power,
-                    exclude,
                     timeout_ms,
-                    dirty,
+                    directories,
                 },
             ) => {
                 // Without this lock, the disk could record the number of a refused session while
                 // another session is running.
                 let _admission_guard = self.admission_lock.lock();
                 self.ensure_no_other_session(&sender)?;
+                self.check_same_directories(&sender, &directories)?;
+                let excludes = (directories.iter().map(|hello| Exclude::new(&hello.exclude)))
+                    .collect::<Result<Vec<_>, _>>()
+                    .map_err(|err| {
+                        build_refusal("protocol", err, "correct the exclude patterns")
+                    })?;
                 let welcome = self.admit_primary(&sender, lost_power)?;
-                let compare = welcome.compare;
+                let directories = (directories
+                    .into_iter()
+                    .zip(excludes)
+                    .zip(&welcome.directories))
+                .map(|((hello, exclude), welcome)| AdmittedDirectory {
+                    exclude,
+                    id_high_water: hello.id_high_water,
+                    dirty: DirtySet::from_wire(hello.dirty, hello.id_high_water),
+                    compare: welcome.compare,
+                })
+                .collect();
                 // Use the longer of the two timeouts, so that neither side times out sooner than it
                 // is configured to.
                 let timeout = Duration::from_millis(timeout_ms.clamp(100, 3_600_000))
@@ -69,17 +89,14 @@ impl Secondary {
                         "try again",
                     ));
                 }
-                self.options.write_order.begin_session();
+
                 *current = Some(AdmittedPrimary {
                     session_id,
                     sender: *sender,
                     from,
-                    exclude,
                     timeout,
                     incarnation,
-                    id_high_water,
-                    dirty: DirtySet::from_wire(dirty, id_high_water),
-                    compare,
+                    directories,
                     active_session: None,
                     bulk: None,
                 });
@@ -104,14 +121,7 @@ impl Secondary {
                         "connect again",
                     ));
                 }
-                Ok(op::encode(&Welcome {
-                    reason: String::new(),
-                    code: String::new(),
-                    compare: Compare::Content,
-                    session: 0,
-                    next: ObjectId(0),
-                    node: Uuid::nil(),
-                }))
+                Ok(op::encode(&Welcome::default()))
             }
             _ => Err(build_refusal(
                 "protocol",
@@ -167,66 +177,125 @@ impl Secondary {
         }
     }
 
-    /// Accepts the sender if the admission rules allow it, and durably records that a resync is
-    /// beginning.
-    fn admit_primary(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
-        let mut identity = self.identity.lock();
-        let boot = boot_id().unwrap_or_default();
+    /// Refuses a primary whose directories differ from this node's, so that no directory can
+    /// receive the data of another. The name of a single directory does not matter.
+    fn check_same_directories(
+        &self,
+        sender: &Identity,
+        hellos: &[DirectoryHello],
+    ) -> Result<(), Refusal> {
+        let remote: Vec<&str> = sender
+            .directories
+            .iter()
+            .map(|member| member.name.as_str())
+            .collect();
+        let local: Vec<&str> = self
+            .options
+            .directories
+            .iter()
+            .map(|options| options.name.as_str())
+            .collect();
+        if hellos.len() == local.len() && (remote == local || remote.len() == 1 && local.len() == 1)
+        {
+            return Ok(());
+        }
+        Err(build_refusal(
+            "directories_differ",
+            format!(
+                "the primary replicates the directories {}, but the secondary is configured for {}",
+                remote.join(", "),
+                local.join(", ")
+            ),
+            "use the same module configuration on both nodes, and restart the module where it has \
+             changed",
+        ))
+    }
+
+    /// Applies the admission rules to one directory, as if it were a replica of its own.
+    fn admit_directory(
+        &self,
+        directory: &SecondaryDirectory,
+        sender: Sender<'_>,
+        identity: Option<&Identity>,
+        boot: &str,
+    ) -> Result<Accepted, Refusal> {
+        let sender_identity = sender
+            .identity
+            .for_directory(directory.index)
+            .ok_or_else(|| {
+                build_refusal(
+                    "protocol",
+                    "the primary has no data for one of its directories",
+                    "",
+                )
+            })?;
         let local = Local {
-            has_data: self.has_data(),
-            lost_power: identity
-                .as_ref()
-                .is_some_and(|local_identity| local_identity.has_lost_page_cache(&boot)),
-            rebooted: identity.as_ref().is_some_and(|local_identity| {
-                local_identity.state_given_boot_id(&boot).page_cache_state() == Some(Cache::Lost)
+            has_data: directory.has_data(),
+            lost_power: identity.is_some_and(|identity| identity.has_lost_page_cache(boot)),
+            rebooted: identity.is_some_and(|identity| {
+                identity.state_given_boot_id(boot).page_cache_state() == Some(Cache::Lost)
             }),
-            identity: identity.clone(),
+            identity: identity.and_then(|identity| identity.for_directory(directory.index)),
         };
-        let admission = decide_admission(
-            &Sender {
-                identity: sender,
-                lost_power,
-            },
-            &local,
-            self.options.discard_local,
-        );
-        let (mut welcome, preserve) = match admission {
+        let sender = Sender {
+            identity: &sender_identity,
+            ..sender
+        };
+        match decide_admission(&sender, &local, self.options.discard_local) {
             Admission::Accept {
                 reason,
                 reason_code,
                 compare,
                 preserve,
-            } => {
-                let session = local
+            } => Ok(Accepted {
+                reason,
+                reason_code,
+                compare,
+                preserve,
+                is_same_set: local
                     .identity
-                    .as_ref()
-                    .map_or(0, |local_identity| local_identity.session)
-                    .max(sender.session)
-                    + 1;
-                (
-                    Welcome {
-                        reason,
-                        code: reason_code.into(),
-                        compare,
-                        session,
-                        next: self.next_object_id(),
-                        node: Uuid::nil(),
-                    },
-                    preserve,
-                )
-            }
+                    .is_some_and(|own| own.set == sender_identity.set),
+            }),
             Admission::Refuse {
                 reason,
                 reason_code,
                 hint,
             } => {
-                return Err(Refusal {
-                    reason,
-                    code: reason_code.into(),
-                    hint,
-                });
+                let reason = match self.directories.len() {
+                    1 => reason,
+                    _ => format!("{reason} (directory {})", directory.options.name),
+                };
+                Err(build_refusal(reason_code, reason, &hint))
             }
+        }
+    }
+
+    /// Accepts the sender if the admission rules allow it for every directory, and durably records
+    /// that a resync is beginning.
+    fn admit_primary(&self, sender: &Identity, lost_power: bool) -> Result<Welcome, Refusal> {
+        let mut identity = self.identity.lock();
+        let boot = boot_id().unwrap_or_default();
+        let admit = |directory: &Arc<SecondaryDirectory>| {
+            self.admit_directory(
+                directory,
+                Sender {
+                    identity: sender,
+                    lost_power,
+                },
+                identity.as_ref(),
+                &boot,
+            )
         };
+        let accepted = self
+            .directories
+            .iter()
+            .map(admit)
+            .collect::<Result<Vec<_>, _>>()?;
+        let next_ids: Vec<_> = self
+            .directories
+            .iter()
+            .map(|directory| directory.next_object_id())
+            .collect();
         let record_failed = |err: String| {
             build_refusal(
                 "disk",
@@ -234,79 +303,73 @@ impl Secondary {
                 "see the secondary's log",
             )
         };
-        if preserve == Preserve::Everything {
-            let generation = local
-                .identity
-                .as_ref()
-                .map_or(Uuid::nil(), |local_identity| local_identity.current);
-            let reason = "this data existed before the initial sync from the other node";
-            // Record the intent to move the local files into a conflict copy before writing the
-            // identity, because afterwards they count as a copy of the peer's data.
-            conflict_copy::record_conflict_copy_intent(&self.meta_dir, generation, reason)
-                .map_err(|err| record_failed(err.to_string()))?;
+        for (directory, accepted) in self.directories.iter().zip(&accepted) {
+            if accepted.preserve == Preserve::Everything {
+                let generation = identity.as_ref().map_or(Uuid::nil(), |local| local.current);
+                let reason = "this data existed before the initial sync from the other node";
+                // Record the intent to move the local files into a conflict copy before writing the
+                // identity, because afterwards they count as a copy of the peer's data.
+                conflict_copy::record_conflict_copy_intent(&directory.meta_dir, generation, reason)
+                    .map_err(|err| record_failed(err.to_string()))?;
+            }
         }
-        let local_identity = local
-            .identity
-            .as_ref()
-            .filter(|local_identity| local_identity.set == sender.set);
-        let snapshot_context = (sender.current, local.lost_power);
-        rollback::prepare_snapshot(
-            &self.meta_dir,
-            &self.root,
-            local_identity,
-            snapshot_context,
+        let local = identity.as_ref().filter(|local| local.set == sender.set);
+        let meta_dirs: Vec<_> = self
+            .directories
+            .iter()
+            .map(|directory| &directory.meta_dir)
+            .collect();
+        rollback::prepare_snapshots(
+            &meta_dirs,
+            local,
+            sender.current,
             self.options.snapshot_budget,
         )
         .map_err(|err| record_failed(err.to_string()))?;
-        let mut next = local_identity
+        let mut next = local
             .cloned()
-            .unwrap_or_else(|| Identity::for_joining_replica(sender, &self.options.name, &boot));
-        next.session = welcome.session;
-        // Record the need for a conflict copy in the same write as the new session number, which
-        // overwrites the evidence of the conflict.
-        if let Preserve::Conflict(scope) = preserve {
-            next.require_conflict_copy(scope);
-        }
-        next.begin_receiving(boot);
-        if welcome.compare != Compare::Changed {
-            next.require_full_resync();
-        }
-        next.peer = sender.node;
-        welcome.node = next.node;
-        next.store(&self.root)
+            .unwrap_or_else(|| self.identity_store.join(sender, &self.options.name, &boot));
+        next.session = identity
+            .as_ref()
+            .map_or(0, |local| local.session)
+            .max(sender.session)
+            + 1;
+        record_admission(&mut next, sender, &accepted, boot);
+        self.identity_store
+            .store(&next)
             .map_err(|failure| record_failed(failure.to_string()))?;
+        let (session, node) = (next.session, next.node);
         *identity = Some(next);
-        self.registry
-            .register(&self.options.name, &self.dir, sender.set)
+        for directory in &self.directories {
+            (self
+                .registry
+                .register(&self.options.name, &directory.path, sender.set))
             .map_err(|failure| record_failed(failure.to_string()))?;
+        }
+        // The most expensive comparison explains the duration of the resync.
+        let widest = accepted
+            .iter()
+            .rev()
+            .max_by_key(|accepted| accepted.compare)
+            .expect("there is at least one directory");
         tracing::debug!(
-            reason = welcome.reason,
-            code = welcome.code,
-            compare = ?welcome.compare,
+            reason = widest.reason,
+            code = widest.reason_code,
+            compare = ?widest.compare,
             "accepted a connection from the primary"
         );
-        Ok(welcome)
-    }
-
-    fn has_data(&self) -> bool {
-        let Ok(objects) = self
-            .root
-            .try_clone()
-            .map_err(|_| ())
-            .and_then(|root| Objects::new(root).map_err(|_| ()))
-        else {
-            return true;
-        };
-        let Ok(root_dir) = objects.get_or_open(crate::id::ObjectId::ROOT) else {
-            return true;
-        };
-        // An unreadable directory must not be mistaken for an empty one.
-        let Ok(names) = read_directory(&root_dir) else {
-            return true;
-        };
-        use std::os::unix::ffi::OsStrExt;
-        contains_application_data(names.iter().map(|entry| entry.name.as_bytes()))
-            || conflict_copy::has_recovered_files(&self.root)
+        Ok(Welcome {
+            reason: widest.reason.clone(),
+            code: widest.reason_code.into(),
+            session,
+            node,
+            directories: (accepted.iter().zip(next_ids))
+                .map(|(accepted, next)| DirectoryWelcome {
+                    compare: accepted.compare,
+                    next,
+                })
+                .collect(),
+        })
     }
 
     /// Logs a rejected connection. Repetitions with the same address and reason are omitted, and
@@ -349,6 +412,32 @@ impl Secondary {
     }
 }
 
+/// Changes `identity`, which has the new session number, for the resync that `accepted` describes.
+fn record_admission(
+    identity: &mut Identity,
+    sender: &Identity,
+    accepted: &[Accepted],
+    boot: String,
+) {
+    for (index, accepted) in accepted.iter().enumerate() {
+        // Record the need for a conflict copy in the same write as the new session number, which
+        // overwrites the evidence of the conflict.
+        if let Preserve::Conflict(scope) = accepted.preserve {
+            identity.require_conflict_copy(scope);
+        }
+        let member = &mut identity.directories[index];
+        if !accepted.is_same_set {
+            (member.set, member.state) = (sender.directories[index].set, MemberState::Receiving);
+        }
+        // In any other state, the directory's own record forces the full comparison.
+        if member.state == MemberState::Current && accepted.compare != Compare::Changed {
+            identity.require_full_resync();
+        }
+    }
+    identity.begin_receiving(boot);
+    identity.peer = sender.node;
+}
+
 fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
     Refusal {
         reason: reason.into(),
@@ -361,35 +450,38 @@ fn build_refusal(code: &str, reason: impl Into<String>, hint: &str) -> Refusal {
 // the primary is applied.
 
 impl Secondary {
-    /// Moves or copies the data that the resync would overwrite into a conflict copy.
-    pub(super) fn save_conflict_copy_before_resync(
+    /// Moves the content that a directory had before its first copy into a conflict copy, if the
+    /// admission has recorded that intent.
+    pub(super) fn move_unrelated_data(
         self: &Arc<Secondary>,
-        session: &Session,
+        directory: &Arc<SecondaryDirectory>,
         exclude: &Exclude,
-        compare: Compare,
-        sender_dirty: &DirtySet,
     ) -> Result<(), String> {
-        conflict_copy::move_into_conflict_copy(session.objects().root(), &self.meta_dir, exclude)
-            .map_err(|err| {
+        conflict_copy::move_into_conflict_copy(
+            directory.root.as_fd(),
+            &directory.meta_dir,
+            exclude,
+        )
+        .map_err(|err| {
             format!(
                 "failed to move the directory's content into a conflict copy ({err}); no data \
                  was lost: correct the error, or empty the directory manually"
             )
         })?;
-        self.spawn_conflict_copy_measurement();
-        self.create_pending_conflict_copy(session.objects(), exclude, compare, sender_dirty)
+        self.spawn_conflict_copy_measurement(directory.clone());
+        Ok(())
     }
 
     /// Counts the content of moved conflict copies in the background, while the resync runs.
-    fn spawn_conflict_copy_measurement(self: &Arc<Secondary>) {
-        if !conflict_copy::list_copies(&self.meta_dir)
+    fn spawn_conflict_copy_measurement(self: &Arc<Secondary>, directory: Arc<SecondaryDirectory>) {
+        if !conflict_copy::list_copies(&directory.meta_dir)
             .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))
         {
             return;
         }
         let secondary = self.clone();
         let count = move || {
-            match conflict_copy::complete_moved_copy_manifests(&secondary.meta_dir) {
+            match conflict_copy::complete_moved_copy_manifests(&directory.meta_dir) {
                 Ok(()) => {
                     tracing::warn!(
                         "the directory's previous content was saved as a conflict copy; see \

@@ -1,14 +1,14 @@
 //! The conflict copy that must exist before a resync overwrites this replica (ADR 61).
 
-use super::Secondary;
+use super::{AdmittedDirectory, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
-use crate::apply::Exclude;
+
 use crate::conflict_copy::{self, Budget, Provenance};
 use crate::identity::{ConflictCopy, ConflictScope, boot_id};
 use crate::limits::{CONFLICT_COPY_BACKOFF, CONFLICT_COPY_RETRY_SPACE};
 use crate::objects::Objects;
 use crate::replica::Compare;
-use crate::report::DataState;
+use crate::replica::secondary::Session;
 use std::io;
 use std::time::Instant;
 
@@ -29,41 +29,39 @@ pub(super) enum CopyAttempt {
 }
 
 impl Secondary {
-    /// Makes the outstanding conflict copy, if any, and then records that the resync begins.
+    /// Makes the outstanding conflict copies, if any, and then records that the resync begins.
     ///
     /// # Errors
     /// Returns a message for the operator. The data is unchanged, the need for a conflict copy
     /// stays recorded on disk, and no operation of the session may be applied.
-    pub(super) fn create_pending_conflict_copy(
+    pub(super) fn create_pending_conflict_copies(
         &self,
-        objects: &Objects,
-        exclude: &Exclude,
-        compare: Compare,
-        sender_dirty: &DirtySet,
+        session: &Session,
+        admitted: &[AdmittedDirectory],
     ) -> Result<(), String> {
         let identity = self
             .identity()
             .ok_or("the directory is not a replica yet")?;
         let fulfilled = identity.conflict_copy;
         match fulfilled {
-            ConflictCopy::Required { scope, session } => {
-                let provenance = Provenance {
-                    generation: identity.current,
-                    session: Some(session),
-                    reason: "this node had data that the primary lacks",
-                };
-                // If the resync cannot rely on the activity logs to find the differences, neither
-                // can the conflict copy, so it must cover everything.
-                let scope = match compare {
-                    Compare::Changed => scope,
-                    Compare::Attributes | Compare::Content => ConflictScope::Everything,
-                };
-                self.attempt_conflict_copy(|| {
-                    self.write_conflict_copy(objects, exclude, scope, sender_dirty, provenance)?;
-                    Ok(crate::faults::inject_at_disk_step("conflict-copy-made")?)
-                })?;
+            ConflictCopy::Required {
+                scope,
+                session: number,
+            } => {
+                for (directory, admitted) in self.directories.iter().zip(admitted) {
+                    let provenance = Provenance {
+                        generation: identity.current,
+                        session: Some(number),
+                        reason: "this node had data that the primary lacks",
+                    };
+                    let objects = &session.directories()[directory.index].objects;
+                    self.attempt_conflict_copy(directory, || {
+                        directory.write_conflict_copy(objects, admitted, scope, provenance)?;
+                        Ok(crate::faults::inject_at_disk_step("conflict-copy-made")?)
+                    })?;
+                }
             }
-            _ if identity.data_state() == DataState::Inconsistent => return Ok(()),
+            _ if identity.state.last_activity().is_none() => return Ok(()),
             // An operator waived the conflict copy after this session had been admitted.
             ConflictCopy::NotRequired | ConflictCopy::Waived => {}
         }
@@ -87,11 +85,13 @@ impl Secondary {
     /// freed since. Every conflict copy that blocks a resync goes through here.
     pub(super) fn attempt_conflict_copy(
         &self,
+        directory: &SecondaryDirectory,
         copy: impl FnOnce() -> io::Result<()>,
     ) -> Result<(), String> {
-        let free_bytes =
-            || rustix::fs::fstatvfs(&self.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize);
-        match &*self.copy_attempt.lock() {
+        let free_bytes = || {
+            rustix::fs::fstatvfs(&directory.root).map_or(0, |stat| stat.f_bavail * stat.f_frsize)
+        };
+        match &*directory.copy_attempt.lock() {
             CopyAttempt::Waived => return Ok(()),
             CopyAttempt::Failed {
                 retry_at,
@@ -105,8 +105,8 @@ impl Secondary {
             CopyAttempt::NotFailed | CopyAttempt::Failed { .. } => {}
         }
         let started = Instant::now();
-        let result = copy().map_err(|err| self.describe_failed_copy(&err));
-        let mut attempt = self.copy_attempt.lock();
+        let result = copy().map_err(|err| self.describe_failed_copy(directory, &err));
+        let mut attempt = directory.copy_attempt.lock();
         if !matches!(*attempt, CopyAttempt::Waived) {
             *attempt = match &result {
                 Ok(()) => CopyAttempt::NotFailed,
@@ -124,16 +124,18 @@ impl Secondary {
 
     /// Returns the reason why no resync can begin, or `None` if it is not blocked.
     pub fn resync_blocked_reason(&self) -> Option<String> {
-        match &*self.copy_attempt.lock() {
-            CopyAttempt::Failed { message, .. } => Some(message.clone()),
-            CopyAttempt::NotFailed => self.declined.lock().clone(),
-            CopyAttempt::Waived => None,
+        for directory in &self.directories {
+            match &*directory.copy_attempt.lock() {
+                CopyAttempt::Failed { message, .. } => return Some(message.clone()),
+                CopyAttempt::Waived => return None,
+                CopyAttempt::NotFailed => {}
+            }
         }
+        self.declined.lock().clone()
     }
 
-    fn describe_failed_copy(&self, err: &io::Error) -> String {
-        // The engines of a module's further directories are named `MODULE:DIRECTORY`.
-        let module = self.options.name.split(':').next().unwrap_or_default();
+    fn describe_failed_copy(&self, directory: &SecondaryDirectory, err: &io::Error) -> String {
+        let module = &self.options.name;
         let (cause, hint) = match err.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
                 "not enough free space (a copy may use half of it)".to_owned(),
@@ -144,18 +146,52 @@ impl Secondary {
         format!(
             "cannot make a conflict copy in {}: {cause}; {hint}, or discard the data that only \
              the secondary has with `understudy kept {module} waive`",
-            self.dir.display()
+            directory.path.display()
         )
     }
 
+    /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
+    /// none is outstanding.
+    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
+        let is_outstanding = self
+            .identity()
+            .is_some_and(|current| current.needs_conflict_copy())
+            || (self.directories.iter()).any(|directory| {
+                matches!(*directory.copy_attempt.lock(), CopyAttempt::Failed { .. })
+            });
+        if is_outstanding && !dry_run {
+            self.update_identity(|identity| {
+                if identity.needs_conflict_copy() {
+                    identity.conflict_copy = ConflictCopy::Waived;
+                }
+            })?;
+            for directory in &self.directories {
+                *directory.copy_attempt.lock() = CopyAttempt::Waived;
+            }
+            self.status.notify_watchers();
+            tracing::warn!(
+                "an operator chose to skip the conflict copy; the next resync discards the data \
+                 that only this node has"
+            );
+        }
+        Ok(is_outstanding)
+    }
+}
+
+impl SecondaryDirectory {
     fn write_conflict_copy(
         &self,
         objects: &Objects,
-        exclude: &Exclude,
+        admitted: &AdmittedDirectory,
         scope: ConflictScope,
-        sender_dirty: &DirtySet,
         provenance: Provenance<'_>,
     ) -> io::Result<()> {
+        // If the resync cannot rely on the activity logs to find the differences, neither can the
+        // conflict copy, so it must cover everything.
+        let scope = match admitted.compare {
+            Compare::Changed => scope,
+            Compare::Attributes | Compare::Content => ConflictScope::Everything,
+        };
         // The engine may have exited between finishing the copy and recording that.
         let is_done = |tree: &conflict_copy::Manifest| {
             (tree.generation, tree.session) == (provenance.generation, provenance.session)
@@ -170,7 +206,9 @@ impl Secondary {
         }
         let mut dirty = match scope {
             ConflictScope::Changes => self.activity_log.dirty_regions(),
-            ConflictScope::ChangesOfBoth => self.activity_log.dirty_regions().union(sender_dirty),
+            ConflictScope::ChangesOfBoth => {
+                self.activity_log.dirty_regions().union(&admitted.dirty)
+            }
             ConflictScope::Everything => DirtySet::everything(),
         };
         if !conflict_copy::has_dirty_objects(objects, &dirty) {
@@ -188,7 +226,7 @@ impl Secondary {
         let copy = conflict_copy::save_changes_as_conflict_copy(
             objects,
             &self.meta_dir,
-            (&dirty, exclude),
+            (&dirty, &admitted.exclude),
             provenance,
             budget,
         )?;
@@ -201,28 +239,5 @@ impl Secondary {
             );
         }
         Ok(())
-    }
-
-    /// Allows the next resync to proceed without the outstanding conflict copy. Returns false if
-    /// none is outstanding.
-    pub fn waive_conflict_copy(&self, dry_run: bool) -> Result<bool, String> {
-        let is_outstanding = self
-            .identity()
-            .is_some_and(|current| current.needs_conflict_copy())
-            || matches!(*self.copy_attempt.lock(), CopyAttempt::Failed { .. });
-        if is_outstanding && !dry_run {
-            self.update_identity(|identity| {
-                if identity.needs_conflict_copy() {
-                    identity.conflict_copy = ConflictCopy::Waived;
-                }
-            })?;
-            *self.copy_attempt.lock() = CopyAttempt::Waived;
-            self.status.notify_watchers();
-            tracing::warn!(
-                "an operator chose to skip the conflict copy; the next resync discards the data \
-                 that only this node has"
-            );
-        }
-        Ok(is_outstanding)
     }
 }

@@ -4,7 +4,7 @@
 //! secondary refuses every change. A modified object thus keeps its content and its ctime, and the
 //! scan of this or a later run finds it.
 
-use super::Secondary;
+use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::RegionKey;
 use crate::conflict_copy::{self, Budget, Provenance};
 use crate::identity::ConflictScope;
@@ -21,17 +21,160 @@ use std::sync::atomic::Ordering::SeqCst;
 use uuid::Uuid;
 
 impl Secondary {
-    /// Scans for out-of-band modifications in the background, and preserves what it finds. Call it
-    /// before the objects are opened.
-    pub fn start_out_of_band_scan(self: &Arc<Secondary>, spans: Vec<Span>) -> io::Result<()> {
-        self.scan.begin(&spans);
-        let secondary = self.clone();
+    /// Scans `directory` for out-of-band modifications in the background, if that is necessary, and
+    /// preserves what it finds.
+    pub fn start_out_of_band_scan(
+        self: &Arc<Secondary>,
+        directory: &Arc<SecondaryDirectory>,
+    ) -> io::Result<()> {
+        let Some(spans) = directory.scan.running_spans() else {
+            return Ok(());
+        };
+        let (secondary, directory) = (self.clone(), directory.clone());
         let thread = std::thread::Builder::new().name("ctime-scan".into());
         thread
-            .spawn(move || secondary.run_startup_scan(&spans))
+            .spawn(move || secondary.run_startup_scan(&directory, &spans))
             .map(drop)
     }
 
+    fn run_startup_scan(&self, directory: &SecondaryDirectory, spans: &[Span]) {
+        let found = self.find_modifications(directory, spans, true);
+        // The next start repeats an interrupted scan, possibly as the primary. The checks stay
+        // enabled, because the session may still be applying operations.
+        if self.stopping.load(SeqCst) {
+            return;
+        }
+        let preserved = match found {
+            Ok(findings) if findings.is_empty() => {
+                Marker::Unscanned.remove_for_periods(&directory.meta_dir, spans);
+                Ok(())
+            }
+            Ok(findings) => self
+                .preserve_findings(directory, &findings)
+                .map(|()| directory.mark_findings_dirty(spans, &findings)),
+            // Something was modified, but the extent is unknown.
+            Err(_) if directory.scan.has_findings() => self.update_identity(|identity| {
+                identity.require_conflict_copy(ConflictScope::Everything)
+            }),
+            Err(_) => Ok(()),
+        };
+        if let Err(err) = preserved {
+            tracing::error!(
+                %err,
+                "files modified out of band cannot be preserved and are not reverted; repair the \
+                 file system, then run `understudy verify`"
+            );
+        }
+        if directory.scan.has_findings() {
+            self.close_session_after_findings();
+        }
+        let objects = directory.objects.lock();
+        if let Some(objects) = &*objects {
+            objects.stop_ctime_checks();
+        }
+        directory.scan.finish();
+    }
+
+    /// Marks the objects that changed in `span` as dirty, so that the next session reverts them. No
+    /// conflict copy is made.
+    pub fn rescan_after_unguarded_period(&self, directory: &SecondaryDirectory, span: Span) {
+        if let Ok(findings) = self.find_modifications(directory, &[span], false)
+            && !findings.is_empty()
+            && !self.stopping.load(SeqCst)
+        {
+            directory.mark_findings_dirty(&[span], &findings);
+            self.close_session_after_findings();
+        }
+    }
+
+    /// Runs a scan and logs its outcome.
+    fn find_modifications(
+        &self,
+        directory: &SecondaryDirectory,
+        spans: &[Span],
+        is_startup: bool,
+    ) -> io::Result<Vec<Finding>> {
+        let mut findings = Vec::new();
+        let scanned = directory.get_or_open_objects().and_then(|objects| {
+            let scan = Scan {
+                objects: &objects,
+                spans,
+                stop: &self.stopping,
+                assigns_ids: false,
+                is_startup,
+            };
+            Ok(scan.run(|finding| {
+                if is_startup {
+                    directory.scan.record_finding();
+                }
+                findings.push(finding);
+            })?)
+        });
+        match &scanned {
+            Ok(found) if found.changed > 0 => tracing::warn!(
+                changed = found.changed,
+                paths = ?found.paths,
+                "files were modified while replication was stopped; the next resync reverts them"
+            ),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(%error, "the scan for files modified out of band was aborted")
+            }
+        }
+        scanned.map(|_| findings)
+    }
+
+    /// Preserves objects that were modified out of band, before a resync reverts them. If that
+    /// fails, the resync is blocked until a copy succeeds or is waived.
+    ///
+    /// # Errors
+    /// The copy failed, and the need for it could not be recorded on disk either. The objects must
+    /// not be reverted.
+    fn preserve_findings(
+        &self,
+        directory: &SecondaryDirectory,
+        findings: &[Finding],
+    ) -> Result<(), String> {
+        let copy = || {
+            let objects = directory.get_or_open_objects()?;
+            let provenance = Provenance {
+                generation: Uuid::nil(),
+                session: None,
+                reason: "these files were modified while replication was stopped, and the resync \
+                     reverted them",
+            };
+            let budget = Budget::from_free_space(&directory.root)?;
+            // Select by inode number, because a session that begins may discard IDs.
+            let inodes = findings.iter().map(|finding| (finding.inode, finding.kind));
+            conflict_copy::preserve_inodes(
+                &objects,
+                &directory.meta_dir,
+                inodes,
+                provenance,
+                budget,
+            )
+        };
+        let Err(err) = copy() else { return Ok(()) };
+        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
+        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
+    }
+
+    /// Ends the session, so that the next one covers the new dirty regions, and waits until it
+    /// applies no more operations.
+    fn close_session_after_findings(&self) {
+        if let Some(session) = self.active_session() {
+            let reason = "the directory was modified while replication was stopped";
+            session.close_with_reason(reason.into(), "changed_underneath");
+            session.wait_for_end(SESSION_CLOSE_TIMEOUT);
+        }
+    }
+
+    pub(super) fn active_session(&self) -> Option<Arc<Session>> {
+        self.current.lock().as_ref()?.active_session.clone()
+    }
+}
+
+impl SecondaryDirectory {
     /// Checks `objects` before each change, if the startup scan is running.
     pub(super) fn start_ctime_checks(&self, objects: &Objects) {
         let Some(spans) = self.scan.running_spans() else {
@@ -67,113 +210,6 @@ impl Secondary {
         )
     }
 
-    fn run_startup_scan(&self, spans: &[Span]) {
-        let found = self.find_modifications(spans, true);
-        // The next start repeats an interrupted scan, possibly as the primary. The checks stay
-        // enabled, because the session may still be applying operations.
-        if self.stopping.load(SeqCst) {
-            return;
-        }
-        let preserved = match found {
-            Ok(findings) if findings.is_empty() => {
-                Marker::Unscanned.remove_for_periods(&self.meta_dir, spans);
-                Ok(())
-            }
-            Ok(findings) => self
-                .preserve_findings(&findings)
-                .map(|()| self.mark_findings_dirty(spans, &findings)),
-            // Something was modified, but the extent is unknown.
-            Err(_) if self.scan.has_findings() => self.update_identity(|identity| {
-                identity.require_conflict_copy(ConflictScope::Everything)
-            }),
-            Err(_) => Ok(()),
-        };
-        if let Err(err) = preserved {
-            tracing::error!(
-                %err,
-                "files modified out of band cannot be preserved and are not reverted; repair the \
-                 file system, then run `understudy verify`"
-            );
-        }
-        if self.scan.has_findings() {
-            self.close_session_after_findings();
-        }
-        let objects = self.objects.lock();
-        if let Some(objects) = &*objects {
-            objects.stop_ctime_checks();
-        }
-        self.scan.finish();
-    }
-
-    /// Marks the objects that changed in `span` as dirty, so that the next session reverts them. No
-    /// conflict copy is made.
-    pub fn rescan_after_unguarded_period(&self, span: Span) {
-        if let Ok(findings) = self.find_modifications(&[span], false)
-            && !findings.is_empty()
-            && !self.stopping.load(SeqCst)
-        {
-            self.mark_findings_dirty(&[span], &findings);
-            self.close_session_after_findings();
-        }
-    }
-
-    /// Runs a scan and logs its outcome.
-    fn find_modifications(&self, spans: &[Span], is_startup: bool) -> io::Result<Vec<Finding>> {
-        let mut findings = Vec::new();
-        let scanned = self.get_or_open_objects().and_then(|objects| {
-            let scan = Scan {
-                objects: &objects,
-                spans,
-                stop: &self.stopping,
-                assigns_ids: false,
-                is_startup,
-            };
-            Ok(scan.run(|finding| {
-                if is_startup {
-                    self.scan.record_finding();
-                }
-                findings.push(finding);
-            })?)
-        });
-        match &scanned {
-            Ok(found) if found.changed > 0 => tracing::warn!(
-                changed = found.changed,
-                paths = ?found.paths,
-                "files were modified while replication was stopped; the next resync reverts them"
-            ),
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(%error, "the scan for files modified out of band was aborted")
-            }
-        }
-        scanned.map(|_| findings)
-    }
-
-    /// Preserves objects that were modified out of band, before a resync reverts them. If that
-    /// fails, the resync is blocked until a copy succeeds or is waived.
-    ///
-    /// # Errors
-    /// The copy failed, and the need for it could not be recorded on disk either. The objects must
-    /// not be reverted.
-    fn preserve_findings(&self, findings: &[Finding]) -> Result<(), String> {
-        let copy = || {
-            let objects = self.get_or_open_objects()?;
-            let provenance = Provenance {
-                generation: Uuid::nil(),
-                session: None,
-                reason: "these files were modified while replication was stopped, and the resync \
-                     reverted them",
-            };
-            let budget = Budget::from_free_space(&self.root)?;
-            // Select by inode number, because a session that begins may discard IDs.
-            let inodes = findings.iter().map(|finding| (finding.inode, finding.kind));
-            conflict_copy::preserve_inodes(&objects, &self.meta_dir, inodes, provenance, budget)
-        };
-        let Err(err) = copy() else { return Ok(()) };
-        tracing::error!(%err, "cannot make a conflict copy of files modified out of band");
-        self.update_identity(|identity| identity.require_conflict_copy(ConflictScope::Changes))
-    }
-
     fn mark_findings_dirty(&self, spans: &[Span], findings: &[Finding]) {
         let keys: Vec<RegionKey> = findings
             .iter()
@@ -199,19 +235,5 @@ impl Secondary {
                 "failed to record the out-of-band modifications in the activity log"
             ),
         }
-    }
-
-    /// Ends the session, so that the next one covers the new dirty regions, and waits until it
-    /// applies no more operations.
-    fn close_session_after_findings(&self) {
-        if let Some(session) = self.active_session() {
-            let reason = "the directory was modified while replication was stopped";
-            session.close_with_reason(reason.into(), "changed_underneath");
-            session.wait_for_end(SESSION_CLOSE_TIMEOUT);
-        }
-    }
-
-    pub(super) fn active_session(&self) -> Option<Arc<Session>> {
-        self.current.lock().as_ref()?.active_session.clone()
     }
 }

@@ -1,14 +1,15 @@
 //! Conflict copies of files that a resync would replace although the application did not change
 //! them through the primary's mount.
 
-use super::Secondary;
+use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::{Aspect, RegionKey};
 use crate::apply::Exclude;
 use crate::conflict_copy::{self, LOST_FOUND};
 use crate::id::{ObjectId, Timestamp};
 use crate::node::exclusions;
-use crate::objects::Objects;
+
 use crate::objects::trees::{list_names, open_directory};
+use crate::replica::secondary::{Session, SessionDirectory};
 use crate::sys::Sys;
 use rustix::fs::{AtFlags, Stat, statat};
 use std::ffi::OsStr;
@@ -26,20 +27,17 @@ impl Secondary {
     /// waits for the first copy instead of making a second one.
     pub(super) fn save_conflict_copy_of_modified(
         &self,
-        objects: &Objects,
+        directory: &SecondaryDirectory,
+        session: &Session,
         request: Timestamp,
         unmodified: &[(ObjectId, ObjectId)],
     ) -> Result<(), String> {
-        let mut preserved = self.preserved_request.lock();
-        // A replica whose initial sync is incomplete holds nothing that came from an application.
-        let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
-        if *preserved == Some(request) || is_first_copy {
+        let mut preserved = directory.preserved_request.lock();
+
+        if *preserved == Some(request) || self.is_first_copy(directory) {
             return Ok(());
         }
         // The copy that the identity requires comes first, because it may contain the same files.
-        let session = self
-            .active_session()
-            .ok_or("the replication connection was closed")?;
         while self
             .identity()
             .is_some_and(|local| local.needs_conflict_copy())
@@ -48,16 +46,15 @@ impl Secondary {
                 return Err("the replication connection was closed".into());
             }
         }
-        let exclude = match self.current.lock().as_ref() {
-            Some(current) => Exclude::new(&current.exclude)?,
-            None => return Err("the replication connection was closed".into()),
-        };
+        let SessionDirectory {
+            objects, exclude, ..
+        } = &session.directories()[directory.index];
         let is_unmodified = |id: ObjectId| {
             let index = unmodified.partition_point(|(_, last)| *last < id);
             unmodified.get(index).is_some_and(|(first, _)| *first <= id)
         };
         let reason = "the other node's directory was modified while replication was stopped";
-        self.save_conflict_copy_of_matching(&exclude, reason, |_, stat| {
+        self.save_conflict_copy_of_matching(directory, exclude, reason, |_, stat| {
             !objects
                 .table
                 .find_by_inode(stat.st_ino)
@@ -67,20 +64,13 @@ impl Secondary {
         Ok(())
     }
 
-    /// Marks everything dirty if an exclude pattern was removed, and returns the removed patterns.
-    /// Must be called before the primary can query this node's dirty regions.
-    pub(super) fn mark_dirty_if_exclusions_removed(
-        &self,
-        patterns: &[String],
-    ) -> io::Result<Exclude> {
-        let removed = exclusions::find_removed_patterns(&self.meta_dir, patterns)?;
-        if !removed.is_empty() {
-            let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
-            self.activity_log
-                .begin_op()
-                .mark_regions_dirty(everything)?;
-        }
-        Exclude::new(&removed).map_err(io::Error::other)
+    /// Returns true if the directory's initial sync is incomplete, so that it holds nothing that
+    /// came from an application.
+    fn is_first_copy(&self, directory: &SecondaryDirectory) -> bool {
+        let own = self
+            .identity()
+            .and_then(|identity| identity.for_directory(directory.index));
+        own.is_none_or(|own| own.current.is_nil())
     }
 
     /// Saves a conflict copy of the local files that were excluded only by the `removed` patterns,
@@ -88,16 +78,17 @@ impl Secondary {
     /// applied.
     pub(super) fn save_conflict_copy_of_newly_included(
         &self,
+        directory: &SecondaryDirectory,
         removed: &Exclude,
         exclude: &Exclude,
     ) -> Result<(), String> {
         if !removed.is_empty() {
             let reason = "these local files are no longer excluded from replication";
-            self.save_conflict_copy_of_matching(exclude, reason, |path, _| {
+            self.save_conflict_copy_of_matching(directory, exclude, reason, |path, _| {
                 removed.is_path_excluded(path)
             })?;
         }
-        exclusions::record_patterns(&self.meta_dir, exclude.patterns());
+        exclusions::record_patterns(&directory.meta_dir, exclude.patterns());
         Ok(())
     }
 
@@ -105,35 +96,41 @@ impl Secondary {
     /// primary. The ctime scan cannot find what fsck has recovered, and a resync would delete it.
     pub(super) fn preserve_recovered_files(
         &self,
-        objects: &Objects,
+        directory: &SecondaryDirectory,
         exclude: &Exclude,
     ) -> Result<(), String> {
+        let objects = directory
+            .get_or_open_objects()
+            .map_err(|err| err.to_string())?;
         let has_unknown_entry = || -> Sys<bool> {
-            let dir = open_directory(&self.root, LOST_FOUND)?;
+            let dir = open_directory(&directory.root, LOST_FOUND)?;
             Ok(list_names(&dir)?.iter().any(|name| {
                 statat(&dir, name.as_c_str(), AtFlags::SYMLINK_NOFOLLOW)
                     .is_ok_and(|stat| objects.table.find_by_inode(stat.st_ino).is_none())
             }))
         };
-        let is_first_copy = self.generation().is_none_or(|current| current.is_nil());
-        if is_first_copy || has_unknown_entry() != Ok(true) {
+
+        if self.is_first_copy(directory) || has_unknown_entry() != Ok(true) {
             return Ok(());
         }
         let lost_found = OsStr::from_bytes(LOST_FOUND.to_bytes());
         let reason = "these files were in lost+found, and the primary may lack them";
-        self.save_conflict_copy_of_matching(exclude, reason, |path, _| path.starts_with(lost_found))
+        self.save_conflict_copy_of_matching(directory, exclude, reason, |path, _| {
+            path.starts_with(lost_found)
+        })
     }
 
     fn save_conflict_copy_of_matching(
         &self,
+        directory: &SecondaryDirectory,
         exclude: &Exclude,
         reason: &str,
         is_selected: impl Fn(&Path, &Stat) -> bool,
     ) -> Result<(), String> {
-        self.attempt_conflict_copy(|| {
+        self.attempt_conflict_copy(directory, || {
             let copy = conflict_copy::save_matching_as_conflict_copy(
-                &self.root,
-                &self.meta_dir,
+                &directory.root,
+                &directory.meta_dir,
                 exclude,
                 reason,
                 is_selected,
@@ -148,5 +145,23 @@ impl Secondary {
             }
             Ok(())
         })
+    }
+}
+
+impl SecondaryDirectory {
+    /// Marks everything dirty if an exclude pattern was removed, and returns the removed patterns.
+    /// Must be called before the primary can query this node's dirty regions.
+    pub(super) fn mark_dirty_if_exclusions_removed(
+        &self,
+        patterns: &[String],
+    ) -> io::Result<Exclude> {
+        let removed = exclusions::find_removed_patterns(&self.meta_dir, patterns)?;
+        if !removed.is_empty() {
+            let everything = Aspect::ALL.into_iter().map(RegionKey::for_all_objects);
+            self.activity_log
+                .begin_op()
+                .mark_regions_dirty(everything)?;
+        }
+        Exclude::new(&removed).map_err(io::Error::other)
     }
 }

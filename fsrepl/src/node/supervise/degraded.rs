@@ -4,7 +4,7 @@
 use super::super::faults;
 use super::super::identity::boot_id;
 use super::super::options::Promotion;
-use super::{DIRECTORY_LOST, PrimaryShared};
+use super::PrimaryShared;
 use crate::arbiter::ArbiterDecision;
 use crate::replica::mode::is_locally_detected_peer_loss;
 use crate::report::{Cause, DataState, Failure, FailureKind, State};
@@ -16,12 +16,12 @@ impl PrimaryShared {
     /// Requests permission to continue without the secondary, and durably records the new
     /// generation.
     pub fn enter_degraded_mode(&self, reason: &str, code: &str) -> Result<(), Failure> {
-        self.activity_log.set_out_of_sync();
+        self.stop_clearing_activity_logs();
         faults::inject_at("alone-before-identity");
-        let (joined, superseded) = self.request_permission_to_degrade(reason, code)?;
+        let superseded = self.request_permission_to_degrade(reason, code)?;
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
-            let next = joined.unwrap_or_else(|| identity.record_generation_intent(Uuid::new_v4()));
+            let next = identity.record_generation_intent(Uuid::new_v4());
             identity.begin_generation(next, &superseded, boot);
         })?;
         faults::inject_at("alone-after-identity");
@@ -34,9 +34,8 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// Requests permission from the arbiter to continue degraded. Returns the new generation if
-    /// another engine of the module has already started one, which this engine must adopt, and the
-    /// generations that it supersedes.
+    /// Requests permission from the arbiter to continue degraded. Returns the generations that the
+    /// new one supersedes.
     ///
     /// The intent to start a generation is durable before the request is sent, so a retry after a
     /// crash requests the same generation.
@@ -44,13 +43,11 @@ impl PrimaryShared {
         &self,
         reason: &str,
         code: &str,
-    ) -> Result<(Option<Uuid>, Vec<Uuid>), Failure> {
-        if self.arbiter.requests_own_generation() {
+    ) -> Result<Vec<Uuid>, Failure> {
+        if self.arbiter.requires_consent_to_degrade() {
             self.store_identity(|identity| {
                 identity.record_generation_intent(Uuid::new_v4());
             })?;
-        }
-        if self.arbiter.requires_consent_to_degrade() {
             *self.suspension.lock() = Some((Instant::now(), reason.to_owned()));
             self.status.set(
                 State::Prim,
@@ -70,51 +67,28 @@ impl PrimaryShared {
             is_locally_detected_peer_loss(code),
             &|| self.is_stopping() || self.fenced.load(SeqCst),
         ) {
-            ArbiterDecision::Granted { .. } | ArbiterDecision::Joined { .. }
-                if self.fenced.load(SeqCst) =>
-            {
+            ArbiterDecision::Granted { .. } if self.fenced.load(SeqCst) => {
                 Err(build_degraded_mode_refusal(
                     Cause::Cancelled,
                     "this node was instructed to stop serving",
                 ))
             }
-            ArbiterDecision::Granted { superseded } => Ok((None, superseded)),
-            ArbiterDecision::Joined {
-                generation,
-                superseded,
-            } => Ok((Some(generation), superseded)),
+            ArbiterDecision::Granted { superseded } => Ok(superseded),
             ArbiterDecision::Refused { cause, reason } => {
                 Err(build_degraded_mode_refusal(cause, &reason))
             }
         }
     }
 
-    /// Disconnects the secondary because another engine of the module is continuing degraded from
-    /// generation `from`. This must happen before that engine acknowledges anything. I/O stays
-    /// suspended until this engine has also started the new generation.
-    pub fn request_new_generation(&self, from: Uuid) {
-        *self.renew_from.lock() = Some(from);
-        self.primary
-            .disconnect_peer(DIRECTORY_LOST, "directory_lost");
-        // The supervisor may be sleeping between connection attempts.
-        self.retry.set();
-    }
-
-    /// Returns true if this replica must start a new generation before it may open a session.
-    pub(super) fn needs_new_generation(&self) -> bool {
-        let identity = self.identity.lock().clone();
-        self.is_new_generation_requested() || self.arbiter.is_module_generation_ahead(&identity)
-    }
-
-    /// Returns true if a new generation was requested and has not been started yet.
-    pub(super) fn is_new_generation_requested(&self) -> bool {
-        let requested = *self.renew_from.lock();
-        requested.is_some_and(|from| from == self.identity.lock().current)
+    fn stop_clearing_activity_logs(&self) {
+        for directory in &self.directories {
+            directory.activity_log.set_out_of_sync();
+        }
     }
 
     /// Starts the generation that the cluster granted for this promotion.
     pub fn begin_granted_generation(&self, begin: &Promotion) -> Result<(), Failure> {
-        self.activity_log.set_out_of_sync();
+        self.stop_clearing_activity_logs();
         let boot = boot_id().unwrap_or_default();
         self.store_identity(|identity| {
             identity.begin_generation(begin.generation, &begin.superseded, boot);

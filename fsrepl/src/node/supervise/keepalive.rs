@@ -121,8 +121,8 @@ fn monitor_session(
         let bytes_acked = links[0].send_stats().map_or(0, |stats| stats.bytes_acked);
         // During a resync, the longer `RESYNC_STALL_TIMEOUT` applies instead, unless an application
         // request is blocked behind resync data.
-        let blocks_application =
-            primary.has_blocked_requests() || shared.replicated_dir.objects.locks.has_waiters();
+        let blocks_application = primary.has_blocked_requests()
+            || (shared.directories.iter()).any(|directory| directory.objects().locks.has_waiters());
         let is_waiting = (progress.is_none() || blocks_application)
             && primary.has_ops_submitted_after(acknowledged);
         if let Some(stalled_for) = apply_stall.check_for_stall(

@@ -62,7 +62,7 @@ impl Primary {
                     let (stable, _) = frame.body.as_chunks();
                     let stable = stable.iter().copied().map(Seq::from_le_bytes);
                     self.acked.fetch_max(applied, SeqCst);
-                    self.write_order.record_delivered(applied);
+
                     self.in_flight
                         .lock()
                         .acknowledge(applied, stable, completed);

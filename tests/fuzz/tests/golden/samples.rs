@@ -119,10 +119,6 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ),
     ("disk-identity", reencode_json::<fsrepl::identity::Identity>),
     (
-        "disk-identity-schema-1",
-        reencode_json::<fsrepl::identity::flags::IdentityFlags>,
-    ),
-    (
         "disk-manifest",
         reencode_json::<fsrepl::conflict_copy::Manifest>,
     ),

@@ -1,0 +1,83 @@
+//! Forwards operator requests to a module's engine.
+
+use super::super::node::Node;
+use super::build_usage_failure;
+use crate::config::Module;
+use fsrepl::node::api::{AddressedRequest, Request, Status};
+use fsrepl::node::options::select_directories;
+use fsrepl::node::{conflict_commands, control};
+use fsrepl::report::{Failure, FailureKind};
+use serde_json::Value;
+use std::time::Duration;
+
+/// Sends `request` to the engine of `module` on this node. `only` selects one directory by name or
+/// path. Conflict copies can be accessed without a running engine.
+pub fn forward_to_engine(
+    node: &Node,
+    module: &Module,
+    request: &Request,
+    only: Option<&str>,
+    timeout: Duration,
+) -> Result<Value, Failure> {
+    let directories = module.directory_options();
+    if directories.is_empty() {
+        return Err(build_usage_failure(
+            "cannot query the replication engine",
+            format!("{} has no replicated directories", module.name),
+            "specify a mirror module",
+        ));
+    }
+    let selected = select_directories(&module.name, &directories, only)?;
+    let works_offline = match request {
+        Request::ListConflictCopies {}
+        | Request::KeptRemove { .. }
+        | Request::KeptExport { .. } => true,
+        Request::Status {}
+        | Request::Sync {}
+        | Request::Estimate {}
+        | Request::Resync { .. }
+        | Request::Verify(_)
+        | Request::VerifyPoll {}
+        | Request::VerifyStop {}
+        | Request::KeptWaive { .. } => false,
+        Request::Watch { .. }
+        | Request::Record { .. }
+        | Request::Fence {}
+        | Request::Quiesce {}
+        | Request::ConnectNow {}
+        | Request::KeptRestore { .. } => {
+            return Err(build_usage_failure(
+                "cannot send this request to the replication engine",
+                "only the daemon may send it",
+                "",
+            ));
+        }
+    };
+    let addressed = AddressedRequest {
+        request: request.clone(),
+        directory: only.map(str::to_owned),
+    };
+    match control::call_engine(&node.paths.run, &module.name, &addressed, timeout) {
+        Err(failure) if failure.kind == FailureKind::Unreachable && works_offline => {
+            let selected: Vec<_> = selected
+                .iter()
+                .map(|&index| directories[index].clone())
+                .collect();
+            conflict_commands::handle_offline_request(&selected, request)
+        }
+        Err(failure) if failure.kind == FailureKind::Unreachable => Err(Failure {
+            reason: "the module's replication engine is not running on that node".into(),
+            hint: format!("start it with `understudy start {}`", module.name),
+            ..failure
+        }),
+        response => response,
+    }
+}
+
+/// Returns the status of the module's engine, or `None` if it does not respond.
+pub fn query_engine_status(node: &Node, module: &Module, timeout: Duration) -> Option<Status> {
+    serde_json::from_value(
+        forward_to_engine(node, module, &Request::Status {}, None, timeout).ok()?,
+    )
+    .ok()
+}

@@ -1,0 +1,409 @@
+//! The identity file of one directory. `docs/formats.md` describes the format.
+
+use super::{Identity, META_DIR, boot_id, cache_marker, flags};
+use crate::limits::{IDENTITY_FILE, IDENTITY_HISTORY};
+use crate::report::{Failure, FailureKind};
+use rustix::fs::{Mode, OFlags, RenameFlags, fsync, mkdirat, openat, renameat, renameat_with};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use uuid::Uuid;
+
+pub(crate) const FILE: &str = "identity";
+const SPARE_FILE: &str = "identity.new";
+const SCHEMA: u64 = 3;
+/// The first schema, which stores the state as [`flags`]. It and schema 2 have no [`Placement`].
+const FLAGS_SCHEMA: u64 = 1;
+/// The file is padded to a multiple of this size. It fits the longest history, so rewriting the
+/// identity never needs more space.
+const BLOCK: usize = 16 * 1024;
+
+/// One directory's copy of the identity.
+#[derive(Clone, Debug)]
+pub struct Record {
+    /// The identity. Its state accounts for a reboot since the file was written.
+    pub identity: Identity,
+    /// `None` in files from before all directories shared one identity.
+    pub(super) placement: Option<Placement>,
+    /// True if the directory's file system may have been remounted since the file was written.
+    pub(super) has_lost_cache_marker: bool,
+}
+
+/// Relates one copy of the identity to those in the other directories.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Placement {
+    /// The [`super::Member::id`] of the directory that holds this copy.
+    pub directory: Uuid,
+    /// Increases with every change of the identity.
+    pub revision: u64,
+    /// For each directory, the last earlier revision that was durable there.
+    pub durable: BTreeMap<Uuid, u64>,
+}
+
+impl Record {
+    /// Returns the [`super::Member::id`] of the directory that holds this copy.
+    pub(super) fn directory_id(&self) -> Uuid {
+        (self.placement.as_ref()).map_or(self.identity.node, |placement| placement.directory)
+    }
+}
+
+/// Reads the identity file of the directory `root`, or returns `None` if it has none.
+pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failure> {
+    let bytes = match read_identity_file(root) {
+        Ok(bytes) => bytes,
+        Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(err) => {
+            return Err(Failure::new(
+                FailureKind::Failed,
+                format!("cannot read {META_DIR}/{FILE} of the replica"),
+                err.to_string(),
+                "check the file system that holds the directory",
+            ));
+        }
+    };
+    let (mut identity, header) = decode(&bytes)?;
+    identity.state = identity.state_given_boot_id(&boot_id().unwrap_or_default());
+    Ok(Some(Record {
+        identity,
+        placement: header.placement,
+        // The versions that wrote the first schema did not set the marker.
+        has_lost_cache_marker: header.schema != FLAGS_SCHEMA && cache_marker::is_missing(root),
+    }))
+}
+
+/// Writes the identity file atomically and durably. After a crash, either the old or the new file
+/// is present and complete.
+pub(super) fn write_record(
+    root: BorrowedFd<'_>,
+    identity: &Identity,
+    placement: &Placement,
+) -> io::Result<()> {
+    write_identity_file(root, &encode(identity, placement))
+}
+
+/// Opens the metadata directory (`.understudy`), creating it with mode 0700 if necessary.
+pub fn create_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
+    let root = root.as_fd();
+    match mkdirat(root, META_DIR, Mode::RWXU) {
+        Ok(()) => fsync(openat(
+            root,
+            ".",
+            OFlags::DIRECTORY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?)?,
+        Err(Errno::EXIST) => {}
+        Err(error) => return Err(error.into()),
+    }
+    open_meta_dir(root)
+}
+
+fn open_meta_dir(root: impl AsFd) -> io::Result<OwnedFd> {
+    let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(openat(root, META_DIR, flags, Mode::empty())?)
+}
+
+fn read_identity_file(root: impl AsFd) -> io::Result<Vec<u8>> {
+    let meta_dir = open_meta_dir(root)?;
+    let file = File::from(openat(
+        &meta_dir,
+        FILE,
+        OFlags::NOFOLLOW | OFlags::CLOEXEC,
+        Mode::empty(),
+    )?);
+    let mut bytes = Vec::new();
+    file.take(IDENTITY_FILE + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Overwrites the preallocated spare file and exchanges it with the current file. A full disk must
+/// not prevent a node from recording that it continues degraded.
+fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
+    let meta_dir = create_meta_dir(root)?;
+    crate::faults::inject_at_disk_step("identity-write")?;
+    write_spare_file(&meta_dir, bytes)?;
+    crate::faults::inject_at("identity");
+    crate::faults::inject_at_disk_step("identity-rename")?;
+    match renameat_with(
+        &meta_dir,
+        SPARE_FILE,
+        &meta_dir,
+        FILE,
+        RenameFlags::EXCHANGE,
+    ) {
+        Ok(()) => {}
+        // This is the replica's first identity, or the file system lacks `RENAME_EXCHANGE`.
+        Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
+            renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
+            // Without a spare file the next write needs free space, but this write has succeeded.
+            let _ = write_spare_file(&meta_dir, &[]);
+        }
+        Err(err) => return Err(err.into()),
+    }
+    crate::faults::inject_at_disk_step("identity-flush")?;
+    Ok(fsync(&meta_dir)?)
+}
+
+/// Writes `bytes` to the spare file, padded to whole blocks so that overwriting it later allocates
+/// nothing.
+fn write_spare_file(meta_dir: &OwnedFd, bytes: &[u8]) -> io::Result<()> {
+    let mut padded = bytes.to_vec();
+    padded.resize(bytes.len().max(1).next_multiple_of(BLOCK), b'\n');
+    let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let mut file = File::from(openat(
+        meta_dir,
+        SPARE_FILE,
+        flags,
+        Mode::RUSR | Mode::WUSR,
+    )?);
+    file.write_all(&padded)?;
+    file.set_len(padded.len() as u64)?;
+    file.sync_all()
+}
+
+#[derive(Serialize)]
+struct IdentityFile<'a> {
+    schema: u64,
+    placement: &'a Placement,
+    #[serde(flatten)]
+    identity: &'a Identity,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Checksum {
+    blake3: String,
+}
+
+#[derive(Deserialize)]
+struct Version {
+    schema: u64,
+}
+
+/// The fields of the file that are not part of the identity.
+#[derive(Debug, Deserialize)]
+struct FileHeader {
+    schema: u64,
+    placement: Option<Placement>,
+}
+
+/// Encodes the identity as two lines: the JSON object, and the digest of that line including its
+/// newline.
+fn encode(identity: &Identity, placement: &Placement) -> Vec<u8> {
+    let mut line = serde_json::to_vec(&IdentityFile {
+        schema: SCHEMA,
+        placement,
+        identity,
+    })
+    .expect("plain data serializes to JSON");
+    line.push(b'\n');
+    let checksum = Checksum {
+        blake3: blake3::hash(&line).to_hex().to_string(),
+    };
+    line.extend(serde_json::to_vec(&checksum).expect("plain data serializes to JSON"));
+    line.push(b'\n');
+    line
+}
+
+/// Checks and parses the content of an identity file.
+fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
+    let damaged = |reason: &str| {
+        Failure::new(
+            FailureKind::Failed,
+            "cannot use the replica",
+            format!("its {META_DIR}/{FILE} is damaged ({reason})"),
+            format!(
+                "restore that file from a backup of the directory; or, if the other node has the \
+                 data, move {META_DIR} out of the directory on this node and start `understudy \
+                 receive` with --discard-local"
+            ),
+        )
+    };
+    if bytes.len() as u64 > IDENTITY_FILE {
+        return Err(damaged("too long"));
+    }
+    let end = bytes
+        .iter()
+        .position(|&byte| byte == b'\n')
+        .ok_or_else(|| damaged("the checksum line is missing"))?
+        + 1;
+    let (line, checksum) = bytes.split_at(end);
+    let checksum: Checksum =
+        serde_json::from_slice(checksum).map_err(|_| damaged("the checksum line is invalid"))?;
+    if checksum.blake3 != blake3::hash(line).to_hex().as_str() {
+        return Err(damaged("checksum mismatch"));
+    }
+    let version: Version =
+        serde_json::from_slice(line).map_err(|_| damaged("the schema version is missing"))?;
+    if !(FLAGS_SCHEMA..=SCHEMA).contains(&version.schema) {
+        return Err(Failure::new(
+            FailureKind::Refused,
+            "cannot use the replica",
+            format!(
+                "its {META_DIR}/{FILE} has schema {}, but this version supports schema {SCHEMA}",
+                version.schema
+            ),
+            "use the version of understudy that wrote it, or a newer one",
+        ));
+    }
+    let parsed = if version.schema == FLAGS_SCHEMA {
+        serde_json::from_slice::<flags::IdentityFlags>(line).map(Identity::from)
+    } else {
+        serde_json::from_slice(line)
+    };
+    let mut identity = parsed.map_err(|error| damaged(&error.to_string()))?;
+    identity.history.truncate(IDENTITY_HISTORY);
+    let header: FileHeader =
+        serde_json::from_slice(line).map_err(|err| damaged(&err.to_string()))?;
+    let is_listed = |own: &Placement| {
+        identity
+            .directories
+            .iter()
+            .any(|member| member.id == own.directory)
+    };
+    if header.placement.as_ref().is_some_and(|own| !is_listed(own)) {
+        return Err(damaged("it does not list its own directory"));
+    }
+    Ok((identity, header))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::*;
+
+    fn open_root(temp: &tempfile::TempDir) -> File {
+        File::open(temp.path()).unwrap()
+    }
+
+    fn open_store(root: &File) -> (IdentityStore, Option<Identity>) {
+        let location = Location::read("data", "/data".into(), root.try_clone().unwrap().into());
+        IdentityStore::open(vec![location.unwrap()]).unwrap()
+    }
+
+    #[test]
+    fn identity_round_trips_through_disk() {
+        let temp = tempfile::tempdir().unwrap();
+        let root = open_root(&temp);
+        let (store, found) = open_store(&root);
+        assert_eq!(found, None);
+        let mut identity = store.create_identity("data of \u{e9}\n");
+        identity.last_sync = Some("2026-01-02T03:04:05.6Z".into());
+        store.store(&identity).unwrap();
+        assert_eq!(open_store(&root).1.as_ref(), Some(&identity));
+        identity.begin_generation(Uuid::new_v4(), &[], "a boot".into());
+        store.store(&identity).unwrap();
+        assert_eq!(open_store(&root).1, Some(identity));
+        let spare = std::fs::metadata(temp.path().join(META_DIR).join(SPARE_FILE)).unwrap();
+        assert_eq!(
+            spare.len() % BLOCK as u64,
+            0,
+            "the next write must not need free space"
+        );
+    }
+
+    #[test]
+    fn corruption_and_truncation_are_detected() {
+        let temp = tempfile::tempdir().unwrap();
+        let identity = open_store(&open_root(&temp)).0.create_identity("n");
+        let placement = Placement {
+            directory: identity.directories[0].id,
+            revision: 1,
+            durable: BTreeMap::new(),
+        };
+        let encoded = encode(&identity, &placement);
+        decode(&encoded).unwrap();
+        for at in 0..encoded.len() - 1 {
+            let mut bytes = encoded.clone();
+            bytes[at] ^= 1;
+            assert!(decode(&bytes).is_err(), "byte {at}");
+            assert!(decode(&encoded[..at]).is_err(), "truncated at {at}");
+        }
+        let failure = decode(b"").unwrap_err();
+        assert!(failure.to_string().contains("damaged"), "{failure}");
+    }
+
+    #[test]
+    fn newer_schema_is_refused_and_unknown_keys_are_ignored() {
+        let with_checksum = |schema: u64| {
+            let mut value = serde_json::to_value(Identity::for_new_replica_set("n")).unwrap();
+            value["schema"] = schema.into();
+            value["later"] = true.into();
+            let line = format!("{value}\n");
+            format!(
+                "{line}{{\"blake3\":\"{}\"}}\n",
+                blake3::hash(line.as_bytes()).to_hex()
+            )
+        };
+        decode(with_checksum(SCHEMA).as_bytes()).unwrap();
+        let failure = decode(with_checksum(SCHEMA + 1).as_bytes()).unwrap_err();
+        assert_eq!(failure.kind, FailureKind::Refused);
+    }
+
+    #[test]
+    fn files_of_schema_1_are_read() {
+        use {Activity::*, ReplicaState::*};
+        let id = "11111111-1111-4111-8111-111111111111";
+        let load = |role: &str, data: &str, flags: &[&str]| {
+            let mut value = serde_json::json!({
+                "schema": 1, "set": id, "name": "n", "node": id, "current": id, "history": [],
+                "role": role, "data": data, "peer_outdated": false, "in_sync_open": false,
+                "boot_id": boot_id().unwrap(), "checkpoint": 3, "last_sync": null,
+            });
+            flags.iter().for_each(|&flag| value[flag] = true.into());
+            let line = format!("{value}\n");
+            let checksum = blake3::hash(line.as_bytes()).to_hex();
+            let temp = tempfile::tempdir().unwrap();
+            let file = format!("{line}{{\"blake3\":\"{checksum}\"}}\n");
+            write_identity_file(open_root(&temp), file.as_bytes()).unwrap();
+            open_store(&open_root(&temp)).1.unwrap().state
+        };
+        assert_eq!(
+            load("primary", "uptodate", &["alone", "peer_outdated"]),
+            Uptodate(Alone(Origin::Complete))
+        );
+        assert_eq!(
+            load("primary", "outdated", &["in_sync_open", "flushed_ahead"]),
+            Outdated(Mirrored(Side::AsyncPrimary, Cache::Intact))
+        );
+        assert_eq!(
+            load("secondary", "uptodate", &["in_sync_open", "flushed_ahead"]),
+            Uptodate(Mirrored(Side::Secondary, Cache::Intact))
+        );
+        assert_eq!(
+            load("primary", "uptodate", &[]),
+            Uptodate(Clean(Role::Primary))
+        );
+        assert_eq!(
+            load("secondary", "inconsistent", &[]),
+            Inconsistent(Cache::Intact)
+        );
+    }
+
+    #[test]
+    fn missing_cache_marker_is_detected_and_persisted() {
+        let temp = tempfile::tempdir().unwrap();
+        let (root, boot) = (open_root(&temp), boot_id().unwrap());
+        let load = || open_store(&root).1.unwrap();
+        let (store, _) = open_store(&root);
+        let mut identity = store.create_identity("n");
+        identity.begin_mirroring(Side::Primary, boot.clone());
+        store.store(&identity).unwrap();
+        assert!(!load().has_lost_page_cache(&boot));
+        cache_marker::set(root.as_fd(), false);
+        assert!(load().has_lost_page_cache(&boot));
+        store.store(&load()).unwrap();
+        cache_marker::set(root.as_fd(), true);
+        assert!(load().has_lost_page_cache(&boot));
+    }
+
+    #[test]
+    fn symlink_at_meta_dir_is_not_followed() {
+        let temp = tempfile::tempdir().unwrap();
+        let elsewhere = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), temp.path().join(META_DIR)).unwrap();
+        assert!(write_identity_file(open_root(&temp), b"").is_err());
+        assert_eq!(std::fs::read_dir(elsewhere.path()).unwrap().count(), 0);
+    }
+}

@@ -1,0 +1,385 @@
+//! Stores one identity in all directories of a replica (ADR 68).
+//!
+//! Every directory holds a complete copy of the identity with a revision number, and the copy with
+//! the highest revision is the valid one. A change is therefore committed by the first copy that
+//! becomes durable: after a crash at any step, a load returns the whole change or none of it. The
+//! caller acts on a change only when all copies are durable, so losing the only disk that has a
+//! change loses nothing that was acted on.
+//!
+//! Each copy also lists the revision that every directory was known to have. A directory with a
+//! lower one has been rolled back.
+
+use super::file::{self, Placement, Record};
+use super::{Cache, Identity, Member, MemberState, cache_marker, legacy};
+use crate::limits::IDENTITY_UNSEEN_REVISIONS;
+use crate::parallel::map_in_parallel;
+use crate::report::{Failure, FailureKind};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::os::fd::{AsFd, OwnedFd};
+use std::path::PathBuf;
+use uuid::Uuid;
+
+/// A directory in which the identity is stored.
+#[derive(Debug)]
+pub struct Location {
+    /// The name in the module's configuration.
+    pub name: String,
+    /// The path, for messages.
+    pub path: PathBuf,
+    /// The directory, open for reading (not `O_PATH`), or `None` if it is unavailable.
+    pub root: Option<OwnedFd>,
+    /// The directory's copy of the identity, if it has one.
+    pub record: Option<Record>,
+}
+
+impl Location {
+    /// Reads the copy of the identity in `root`.
+    ///
+    /// # Errors
+    /// The copy exists, but is unreadable or damaged.
+    pub fn read(name: &str, path: PathBuf, root: OwnedFd) -> Result<Location, Failure> {
+        Ok(Location {
+            name: name.to_owned(),
+            record: file::read_record(root.as_fd()).map_err(|err| in_directory(&path, err))?,
+            root: Some(root),
+            path,
+        })
+    }
+
+    /// Describes a directory that cannot be read, for example because its disk is not mounted.
+    pub fn unavailable(name: &str, path: PathBuf) -> Location {
+        Location {
+            name: name.to_owned(),
+            path,
+            root: None,
+            record: None,
+        }
+    }
+
+    fn placement(&self) -> Option<&Placement> {
+        self.record.as_ref()?.placement.as_ref()
+    }
+}
+
+fn in_directory(path: &std::path::Path, failure: Failure) -> Failure {
+    Failure {
+        operation: format!("{} in {}", failure.operation, path.display()),
+        ..failure
+    }
+}
+
+/// The durable storage of a replica's identity.
+#[derive(Debug)]
+pub struct IdentityStore {
+    directories: Vec<StoredDirectory>,
+    revisions: Mutex<Revisions>,
+}
+
+#[derive(Debug)]
+struct StoredDirectory {
+    id: Uuid,
+    name: String,
+    path: PathBuf,
+    root: Option<OwnedFd>,
+}
+
+#[derive(Debug, Default)]
+struct Revisions {
+    /// The highest revision that any directory may have.
+    latest: u64,
+    /// The revision that each directory is known to have durably.
+    durable: BTreeMap<Uuid, u64>,
+}
+
+impl IdentityStore {
+    /// Combines the copies in `locations`, which are in the order of the configuration. The
+    /// identity is `None` if no directory has one. It lists exactly the given directories, and its
+    /// state accounts for a reboot or a remount of any of them.
+    ///
+    /// # Errors
+    /// The directories belong to different replicas, or two disks are mounted in each other's
+    /// place.
+    pub fn open(locations: Vec<Location>) -> Result<(IdentityStore, Option<Identity>), Failure> {
+        let newest = locations
+            .iter()
+            .filter_map(|location| Some((location, location.placement()?)))
+            .max_by_key(|(_, placement)| placement.revision);
+        let mut revisions = Revisions::default();
+        let mut identity = match newest {
+            Some((location, placement)) => {
+                revisions.latest = placement.revision;
+                revisions.durable.clone_from(&placement.durable);
+                Some(match_directories(&locations, location, placement)?)
+            }
+            None => legacy::merge_identities(&locations),
+        };
+        let has_lost_cache = |location: &Location| match &location.record {
+            Some(record) => record.has_lost_cache_marker,
+            None => location.root.is_none(),
+        };
+        if let Some(identity) = &mut identity {
+            // The marker of a directory that is not part of the replica yet means nothing.
+            let is_lost =
+                (locations.iter().zip(&identity.directories)).any(|(location, member)| {
+                    member.state != MemberState::Added && has_lost_cache(location)
+                });
+            if is_lost {
+                identity.state = identity.state.mark_page_cache_lost();
+            }
+        }
+        if locations.iter().any(|location| location.root.is_none()) {
+            // An unavailable directory may hold later revisions, which the next one must exceed.
+            revisions.latest = revisions.latest.saturating_add(IDENTITY_UNSEEN_REVISIONS);
+        }
+        let directories: Vec<StoredDirectory> = (locations.into_iter().enumerate())
+            .map(|(index, location)| StoredDirectory {
+                id: (identity.as_ref())
+                    .map_or_else(Uuid::new_v4, |found| found.directories[index].id),
+                name: location.name,
+                path: location.path,
+                root: location.root,
+            })
+            .collect();
+        let is_configured = |id: &Uuid| directories.iter().any(|directory| directory.id == *id);
+        revisions.durable.retain(|id, _| is_configured(id));
+        let store = IdentityStore {
+            directories,
+            revisions: Mutex::new(revisions),
+        };
+        Ok((store, identity))
+    }
+
+    /// Creates the identity of the first replica of a new set, without storing it.
+    pub fn create_identity(&self, name: &str) -> Identity {
+        let mut identity = Identity::for_new_replica_set(name);
+        let sets = std::iter::once(identity.set).chain(std::iter::repeat_with(Uuid::new_v4));
+        identity.directories = self.build_members(sets, MemberState::Current);
+        identity
+    }
+
+    /// Creates the identity of a replica that receives its first copy from `sender`, without
+    /// storing it. The sender must have as many directories as this store.
+    pub fn join(&self, sender: &Identity, name: &str, boot: &str) -> Identity {
+        let sets = sender.directories.iter().map(|member| member.set);
+        Identity {
+            directories: self.build_members(sets, MemberState::Receiving),
+            ..Identity::for_joining_replica(sender, name, boot)
+        }
+    }
+
+    fn build_members(&self, sets: impl Iterator<Item = Uuid>, state: MemberState) -> Vec<Member> {
+        let member = |(directory, set): (&StoredDirectory, Uuid)| Member {
+            id: directory.id,
+            name: directory.name.clone(),
+            set,
+            state,
+        };
+        self.directories.iter().zip(sets).map(member).collect()
+    }
+
+    /// Writes `identity` atomically and durably to all directories.
+    ///
+    /// # Errors
+    /// A directory is unavailable or cannot be written. A later load may then return either the
+    /// previous or the new identity.
+    pub fn store(&self, identity: &Identity) -> Result<(), Failure> {
+        // Write nothing if the failure is certain.
+        (self.directories.iter()).try_for_each(|directory| directory.root().map(drop))?;
+        self.write_all(identity).into_iter().collect()
+    }
+
+    /// Like [`IdentityStore::store`], but succeeds if at least one directory was written.
+    ///
+    /// Use it only for a change by which this node gives up its claim to current data, so that a
+    /// node with a failed disk can still let its peer take over. The node cannot start without the
+    /// directory that has the change.
+    pub fn store_on_any_disk(&self, identity: &Identity) -> Result<(), Failure> {
+        let results = self.write_all(identity);
+        if results.iter().all(Result::is_err) {
+            return results.into_iter().collect();
+        }
+        for failure in results.into_iter().filter_map(Result::err) {
+            tracing::warn!(%failure, "the replica's state was recorded on its other disks only");
+        }
+        Ok(())
+    }
+
+    /// Records that a flush of one of the file systems has failed.
+    ///
+    /// The change applies in memory and to later loads even if it cannot be written, which is
+    /// likely on a failing disk.
+    pub fn record_failed_flush(&self, identity: &mut Identity) {
+        if identity.state.page_cache_state() != Some(Cache::Intact) {
+            return;
+        }
+        identity.state = identity.state.mark_page_cache_lost();
+        if let Err(err) = self.store_on_any_disk(identity) {
+            tracing::warn!(%err, "cannot record the failed flush on disk");
+        }
+    }
+
+    /// Writes the next revision to all directories concurrently, and returns the result for each.
+    fn write_all(&self, identity: &Identity) -> Vec<Result<(), Failure>> {
+        let mut revisions = self.revisions.lock();
+        revisions.latest = revisions.latest.saturating_add(1);
+        let Revisions { latest, durable } = &mut *revisions;
+        let results = map_in_parallel(&self.directories, |directory| {
+            let placement = Placement {
+                directory: directory.id,
+                revision: *latest,
+                durable: durable.clone(),
+            };
+            directory.write(identity, &placement)
+        });
+        for (directory, result) in self.directories.iter().zip(&results) {
+            if result.is_ok() {
+                durable.insert(directory.id, *latest);
+            }
+        }
+        results
+    }
+}
+
+impl StoredDirectory {
+    fn root(&self) -> Result<&OwnedFd, Failure> {
+        (self.root.as_ref()).ok_or_else(|| self.write_failure("the directory is unavailable"))
+    }
+
+    fn write(&self, identity: &Identity, placement: &Placement) -> Result<(), Failure> {
+        let root = self.root()?.as_fd();
+        // If the write fails, the previous file stays in effect. The marker that shows an intact
+        // page cache is therefore cleared before the write and set only after it.
+        let cache = identity.state.page_cache_state();
+        if cache == Some(Cache::Lost) {
+            cache_marker::set(root, false);
+        }
+        file::write_record(root, identity, placement).map_err(|err| self.write_failure(err))?;
+        if cache == Some(Cache::Intact) {
+            cache_marker::set(root, true);
+        }
+        Ok(())
+    }
+
+    fn write_failure(&self, cause: impl ToString) -> Failure {
+        let path = self.path.join(super::META_DIR).join(file::FILE);
+        Failure::new(
+            FailureKind::Failed,
+            format!("cannot write {}", path.display()),
+            cause.to_string(),
+            "make sure that the directory is writable and has free space",
+        )
+    }
+}
+
+/// Returns the identity in `newest`, with one member for each of `locations`.
+fn match_directories(
+    locations: &[Location],
+    newest: &Location,
+    placement: &Placement,
+) -> Result<Identity, Failure> {
+    let record = newest
+        .record
+        .as_ref()
+        .expect("a placement is part of a record");
+    let members = &record.identity.directories;
+    let member_of = |location: &Location| {
+        let id = location.record.as_ref()?.directory_id();
+        members.iter().find(|member| member.id == id)
+    };
+    let is_present =
+        |member: &Member| (locations.iter()).any(|location| member_of(location) == Some(member));
+    let mut directories: Vec<Member> = Vec::new();
+    for location in locations {
+        check_related(location, newest, members)?;
+        let durable_revision = |member: &Member| placement.durable.get(&member.id).copied();
+        let missing =
+            (members.iter()).find(|member| member.name == location.name && !is_present(member));
+        let (member, state) = match (member_of(location), missing) {
+            (Some(member), _) => {
+                check_not_swapped(location, member, locations, &directories)?;
+                let revision = location.placement().map_or(0, |own| own.revision);
+                let is_behind = durable_revision(member).is_some_and(|known| revision < known);
+                // A directory without a complete copy cannot get worse.
+                let is_rolled_back = is_behind && member.state == MemberState::Current;
+                (member, is_rolled_back.then_some(MemberState::RolledBack))
+            }
+            // The directory cannot be examined, or a crash prevented its first write.
+            (None, Some(member))
+                if location.root.is_none() || durable_revision(member).is_none() =>
+            {
+                (member, None)
+            }
+            (None, Some(member)) => (member, Some(MemberState::Replaced)),
+            (None, None) => {
+                directories.push(Member::added(&location.name));
+                continue;
+            }
+        };
+        directories.push(Member {
+            name: location.name.clone(),
+            state: state.unwrap_or(member.state),
+            ..member.clone()
+        });
+    }
+    Ok(Identity {
+        directories,
+        ..record.identity.clone()
+    })
+}
+
+/// Refuses a directory that has never been in one replica with any of `members`. A directory that
+/// was removed from the module and added again has been.
+fn check_related(
+    location: &Location,
+    newest: &Location,
+    members: &[Member],
+) -> Result<(), Failure> {
+    let Some(record) = (location.record.as_ref()).filter(|record| record.placement.is_some())
+    else {
+        return Ok(());
+    };
+    let is_member = |other: &Member| members.iter().any(|member| member.id == other.id);
+    if record.identity.directories.iter().any(is_member) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        FailureKind::Refused,
+        format!(
+            "cannot use {} together with {}",
+            location.path.display(),
+            newest.path.display()
+        ),
+        "they belong to different replicas",
+        "check that the right disks are mounted; to add a directory of another replica to this \
+         module, first move .understudy out of it",
+    ))
+}
+
+/// Refuses a directory that holds the data of another configured directory. A mere change of the
+/// name is allowed.
+fn check_not_swapped(
+    location: &Location,
+    member: &Member,
+    locations: &[Location],
+    matched: &[Member],
+) -> Result<(), Failure> {
+    let is_elsewhere =
+        member.name != location.name && locations.iter().any(|other| other.name == member.name);
+    if !is_elsewhere && matched.iter().all(|other| other.id != member.id) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        FailureKind::Refused,
+        format!(
+            "cannot use {} as directory `{}`",
+            location.path.display(),
+            location.name
+        ),
+        format!("it holds the data of directory `{}`", member.name),
+        "mount each disk on its own directory",
+    ))
+}
+
+#[cfg(test)]
+mod tests;

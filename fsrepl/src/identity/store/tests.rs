@@ -1,0 +1,323 @@
+use super::*;
+use crate::identity::{FILE, META_DIR, Side, boot_id};
+use crate::report::DataState;
+use std::fs::{self, File};
+use std::path::Path;
+
+const ALL: [&str; 3] = ["data", "wal", "logs"];
+
+/// Directories that stand for the disks of one node.
+struct Disks(tempfile::TempDir);
+
+impl Disks {
+    /// Creates a replica of all three directories that was last in sync as `side`.
+    fn in_sync(side: Side) -> Disks {
+        let disks = Disks(tempfile::tempdir().unwrap());
+        let (store, _) = disks.open(&ALL).unwrap();
+        let mut identity = store.create_identity("app");
+        store.store(&identity).unwrap();
+        identity.record_in_sync(side, boot_id().unwrap());
+        identity.record_clean_close();
+        store.store(&identity).unwrap();
+        disks
+    }
+
+    fn identity_file(&self, name: &str) -> PathBuf {
+        self.0.path().join(name).join(META_DIR).join(FILE)
+    }
+
+    fn location(&self, name: &str, directory: &str) -> Location {
+        let path = self.0.path().join(directory);
+        fs::create_dir_all(&path).unwrap();
+        Location::read(name, path.clone(), File::open(path).unwrap().into()).unwrap()
+    }
+
+    fn open(&self, names: &[&str]) -> Result<(IdentityStore, Option<Identity>), Failure> {
+        IdentityStore::open(names.iter().map(|name| self.location(name, name)).collect())
+    }
+
+    fn open_without(&self, missing: &str) -> (IdentityStore, Identity) {
+        let location = |name: &str| match name == missing {
+            true => Location::unavailable(name, name.into()),
+            false => self.location(name, name),
+        };
+        let (store, identity) = IdentityStore::open(ALL.map(location).into()).unwrap();
+        (store, identity.unwrap())
+    }
+
+    fn load(&self, names: &[&str]) -> Identity {
+        self.open(names).unwrap().1.unwrap()
+    }
+
+    fn update(&self, names: &[&str], change: impl FnOnce(&mut Identity)) -> Identity {
+        let (store, identity) = self.open(names).unwrap();
+        let mut identity = identity.unwrap();
+        change(&mut identity);
+        store.store(&identity).unwrap();
+        identity
+    }
+
+    fn read_files(&self) -> [Vec<u8>; 3] {
+        ALL.map(|name| fs::read(self.identity_file(name)).unwrap())
+    }
+}
+
+fn begin_generation(identity: &mut Identity) {
+    identity.begin_generation(Uuid::new_v4(), &[], boot_id().unwrap());
+}
+
+fn states(identity: &Identity) -> Vec<MemberState> {
+    identity
+        .directories
+        .iter()
+        .map(|member| member.state)
+        .collect()
+}
+
+/// The directories are written concurrently, so a crash can leave any subset of them changed.
+#[test]
+fn interrupted_change_is_loaded_completely_or_not_at_all() {
+    for written in 0..1 << ALL.len() {
+        let disks = Disks::in_sync(Side::Primary);
+        let (before, old_files) = (disks.load(&ALL), disks.read_files());
+        let after = disks.update(&ALL, begin_generation);
+        for (index, name) in ALL.iter().enumerate() {
+            if written & 1 << index == 0 {
+                fs::write(disks.identity_file(name), &old_files[index]).unwrap();
+            }
+        }
+        let expected = if written == 0 { before } else { after };
+        assert_eq!(disks.load(&ALL), expected, "written: {written:03b}");
+        // The next change brings all directories up to date.
+        let next = disks.update(&ALL, begin_generation);
+        assert_eq!(
+            (disks.load(&ALL), next.data_state()),
+            (next, DataState::Uptodate)
+        );
+    }
+}
+
+#[test]
+fn rolled_back_directory_makes_the_replica_inconsistent() {
+    for (index, name) in ALL.iter().enumerate() {
+        let disks = Disks::in_sync(Side::Primary);
+        let image = disks.read_files();
+        disks.update(&ALL, begin_generation);
+        let newest = disks.update(&ALL, |_| ());
+        fs::write(disks.identity_file(name), &image[index]).unwrap();
+        // Recording another change must not erase the evidence.
+        let loaded = disks.update(&ALL, |_| ());
+        assert_eq!(loaded, disks.load(&ALL));
+        assert_eq!(states(&loaded)[index], MemberState::RolledBack);
+        assert_eq!(
+            (loaded.current, loaded.data_state()),
+            (newest.current, DataState::Inconsistent)
+        );
+        assert!(loaded.for_directory(index).unwrap().base.is_nil());
+        assert!(
+            loaded.state.has_unreplicated_writes(),
+            "a conflict copy is still required"
+        );
+    }
+}
+
+#[test]
+fn replaced_disk_makes_even_the_last_primary_inconsistent() {
+    let disks = Disks::in_sync(Side::Primary);
+    fs::remove_dir_all(disks.0.path().join("data")).unwrap();
+    let loaded = disks.load(&ALL);
+    assert_eq!(states(&loaded)[0], MemberState::Replaced);
+    assert_eq!(
+        (loaded.data_state(), loaded.for_directory(0)),
+        (DataState::Inconsistent, None)
+    );
+}
+
+#[test]
+fn added_directory_counts_as_data_only_on_the_last_primary() {
+    let names = ["new", "data", "wal", "logs"];
+    for (side, expected) in [
+        (Side::Primary, DataState::Uptodate),
+        (Side::Secondary, DataState::Inconsistent),
+    ] {
+        let disks = Disks::in_sync(side);
+        let (before, loaded) = (disks.load(&ALL), disks.load(&names));
+        assert_eq!(states(&loaded)[0], MemberState::Added);
+        assert_eq!((loaded.set, loaded.data_state()), (before.set, expected));
+    }
+}
+
+#[test]
+fn removed_directory_returns_as_a_new_one() {
+    let disks = Disks::in_sync(Side::Secondary);
+    let before = disks.load(&ALL);
+    let newest = disks.update(&["wal"], |identity| identity.session += 1);
+    assert_eq!(
+        (newest.set, newest.data_state()),
+        (before.set, DataState::Uptodate)
+    );
+    let loaded = disks.load(&ALL);
+    assert_eq!(loaded.session, newest.session);
+    assert_eq!(
+        states(&loaded),
+        [MemberState::Added, MemberState::Current, MemberState::Added]
+    );
+}
+
+#[test]
+fn directories_can_be_renamed_and_reordered() {
+    let disks = Disks::in_sync(Side::Secondary);
+    let before = disks.load(&ALL);
+    let locations = [("journal", "wal"), ("data", "data"), ("logs", "logs")];
+    let opened = IdentityStore::open(
+        locations
+            .map(|(name, disk)| disks.location(name, disk))
+            .into(),
+    );
+    let loaded = opened.unwrap().1.unwrap();
+    assert_eq!(loaded.directories[0].set, before.directories[1].set);
+    assert_eq!(loaded.data_state(), DataState::Uptodate);
+}
+
+#[test]
+fn swapped_cloned_and_foreign_disks_are_refused() {
+    let (disks, other) = (Disks::in_sync(Side::Primary), Disks::in_sync(Side::Primary));
+    for (locations, reason) in [
+        (
+            [disks.location("data", "wal"), disks.location("wal", "data")],
+            "holds the data of",
+        ),
+        (
+            [
+                disks.location("data", "data"),
+                disks.location("wal", "data"),
+            ],
+            "holds the data of",
+        ),
+        (
+            [disks.location("data", "data"), other.location("wal", "wal")],
+            "different replicas",
+        ),
+    ] {
+        let failure = IdentityStore::open(locations.into()).unwrap_err();
+        assert_eq!(failure.kind, FailureKind::Refused);
+        assert!(failure.reason.contains(reason), "{failure}");
+    }
+}
+
+#[test]
+fn nothing_is_written_while_a_directory_is_unavailable() {
+    for missing in ALL {
+        let disks = Disks::in_sync(Side::Primary);
+        let alone = disks.update(&ALL, begin_generation);
+        let files = disks.read_files();
+        let (store, identity) = disks.open_without(missing);
+        assert_eq!(identity, alone);
+        assert!(store.store(&identity).is_err());
+        assert_eq!(disks.read_files(), files);
+    }
+}
+
+#[test]
+fn consent_on_one_disk_outranks_an_unfinished_change_on_the_missing_one() {
+    let disks = Disks::in_sync(Side::Primary);
+    let old_files = disks.read_files();
+    disks.update(&ALL, begin_generation);
+    fs::write(disks.identity_file("data"), &old_files[0]).unwrap();
+    fs::write(disks.identity_file("logs"), &old_files[2]).unwrap();
+    let (store, mut identity) = disks.open_without("wal");
+    identity.yield_to_peer_generation(Uuid::new_v4());
+    store.store_on_any_disk(&identity).unwrap();
+    assert_eq!(disks.load(&ALL), identity);
+    assert_eq!(identity.data_state(), DataState::Outdated);
+}
+
+#[test]
+fn remount_of_one_disk_loses_the_cache_of_the_replica() {
+    let (disks, boot) = (Disks::in_sync(Side::Primary), boot_id().unwrap());
+    // An open descriptor keeps the inode, and with it the marker, in memory.
+    let roots = ALL.map(|name| File::open(disks.0.path().join(name)).unwrap());
+    disks.update(&ALL, |identity| {
+        identity.begin_mirroring(Side::Primary, boot.clone())
+    });
+    assert!(!disks.load(&ALL).has_lost_page_cache(&boot));
+    cache_marker::set(roots[1].as_fd(), false);
+    assert!(disks.load(&ALL).has_lost_page_cache(&boot));
+}
+
+/// Writes `identity` as a version would that ran one engine for each directory.
+fn write_schema_2(file: &Path, identity: &Identity) {
+    let mut value = serde_json::to_value(identity).unwrap();
+    value["schema"] = 2.into();
+    value.as_object_mut().unwrap().remove("directories");
+    let line = format!("{value}\n");
+    let checksum = blake3::hash(line.as_bytes()).to_hex();
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    fs::write(file, format!("{line}{{\"blake3\":\"{checksum}\"}}\n")).unwrap();
+}
+
+/// Returns the identities of three separate engines that were stopped in sync.
+fn separate_identities(side: Side) -> [Identity; 3] {
+    let generation = Uuid::new_v4();
+    ALL.map(|name| {
+        let mut identity = Identity::for_new_replica_set(name);
+        identity.current = generation;
+        identity.record_in_sync(side, boot_id().unwrap());
+        identity.record_clean_close();
+        identity
+    })
+}
+
+fn adopt(identities: &[Identity]) -> (Disks, Identity) {
+    let disks = Disks(tempfile::tempdir().unwrap());
+    for (name, identity) in ALL.iter().zip(identities) {
+        write_schema_2(&disks.identity_file(name), identity);
+    }
+    let adopted = disks.load(&ALL[..identities.len()]);
+    (disks, adopted)
+}
+
+#[test]
+fn single_directory_of_schema_2_is_adopted_without_a_full_comparison() {
+    let [old, ..] = separate_identities(Side::Secondary);
+    let (_disks, adopted) = adopt(std::slice::from_ref(&old));
+    assert_eq!(adopted.for_directory(0), Some(old));
+}
+
+#[test]
+fn separate_identities_are_adopted_even_if_the_first_write_is_interrupted() {
+    let old = separate_identities(Side::Secondary);
+    let (disks, adopted) = adopt(&old);
+    assert_eq!(
+        (adopted.set, adopted.data_state()),
+        (old[0].set, DataState::Uptodate)
+    );
+    assert!(
+        adopted.base.is_nil(),
+        "the first resync compares everything"
+    );
+    assert_eq!(adopted.directories[2].set, old[2].set);
+    disks.update(&ALL, |_| ());
+    write_schema_2(&disks.identity_file("data"), &old[0]);
+    assert_eq!(disks.load(&ALL), adopted);
+}
+
+#[test]
+fn adoption_keeps_the_most_cautious_state_of_any_directory() {
+    let mut interrupted = separate_identities(Side::Primary);
+    begin_generation(&mut interrupted[1]);
+    let (_disks, adopted) = adopt(&interrupted);
+    assert_eq!(
+        (adopted.current, adopted.data_state()),
+        (interrupted[1].current, DataState::Uptodate)
+    );
+    assert!(adopted.state.has_unreplicated_writes());
+
+    let mut yielded = separate_identities(Side::Secondary);
+    yielded[2].yield_to_peer_generation(Uuid::new_v4());
+    assert_eq!(adopt(&yielded).1.data_state(), DataState::Outdated);
+
+    let mut torn = separate_identities(Side::Secondary);
+    torn[1].begin_receiving(boot_id().unwrap());
+    assert_eq!(adopt(&torn).1.data_state(), DataState::Inconsistent);
+}
