@@ -388,6 +388,12 @@ impl Identity {
     /// both replicas were equal.
     pub fn record_rollback(&mut self, source_generation: Uuid) {
         self.state = ReplicaState::rolled_back();
+        // A snapshot is taken only if every directory is complete or has just been added.
+        for member in &mut self.directories {
+            if member.state == MemberState::Receiving {
+                member.state = MemberState::Added;
+            }
+        }
         self.base = Uuid::nil();
         self.yielded_to = Some(source_generation);
         self.lease_holder = LeaseHolder::Peer;

@@ -691,8 +691,8 @@ impl Controller {
         match response {
             ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
             // Record a repeated consent too, because that withdraws any promotion request that this
-            // node has begun since.
-            _ if self.stored.exists => self
+            // node has begun since. An unavailable disk may hold a replica.
+            _ if self.stored.exists || self.stored.unavailable.is_some() => self
                 .effects
                 .push(Effect::RecordConsent(request.next, response)),
             _ => {

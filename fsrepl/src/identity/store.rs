@@ -94,8 +94,8 @@ struct Revisions {
 
 impl IdentityStore {
     /// Combines the copies in `locations`, which are in the order of the configuration. The
-    /// identity is `None` if no directory has one. It lists exactly the given directories, and its
-    /// state accounts for a reboot or a remount of any of them.
+    /// identity is `None` if the available directories do not determine one. It lists exactly the
+    /// given directories, and its state accounts for a reboot or a remount of any of them.
     ///
     /// # Errors
     /// The directories belong to different replicas, or two disks are mounted in each other's
@@ -112,6 +112,8 @@ impl IdentityStore {
                 revisions.durable.clone_from(&placement.durable);
                 Some(match_directories(&locations, location, placement)?)
             }
+            // Each legacy record describes only its own directory, so all of them are needed.
+            None if locations.iter().any(|location| location.root.is_none()) => None,
             None => legacy::merge_identities(&locations),
         };
         let has_lost_cache = |location: &Location| match &location.record {
@@ -203,6 +205,17 @@ impl IdentityStore {
             tracing::warn!(%failure, "the replica's state was recorded on its other disks only");
         }
         Ok(())
+    }
+
+    /// Writes the stored `identity` again if there are several directories, so that a directory
+    /// that is later rolled back to before the previous write is recognised. Without this, each
+    /// copy lists only the revision before its own as durable. A failure is logged.
+    pub fn advance_revision(&self, identity: &Identity) {
+        if self.directories.len() > 1
+            && let Err(err) = self.store(identity)
+        {
+            tracing::warn!(%err, "failed to update the replica's metadata");
+        }
     }
 
     /// Records that a flush of one of the file systems has failed.

@@ -23,8 +23,6 @@ pub struct Local {
     pub has_data: bool,
     /// True if the receiver's machine crashed while the pair was in sync.
     pub lost_power: bool,
-    /// True if the receiver has lost its page cache since a resync into it began.
-    pub rebooted: bool,
 }
 
 /// The local data that a receiver must preserve before it accepts the sender's data.
@@ -177,17 +175,12 @@ pub fn decide_admission(sender: &Sender<'_>, local: &Local, discard_local: bool)
             "the secondary's directory is empty: everything is copied",
             Compare::Attributes,
         ),
-        // After a crash, a file can have the correct size and time but not the content.
-        (Relation::Unfinished, _) if local.rebooted => accept(
-            "copy_unfinished",
-            "resuming the initial sync; the secondary crashed in the meantime, so content is \
-             compared",
-            Compare::Content,
-        ),
+        // A file can have the correct size and time but not the content: after a crash, or if the
+        // session ended between two writes within one clock tick.
         (Relation::Unfinished, _) => accept(
             "copy_unfinished",
-            "resuming the initial sync",
-            Compare::Attributes,
+            "resuming the initial sync: the data copied so far is compared",
+            Compare::Content,
         ),
         (Relation::Same, _) if sender.lost_power && has_all_acked_writes(local) => refuse(
             "sender_lost_power",
@@ -388,7 +381,6 @@ mod tests {
             identity: Some(identity.clone()),
             has_data: true,
             lost_power,
-            rebooted: identity.boot_id != BOOT,
         }
     }
 
@@ -988,7 +980,7 @@ mod tests {
             build_receiver_state(&joined),
             false,
             "copy_unfinished",
-            Compare::Attributes,
+            Compare::Content,
         );
         joined.boot_id = "an earlier boot".into();
         assert_accepts(

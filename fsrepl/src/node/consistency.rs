@@ -6,7 +6,7 @@
 //! from an earlier boot is assumed to be crash-consistent.
 
 use crate::conflict_copy::snapshot::{self, Consistency, SnapshotState, SnapshotStatus, Stage};
-use crate::identity::{self, Identity, boot_id};
+use crate::identity::{self, Identity, MemberState, boot_id};
 use crate::report::DataState;
 use rustix::fd::OwnedFd;
 use rustix::fs::{AtFlags, Mode, OFlags, fsync, openat, statat, unlinkat};
@@ -110,7 +110,10 @@ pub(super) fn plan_snapshot(
     let Some(local) = local.filter(|local| !local.current.is_nil()) else {
         return SnapshotPlan::NoData;
     };
-    if local.data_state() == DataState::Inconsistent {
+    // A directory that has just been added does not make the others unusable.
+    let mut existing = local.clone();
+    (existing.directories).retain(|member| member.state != MemberState::Added);
+    if existing.data_state() == DataState::Inconsistent {
         return SnapshotPlan::Continue;
     }
     let recorded = record.and_then(|record| record.consistency_for(local));
@@ -285,6 +288,22 @@ mod tests {
         assert_eq!(
             planned_consistency(&identity, None, "second"),
             Consistency::Crash
+        );
+    }
+
+    #[test]
+    fn added_directory_does_not_prevent_the_snapshot() {
+        let mut identity = Identity::for_new_replica_set("n");
+        identity.record_in_sync(identity::Side::Secondary, "first".into());
+        identity.directories.push(identity::Member {
+            id: Uuid::new_v4(),
+            name: "wal".into(),
+            set: Uuid::new_v4(),
+            state: MemberState::Added,
+        });
+        assert_eq!(
+            planned_consistency(&identity, None, "first"),
+            Consistency::Full
         );
     }
 

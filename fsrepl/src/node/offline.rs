@@ -3,6 +3,7 @@
 
 use super::change::IdentityChange;
 use super::mount;
+use super::mounts::{canonicalize_mount_point, engine_device_on};
 use super::options::DirectoryOptions;
 use super::private::PrivateTree;
 use super::registry::Registry;
@@ -91,6 +92,11 @@ impl OfflineReplica {
     /// Returns true if [`OfflineReplica::open`] is likely to find all directories available. This
     /// leaves their mounts in place, so it can be polled without exposing them to writes.
     pub fn is_available(directories: &[DirectoryOptions], state: &Path) -> bool {
+        // The mount of a dead engine hides the directory, and only `open` removes it.
+        let is_hidden = |directory: &DirectoryOptions| engine_device_on(&directory.path).is_some();
+        if directories.iter().any(is_hidden) {
+            return true;
+        }
         let registry = Registry::new(state);
         let read = |directory: &DirectoryOptions| {
             let path = directory.path.canonicalize().ok()?;
@@ -99,6 +105,19 @@ impl OfflineReplica {
         };
         let locations: Option<Vec<_>> = directories.iter().map(read).collect();
         locations.is_some_and(|locations| IdentityStore::open(locations).is_ok())
+    }
+
+    /// Returns false if none of `directories` has ever been a replica, according to the state
+    /// directory `state`. This does not access their disks.
+    pub fn may_exist(directories: &[DirectoryOptions], state: &Path) -> bool {
+        let registry = Registry::new(state);
+        directories.iter().any(|directory| {
+            let path = canonicalize_mount_point(&directory.path);
+            !matches!(
+                registry.lookup(path.as_ref().unwrap_or(&directory.path)),
+                Ok(None)
+            )
+        })
     }
 
     /// Returns the identity, or `None` if no directory is a replica.

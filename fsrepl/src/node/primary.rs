@@ -143,6 +143,7 @@ fn run_replicated(
         progress: Mutex::new(None),
         stopping: AtomicBool::new(false),
         resync_directory: AtomicUsize::new(0),
+        next_resync_start: AtomicUsize::new(0),
         incarnation: Uuid::new_v4(),
         lost_power: AtomicBool::new(lost_power),
         has_failed_flush: AtomicBool::new(false),

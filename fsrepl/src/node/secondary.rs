@@ -207,6 +207,7 @@ impl Secondary {
                  if the host had crashed"
             );
         }
+        self.advance_identity_revision();
         Ok(())
     }
 
@@ -339,6 +340,13 @@ impl Secondary {
         Ok(())
     }
 
+    /// See [`IdentityStore::advance_revision`].
+    fn advance_identity_revision(&self) {
+        if let Some(identity) = &*self.identity.lock() {
+            self.identity_store.advance_revision(identity);
+        }
+    }
+
     /// Stops replication cleanly. The primary continues degraded, and this copy is outdated from
     /// then on.
     pub fn stop(&self) {
@@ -364,9 +372,13 @@ impl Secondary {
     /// Records that this copy is outdated, after the primary has been notified to continue without
     /// it.
     fn record_outdated(&self) {
-        if let Err(err) =
-            self.update_identity(|identity| identity.state = identity.state.mark_outdated())
-        {
+        let mut identity = self.identity.lock();
+        let Some(identity) = identity.as_mut() else {
+            return;
+        };
+        // The change stays in memory after a failure, so that no later write undoes it.
+        identity.state = identity.state.mark_outdated();
+        if let Err(err) = self.identity_store.store_on_any_disk(identity) {
             tracing::error!(%err, "failed to record that this copy is outdated");
         }
     }
@@ -751,7 +763,9 @@ impl SessionObserver for Secondary {
     fn record_clean_shutdown(&self, high_water: &[ObjectId]) -> Result<(), String> {
         self.primary_stopped_cleanly.store(true, SeqCst);
         self.raise_id_high_water(high_water)?;
-        self.update_identity(Identity::record_clean_close)
+        self.update_identity(Identity::record_clean_close)?;
+        self.advance_identity_revision();
+        Ok(())
     }
 
     fn record_flush_failure(&self) {

@@ -155,6 +155,8 @@ pub(super) struct PrimaryShared {
     pub progress: Mutex<Option<Arc<Progress>>>,
     /// The index of the directory that the running or most recent resync has reached.
     pub resync_directory: AtomicUsize,
+    /// The index of the directory with which the next resync starts.
+    pub next_resync_start: AtomicUsize,
     pub stopping: AtomicBool,
     /// The ID of this engine process.
     pub incarnation: Uuid,
@@ -246,14 +248,9 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// Writes the identity again if there are several directories. A directory that is rolled back
-    /// to an earlier time is then recognised by its lower revision.
+    /// See [`IdentityStore::advance_revision`].
     pub fn advance_identity_revision(&self) {
-        if self.directories.len() > 1
-            && let Err(err) = self.store_identity(|_| ())
-        {
-            tracing::warn!(%err, "failed to update the replica's metadata");
-        }
+        self.identity_store.advance_revision(&self.identity.lock());
     }
 
     /// Returns the highest object ID that has been assigned in each directory.
@@ -608,18 +605,23 @@ impl Supervisor {
     ) -> Option<Receiver<()>> {
         let shared = &self.shared;
         bulk.bind_to_session(shared.primary.clone(), self.epoch);
+        // After a failure, start with the next directory. If the secondary ran out of space, only
+        // the deletions in another directory on the same file system may free some.
+        let first = shared.next_resync_start.load(SeqCst);
         // Request all conflict copies first, so that nothing is overwritten if one of them fails.
         let resynced = self
-            .for_each_directory(&mut bulk, |directory, _, bulk| {
+            .for_each_directory(first, &mut bulk, |directory, _, bulk| {
                 self.request_secondary_conflict_copy(directory, progress, bulk)
                     .map_err(|reason| format!("the resync cannot start: {reason}"))
             })
             .and_then(|()| {
-                self.for_each_directory(&mut bulk, |directory, index, bulk| {
+                self.for_each_directory(first, &mut bulk, |directory, index, bulk| {
                     self.resync_directory(directory, progress, bulk, welcomes[index].compare)
                 })
             });
         if let Err(reason) = resynced {
+            let next = (first + 1) % shared.directories.len();
+            shared.next_resync_start.store(next, SeqCst);
             shared.primary.disconnect_peer(reason, "resync_failed");
             return None;
         }
@@ -628,14 +630,17 @@ impl Supervisor {
         Some(in_sync)
     }
 
-    /// Runs one step of the resync for each directory in turn, with `bulk` directed to it.
+    /// Runs one step of the resync for each directory in turn, starting with index `first`, with
+    /// `bulk` directed to it.
     fn for_each_directory(
         &self,
+        first: usize,
         bulk: &mut BulkClient,
         step: impl Fn(&PrimaryDirectory, usize, &mut BulkClient) -> Result<(), String>,
     ) -> Result<(), String> {
         let directories = &self.shared.directories;
-        for (index, directory) in directories.iter().enumerate() {
+        for index in (first..directories.len()).chain(0..first) {
+            let directory = &directories[index];
             self.shared.resync_directory.store(index, SeqCst);
             bulk.select_directory(directory.stream.index());
             step(directory, index, bulk).map_err(|reason| match directories.len() {

@@ -236,12 +236,12 @@ impl LocalReplica {
         let from = match (&self.identity, &self.unavailable) {
             (Some(identity), _) => identity.current,
             // The missing disk may hold the newest data, and nothing can be recorded on it.
-            (None, Some(reason)) => {
+            (None, Some(reason)) if OfflineReplica::may_exist(&self.directories, &self.state) => {
                 let operation = "cannot update the replication metadata";
                 return Err(Failure::new(FailureKind::Failed, operation, reason, ""));
             }
             // A directory that has never been a replica has no data that could become outdated.
-            (None, None) => return Ok(()),
+            (None, _) => return Ok(()),
         };
         self.record_identity_change(
             &IdentityChange::YieldTo { next, from },

@@ -321,3 +321,27 @@ fn adoption_keeps_the_most_cautious_state_of_any_directory() {
     torn[1].begin_receiving(boot_id().unwrap());
     assert_eq!(adopt(&torn).1.data_state(), DataState::Inconsistent);
 }
+
+/// Regression test: the missing directory was recorded as added, and was refused when it returned.
+#[test]
+fn separate_identities_are_not_adopted_while_a_directory_is_unavailable() {
+    let (disks, _) = adopt(&separate_identities(Side::Primary));
+    let locations = vec![
+        Location::unavailable("data", "data".into()),
+        disks.location("wal", "wal"),
+        disks.location("logs", "logs"),
+    ];
+    assert_eq!(IdentityStore::open(locations).unwrap().1, None);
+}
+
+#[test]
+fn advanced_revision_reveals_an_image_from_before_the_last_change() {
+    let disks = Disks::in_sync(Side::Secondary);
+    let image = disks.read_files();
+    let (store, identity) = disks.open(&ALL).unwrap();
+    let identity = identity.unwrap();
+    store.store(&identity).unwrap();
+    store.advance_revision(&identity);
+    fs::write(disks.identity_file("wal"), &image[1]).unwrap();
+    assert_eq!(states(&disks.load(&ALL))[1], MemberState::RolledBack);
+}

@@ -4,7 +4,7 @@
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
 use crate::apply::Exclude;
-use crate::identity::{Cache, Identity, MemberState, boot_id};
+use crate::identity::{Identity, MemberState, boot_id};
 use crate::node::admission::{Admission, Local, Preserve, Sender, decide_admission};
 use crate::node::rollback;
 use crate::replica::{Compare, DirectoryHello, DirectoryWelcome, Hello, Refusal, Welcome};
@@ -232,9 +232,7 @@ impl Secondary {
         let local = Local {
             has_data: directory.has_data(),
             lost_power: identity.is_some_and(|identity| identity.has_lost_page_cache(boot)),
-            rebooted: identity.is_some_and(|identity| {
-                identity.state_given_boot_id(boot).page_cache_state() == Some(Cache::Lost)
-            }),
+
             identity: identity.and_then(|identity| identity.for_directory(directory.index)),
         };
         let sender = Sender {

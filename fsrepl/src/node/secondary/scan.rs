@@ -54,7 +54,8 @@ impl Secondary {
                 .map(|()| directory.mark_findings_dirty(spans, &findings)),
             // Something was modified, but the extent is unknown.
             Err(_) if directory.scan.has_findings() => self.update_identity(|identity| {
-                identity.require_conflict_copy(ConflictScope::Everything)
+                identity.require_conflict_copy(ConflictScope::Everything);
+                identity.require_full_resync();
             }),
             Err(_) => Ok(()),
         };
