@@ -59,6 +59,9 @@ pub fn inject_at(name: &str) {
 /// `crash`, `enospc` or `eio`. With any value, every step is printed to standard error, so a test
 /// can list the steps of a procedure with `UNDERSTUDY_TEST_STEP=trace`.
 ///
+/// `UNDERSTUDY_TEST_STEP_FILE=FILE` takes the same setting from FILE, so that a test can arm a
+/// running process. Steps are counted only while the file exists, and the fault removes it.
+///
 /// # Errors
 /// The injected error. Release builds never fail.
 #[inline]
@@ -68,7 +71,11 @@ pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
     }
     static SETTING: OnceLock<Option<String>> = OnceLock::new();
     static SEEN: AtomicU64 = AtomicU64::new(0);
-    let Some(setting) = SETTING.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_STEP")) else {
+    static FILE: OnceLock<Option<String>> = OnceLock::new();
+    let file = FILE.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_STEP_FILE"));
+    let fixed = SETTING.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_STEP"));
+    let read_file = || std::fs::read_to_string(file.as_ref()?).ok();
+    let Some(setting) = fixed.clone().or_else(read_file) else {
         return Ok(());
     };
     // Not `tracing`: short-lived commands have no subscriber.
@@ -81,6 +88,10 @@ pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
         return Ok(());
     }
     print(format!("test fault: {setting}\n"));
+    if let Some(file) = file {
+        // The file is absent if the setting came from the environment.
+        let _ = std::fs::remove_file(file);
+    }
     match fault {
         "enospc" => Err(Errno::NOSPC),
         "eio" => Err(Errno::IO),
@@ -118,7 +129,21 @@ pub fn handshake_timeout() -> Duration {
 ///
 /// The value is a duration such as `5s` or `20ms`. With `1h:2`, the first two flushes are not
 /// delayed.
-pub fn delay_flush() {
+///
+/// With `UNDERSTUDY_TEST_FLUSH_HOLD=PREFIX`, a flush of `directory` blocks while the file
+/// `PREFIX-DIRECTORY` exists. It first writes to that file, to show that it is blocked.
+pub fn delay_flush(directory: &str) {
+    static HOLD: OnceLock<Option<String>> = OnceLock::new();
+    if let Some(prefix) = HOLD.get_or_init(|| read_test_variable("UNDERSTUDY_TEST_FLUSH_HOLD")) {
+        let path = format!("{prefix}-{directory}");
+        if let Ok(mut file) = std::fs::File::options().write(true).open(&path) {
+            tracing::warn!(directory, "fault injection: flush held");
+            let _ = file.write_all(b"held");
+            while std::path::Path::new(&path).exists() {
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
+    }
     static DELAY: OnceLock<(Duration, u32)> = OnceLock::new();
     static FLUSHES: AtomicU32 = AtomicU32::new(0);
     let (delay, undelayed) = *DELAY.get_or_init(|| {

@@ -501,7 +501,7 @@ impl Session {
     /// Performs a flush and acknowledges it. Returns false if the session has ended.
     fn flush_and_acknowledge(&self, job: &Flush) -> bool {
         let began = Instant::now();
-        crate::faults::delay_flush();
+        crate::faults::delay_flush(&self.directories[job.directory].name);
         if let Err(reason) = self.perform_flush(job) {
             tracing::error!(%reason, "failed to flush the local disk");
             self.report_failure_to_primary(&format!(
