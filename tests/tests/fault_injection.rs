@@ -22,7 +22,8 @@ fn read_env_list(variable: &str) -> Option<Vec<String>> {
     Some(text.split(',').map(str::to_owned).collect())
 }
 
-fn assert_survives_faults(ack: AckMode) {
+/// `UNDERSTUDY_FAULT_DIRECTORIES` overrides the number of `directories`.
+fn assert_survives_faults(ack: AckMode, directories: u64) {
     let name = ack.as_str();
     if let Some(modes) = read_env_list("UNDERSTUDY_FAULT_ACK") {
         assert!(
@@ -40,7 +41,8 @@ fn assert_survives_faults(ack: AckMode) {
     let options = Options {
         // Each mode starts at another round, so that one seed gives four different schedules.
         first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
-        directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(1) as usize,
+        directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(directories)
+            as usize,
         excluded_kinds: read_env_list("UNDERSTUDY_FAULT_EXCLUDE").unwrap_or_default(),
         ..Options::new(
             ack,
@@ -56,20 +58,20 @@ fn assert_survives_faults(ack: AckMode) {
 
 #[test]
 fn fsync_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Fsync);
+    assert_survives_faults(AckMode::Fsync, 3);
 }
 
 #[test]
 fn memory_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Memory);
+    assert_survives_faults(AckMode::Memory, 1);
 }
 
 #[test]
 fn disk_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Disk);
+    assert_survives_faults(AckMode::Disk, 1);
 }
 
 #[test]
 fn async_ack_mode_survives_faults() {
-    assert_survives_faults(AckMode::Async);
+    assert_survives_faults(AckMode::Async, 1);
 }
