@@ -668,7 +668,7 @@ fn measure_console_load(node: &Node, daemon: u32, time: Duration) -> Result<Read
     ]))
 }
 
-/// Returns the PIDs of a node's daemon, its engines and their writeback helpers.
+/// Returns the PIDs of a node's daemon, its engine and the writeback helpers.
 fn list_understudy_pids(node: &Node) -> Vec<u32> {
     let is_product = |line: &str| {
         [" daemon ", " engine ", " writeback periodic"]

@@ -2,7 +2,7 @@
 //! them.
 
 use super::control;
-use super::{MODULE, SECOND_DIRECTORY, setup};
+use super::{MODULE, setup};
 use crate::engine::{DEFAULT_TIMEOUT, poll_until_some};
 use crate::hosts::{Host, interface_name, send_signal};
 use crate::lab::understudy_binary;
@@ -74,6 +74,18 @@ impl Node {
         self.host.dir.join(name)
     }
 
+    /// Returns the file that arms a fault at a disk step, with the content `NAME:COUNT:FAULT`. The
+    /// fault removes it.
+    pub fn step_fault_file(&self) -> PathBuf {
+        self.dir_path("step-fault")
+    }
+
+    /// Returns the file whose existence blocks a secondary's flushes of the named directory. It is
+    /// no longer empty once a flush is blocked.
+    pub fn flush_hold_file(&self, directory: &str) -> PathBuf {
+        self.dir_path(&format!("flush-hold-{directory}"))
+    }
+
     /// Starts the daemon and waits until it reports that it is ready.
     pub fn start_daemon(&mut self) {
         let path = self
@@ -98,6 +110,10 @@ impl Node {
             "UNDERSTUDY_TEST_BOOT_ID",
             format!("{}-{}", self.name, self.boots),
         );
+        // Engines inherit these variables. They have no effect until a test creates the files.
+        command
+            .env("UNDERSTUDY_TEST_STEP_FILE", self.step_fault_file())
+            .env("UNDERSTUDY_TEST_FLUSH_HOLD", self.dir_path("flush-hold"));
         for dir in ["config", "state", "run"] {
             command.arg(format!("--{dir}")).arg(self.dir_path(dir));
         }
@@ -324,18 +340,21 @@ impl Node {
         self.wait_for_status(phase, timeout, |status| status["phase"] == phase)
     }
 
+    /// Returns the status that the engine reports to the daemon.
+    pub fn query_engine_view(&self) -> Result<Value, String> {
+        control::send_control_request(
+            &self.host.path_from_test_process(&self.dir_path("run")),
+            MODULE,
+            "watch",
+            &json!({}),
+            REQUEST_TIMEOUT,
+        )
+    }
+
     /// Waits until the engine has recorded the holder of the failover lease: `here`, `quorum` or
     /// `peer`. The daemon's status does not always show it.
     pub fn wait_lease_holder(&self, holder: &str, timeout: Duration) {
-        let view = || {
-            control::send_control_request(
-                &self.host.path_from_test_process(&self.dir_path("run")),
-                MODULE,
-                "watch",
-                &json!({}),
-                REQUEST_TIMEOUT,
-            )
-        };
+        let view = || self.query_engine_view();
         let recorded = || {
             view()
                 .is_ok_and(|view| view["identity"]["right"] == holder)
@@ -357,13 +376,7 @@ impl Node {
             .map(|(pid, _)| pid)
     }
 
-    /// Returns the PID of the engine of the module's second directory.
-    pub fn second_engine_pid(&self) -> Option<i32> {
-        self.find_process(&format!("{MODULE}:{SECOND_DIRECTORY}.engine.json"))
-    }
-
-    /// Returns the PID of the module's engine, or of any one of them if there are several
-    /// directories.
+    /// Returns the PID of the module's engine.
     pub fn engine_pid(&self) -> Option<i32> {
         self.find_process(" engine ")
     }
@@ -382,7 +395,6 @@ impl Node {
     pub fn kill_named_process(&self, process: &str) {
         let pid = match process {
             "engine" => self.engine_pid(),
-            "second engine" => self.second_engine_pid(),
             "application" => self.application_pid(),
             "daemon" => self.daemon_pid(),
             _ => None,

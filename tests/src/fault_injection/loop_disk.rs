@@ -8,10 +8,12 @@ use crate::engine::poll_until_some;
 use crate::hosts::Host;
 use rustix::fs::{FallocateFlags, MemfdFlags, fallocate, major, memfd_create, minor};
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader};
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 /// The file that occupies the free space of a full disk.
@@ -22,6 +24,19 @@ pub struct LoopDisk {
     /// Keeps the loop device attached, so that `device` cannot come to name another one.
     handle: File,
     mount_point: PathBuf,
+}
+
+/// A frozen file system. Dropping this waits until it has been thawed.
+pub struct Stall(Child);
+
+impl Drop for Stall {
+    fn drop(&mut self) {
+        let is_thawed = self.0.wait().is_ok_and(|status| status.success());
+        assert!(
+            is_thawed || std::thread::panicking(),
+            "cannot thaw the file system"
+        );
+    }
 }
 
 impl LoopDisk {
@@ -115,6 +130,43 @@ impl LoopDisk {
                 .args(["-x", "-r", "-c", "shutdown", "/proc/self/fd/0"])
                 .stdin(self.open_root(host)),
         );
+    }
+
+    /// Blocks all changes to the file system for `duration`, and returns once they are blocked.
+    ///
+    /// A process in its own process group both freezes and thaws the file system, so that it is
+    /// thawed even if the test is killed.
+    pub fn stall(&self, host: &Host, duration: Duration) -> Stall {
+        let script = format!(
+            "trap '' HUP INT PIPE TERM; fsfreeze --freeze /proc/self/fd/0 || exit; echo frozen; \
+             sleep {}; fsfreeze --unfreeze /proc/self/fd/0",
+            duration.as_secs_f64()
+        );
+        let mut guard = Command::new("sh");
+        guard.args(["-c", &script]).process_group(0);
+        guard.stdin(self.open_root(host)).stdout(Stdio::piped());
+        let mut stall = Stall(guard.spawn().expect("start the guard process"));
+        let mut line = String::new();
+        BufReader::new(stall.0.stdout.take().expect("stdout is piped"))
+            .read_line(&mut line)
+            .expect("read from the guard process");
+        assert_eq!(line, "frozen\n", "cannot freeze the file system");
+        stall
+    }
+
+    /// Returns the content of the device, which must not be mounted.
+    pub fn read_image(&self) -> Vec<u8> {
+        assert!(self.wait_until_unused(Duration::from_secs(60)));
+        fs::read(&self.device).expect("read the loop device")
+    }
+
+    /// Overwrites the device, which must not be mounted, with a result of [`LoopDisk::read_image`].
+    pub fn restore_image(&self, image: &[u8]) {
+        assert!(self.wait_until_unused(Duration::from_secs(60)));
+        let device = File::options().write(true).open(&self.device);
+        let device = device.expect("open the loop device");
+        device.write_all_at(image, 0).expect("write the image");
+        device.sync_all().expect("flush the image");
     }
 
     /// Reports an error to ext4, which aborts the journal and refuses further writes.

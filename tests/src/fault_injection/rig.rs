@@ -208,7 +208,7 @@ impl Rig {
             .collect()
     }
 
-    /// Appends the engines' logs, which do not survive a boot, to files in the lab's directory.
+    /// Appends the module's logs, which do not survive a boot, to files in the lab's directory.
     fn save_logs(&self, node: usize) {
         let node = &self.site.nodes[node];
         let saved = format!("{}-earlier-boots.log", node.name);
@@ -367,8 +367,20 @@ impl Rig {
         }
     }
 
-    /// Gives a new host its boot ID, mounts its disks and starts its daemon.
+    /// Boots a node that is off, without the disk of directory `missing` and without starting its
+    /// daemon. [`Rig::mount_data_disk`] brings the disk back.
+    pub fn boot_without_disk(&mut self, node: usize, missing: usize) {
+        self.site.boot(node);
+        self.mount_disks(node, Some(missing));
+    }
+
     fn mount_disks_and_start_daemon(&mut self, node: usize) {
+        self.mount_disks(node, None);
+        self.start_daemon(node);
+    }
+
+    /// Gives a new host its boot ID and mounts its disks, except that of directory `missing`.
+    fn mount_disks(&mut self, node: usize, missing: Option<usize>) {
         let host = &self.site.nodes[node].host;
         let boot_id = host.dir.join("boot_id");
         let random = fs::read("/proc/sys/kernel/random/uuid").expect("generate a boot ID");
@@ -377,16 +389,23 @@ impl Rig {
         host.run([Path::new("mount"), Path::new("--bind"), &boot_id, target]);
         self.machines[node].state_disk.mount(host);
         for directory in 0..self.machines[node].data_disks.len() {
-            self.mount_data_disk(node, directory);
+            if missing != Some(directory) {
+                self.mount_data_disk(node, directory);
+            }
         }
         self.machines[node].is_up = true;
-        self.start_daemon(node);
     }
 }
 
 /// Operations that fill, fail and repair disks.
 impl Rig {
-    fn mount_data_disk(&self, node: usize, directory: usize) {
+    /// Returns the disk of one of the node's replicated directories.
+    pub fn data_disk(&self, node: usize, directory: usize) -> &LoopDisk {
+        &self.machines[node].data_disks[directory]
+    }
+
+    /// Mounts the disk of a replicated directory, which must not be mounted yet.
+    pub fn mount_data_disk(&self, node: usize, directory: usize) {
         let disk = &self.machines[node].data_disks[directory];
         let node = &self.site.nodes[node];
         disk.mount(&node.host);

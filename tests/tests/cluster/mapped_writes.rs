@@ -9,8 +9,8 @@ use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 use tests::mapping::{MappedWriter, RECORDS, count_records, wait_for_writeback_helpers};
 
-/// Starts a writer that maps files in the module's second directory, which a request to only its
-/// first engine would miss.
+/// Starts a writer that maps files in the module's second directory, which a flush of only the
+/// first directory would miss.
 fn start_writer(site: &Site, node: usize) -> MappedWriter {
     MappedWriter::start(&site.nodes[node].host, &site.nodes[node].data[1])
 }

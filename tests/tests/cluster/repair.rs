@@ -96,8 +96,8 @@ fn repair_from_secondary_switches_over_without_data_loss() {
 }
 
 /// The test's files were written recently and are still marked dirty, so any restart of the
-/// replication sessions overwrites them on the secondary. The repair of the small directory must
-/// not restart the sessions before the large one has been compared and the secondary's version
+/// replication session overwrites them on the secondary. The repair of the small directory must
+/// not restart the session before the large one has been compared and the secondary's version
 /// saved as a conflict copy.
 #[test]
 fn repair_saves_conflict_copies_of_all_directories_before_overwriting() {

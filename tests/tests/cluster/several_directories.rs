@@ -7,8 +7,10 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::time::Duration;
+use testbed::SlowSuite;
 use tests::cluster::ledger_server::read_all_registers;
-use tests::cluster::{Setup, Site};
+use tests::cluster::{MODULE, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
 use tests::hosts::send_signal;
 use tests::lab::run_scenario;
 use tests::ledger::{check_final_state, check_state_allowing_write_behind_loss};
@@ -22,6 +24,10 @@ const WRITE_BEHIND: Setup = Setup {
     ..TWO_DIRECTORIES
 };
 const LONG_DEADLINE: Duration = Duration::from_secs(240);
+const CRASH_SWEEP: SlowSuite = SlowSuite {
+    name: "a crash at every step of a generation change",
+    files: &[],
+};
 
 fn query_directory_generations(site: &Site, index: usize) -> Vec<String> {
     let status = site.nodes[index].module_status();
@@ -98,17 +104,17 @@ fn secondary_is_prefix_consistent_across_directories() {
 }
 
 #[test]
-fn killing_one_engine_fails_over_the_module() {
+fn killing_the_engine_fails_over_the_module() {
     assert_fails_over("c-two-engine", TWO_DIRECTORIES, |_, site| {
-        site.nodes[0].kill_named_process("second engine")
+        site.nodes[0].kill_named_process("engine")
     });
 }
 
-/// The secondary's engine for one directory hangs, so it cannot consent to the primary continuing
-/// degraded. The primary must continue degraded in both directories, and the secondary must not be
-/// promoted with its data, even if the primary dies.
+/// The secondary's engine hangs, so it cannot consent to the primary continuing degraded. The
+/// primary must continue degraded in both directories, and the secondary must not be promoted with
+/// its data, even if the primary dies.
 #[test]
-fn secondary_with_one_disconnected_directory_is_not_promoted() {
+fn secondary_with_hung_engine_is_not_promoted() {
     run_scenario("c-two-session", LONG_DEADLINE, |lab| {
         let mut site = Site::start_in_sync(
             lab,
@@ -121,9 +127,7 @@ fn secondary_with_one_disconnected_directory_is_not_promoted() {
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = query_directory_generations(&site, 0);
         send_signal(
-            site.nodes[1]
-                .second_engine_pid()
-                .expect("the engine is running"),
+            site.nodes[1].engine_pid().expect("the engine is running"),
             Signal::STOP,
         );
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
@@ -137,7 +141,7 @@ fn secondary_with_one_disconnected_directory_is_not_promoted() {
         site.nodes[1].wait_for_status("waiting instead of taking over", WORK_TIMEOUT, |status| {
             status["state"] == "WAIT"
         });
-        if let Some(engine) = site.nodes[1].second_engine_pid() {
+        if let Some(engine) = site.nodes[1].engine_pid() {
             send_signal(engine, Signal::CONT);
         }
         site.power_on(0);
@@ -153,8 +157,8 @@ fn secondary_with_one_disconnected_directory_is_not_promoted() {
     });
 }
 
-/// The secondary's second engine is killed, and the secondary consents to the primary's new
-/// generation. All directories of the module then resume replication together.
+/// The secondary's engine is killed, and the secondary consents to the primary's new generation.
+/// All directories of the module then resume replication together.
 #[test]
 fn secondary_rejoins_with_all_directories() {
     run_scenario("c-two-second", SCENARIO_TIMEOUT, |lab| {
@@ -162,7 +166,7 @@ fn secondary_rejoins_with_all_directories() {
         let clients = site.start_clients("c-two-second");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
         let before = query_directory_generations(&site, 0);
-        site.nodes[1].kill_named_process("second engine");
+        site.nodes[1].kill_named_process("engine");
         site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
             let current = query_directory_generations(&site, 0);
             current.len() == 2 && current[0] == current[1] && current[0] != before[0]
@@ -177,35 +181,25 @@ fn secondary_rejoins_with_all_directories() {
     });
 }
 
-/// A restarted daemon adopts both running engines.
+/// A restarted daemon adopts the running engine.
 #[test]
-fn restarted_daemon_reattaches_to_both_running_engines() {
+fn restarted_daemon_reattaches_to_the_engine_of_several_directories() {
     run_scenario("c-two-daemon", SCENARIO_TIMEOUT, |lab| {
         let mut site = Site::start_in_sync(lab, TWO_DIRECTORIES);
         let clients = site.start_clients("c-two-daemon");
         clients.wait_for_acks_from("a", 200, WORK_TIMEOUT);
-        let engines = (
-            site.nodes[0].engine_pid(),
-            site.nodes[0].second_engine_pid(),
-        );
+        let engine = site.nodes[0].engine_pid().expect("the engine is running");
         site.nodes[0].kill_daemon();
         clients.wait_for_acks_from("a", 100, WORK_TIMEOUT);
         site.nodes[0].start_daemon();
         site.wait_in_sync_with_primary(0);
-        assert_eq!(
-            (
-                site.nodes[0].engine_pid(),
-                site.nodes[0].second_engine_pid()
-            ),
-            engines
-        );
+        assert_eq!(site.nodes[0].engine_pid(), Some(engine));
         site.stop_and_assert_no_data_loss(0, clients, None);
     });
 }
 
-/// Sessions restart under load, the roles switch, and finally one stream stalls while the others
-/// continue. Three directories are used as a regression test: of three engines, the last to exit
-/// used to be killed.
+/// The session restarts under load, the roles switch, and finally the secondary stalls while the
+/// primary continues to acknowledge writes.
 #[test]
 fn write_behind_preserves_write_order_and_flushed_writes() {
     run_scenario("c-two-ahead", LONG_DEADLINE, |lab| {
@@ -219,7 +213,7 @@ fn write_behind_preserves_write_order_and_flushed_writes() {
         let clients = site.start_clients("c-two-ahead");
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
         let before = query_directory_generations(&site, 0);
-        site.nodes[1].kill_named_process("second engine");
+        site.nodes[1].kill_named_process("engine");
         site.nodes[0].wait_for_status("at a new generation", WORK_TIMEOUT, |_| {
             query_directory_generations(&site, 0)
                 .iter()
@@ -251,9 +245,9 @@ fn write_behind_preserves_write_order_and_flushed_writes() {
 }
 
 #[test]
-fn writes_stay_ordered_across_directories() {
-    run_scenario("c-two-overtake", LONG_DEADLINE, |lab| {
-        let mut site = Site::start_in_sync(lab, WRITE_BEHIND);
+fn flush_covers_earlier_writes_in_other_directories() {
+    run_scenario("c-two-flush", LONG_DEADLINE, |lab| {
+        let site = Site::start_in_sync(lab, WRITE_BEHIND);
         let mounted: Vec<_> = site.nodes[0]
             .data
             .iter()
@@ -269,24 +263,10 @@ fn writes_stay_ordered_across_directories() {
                 .expect("the flushed file is replicated"),
             "by a flush elsewhere"
         );
-
-        // Without its daemon, the secondary accepts no new session.
-        site.nodes[1].kill_daemon();
-        send_signal(
-            site.nodes[1]
-                .second_engine_pid()
-                .expect("the engine is running"),
-            Signal::STOP,
-        );
-        fs::write(mounted[1].join("cause"), "").expect("write");
-        fs::write(mounted[0].join("effect"), "").expect("write");
-        site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
-        assert!(replicas[1].join("cause").exists() || !replicas[0].join("effect").exists());
     });
 }
 
-/// The streams end at different points. An engine that waits for the other directory's stream must
-/// not prevent the promotion.
+/// Writes that were still in flight when the primary died must not prevent the promotion.
 #[test]
 fn write_behind_does_not_block_failover() {
     run_scenario("c-two-ahead-gone", LONG_DEADLINE, |lab| {
@@ -307,4 +287,79 @@ fn write_behind_does_not_block_failover() {
         site.stop_module_on_both_nodes();
         site.assert_trees_equal();
     });
+}
+
+/// Returns the primary if the pair is in sync and all directories of both nodes have one
+/// generation, other than `previous`.
+fn find_primary_at_new_generation(site: &Site, previous: &str) -> Option<usize> {
+    let generations = [0, 1]
+        .map(|node| query_directory_generations(site, node))
+        .concat();
+    let is_new = generations.len() == 2 * site.setup.directories
+        && generations[0] != previous
+        && generations.iter().all(|other| *other == generations[0]);
+    let has_phase = |node: usize, phase: &str| site.nodes[node].module_status()["phase"] == phase;
+    (0..2).find(|&node| is_new && has_phase(node, "Prim") && has_phase(1 - node, "Second"))
+}
+
+/// Crashes the primary's engine at each of `steps` while it starts a generation under load. It
+/// writes the identity twice to each of three directories: counts 1 to 3 belong to the intent, and
+/// 4 to 6 to the new generation.
+fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u32)>) {
+    let limit = SCENARIO_TIMEOUT + REACTION_TIMEOUT * steps.len() as u32;
+    run_scenario(name, limit, move |lab| {
+        let setup = Setup {
+            directories: 3,
+            witness: true,
+            ..Setup::DEFAULT
+        };
+        let site = Site::start_in_sync(lab, setup);
+        let clients = site.start_clients(name);
+        let mut primary = 0;
+        for (step, count) in steps {
+            let fault = format!("{step}:{count}:crash");
+            eprintln!("{fault}");
+            let node = &site.nodes[primary];
+            clients.wait_for_acks_from(node.name, 30, WORK_TIMEOUT);
+            let previous = query_directory_generations(&site, primary).remove(0);
+            fs::write(node.step_fault_file(), &fault).expect("arm the fault");
+            site.nodes[1 - primary].kill_named_process("engine");
+            let has_crashed = || (!node.step_fault_file().exists()).then_some(());
+            poll_until_some(REACTION_TIMEOUT, has_crashed)
+                .unwrap_or_else(|| panic!("{fault} was not reached"));
+            primary = poll_until_some(REACTION_TIMEOUT, || {
+                // Status requests are expensive in a debug build.
+                std::thread::sleep(Duration::from_millis(50));
+                find_primary_at_new_generation(&site, &previous)
+            })
+            .unwrap_or_else(|| {
+                let [a, b] = site.nodes.each_ref().map(|node| node.module_status());
+                panic!("no recovery from {fault}: {a:#}, {b:#}")
+            });
+            site.wait_in_sync_with_primary(primary);
+            // Counted failures would eventually stop the module.
+            site.nodes[primary].run_cli(["reset", MODULE]);
+        }
+        clients.wait_for_acks_from(site.nodes[primary].name, 30, WORK_TIMEOUT);
+        site.stop_and_assert_no_data_loss(primary, clients, None);
+    });
+}
+
+#[test]
+fn generation_change_survives_a_crash_between_directories() {
+    assert_recovers_from_crashes(
+        "c-crash-sample",
+        vec![("identity-flush", 1), ("identity-rename", 6)],
+    );
+}
+
+#[test]
+fn generation_change_survives_a_crash_at_every_step() {
+    if !CRASH_SWEEP.should_run() {
+        return;
+    }
+    let steps = ["identity-write", "identity-rename", "identity-flush"]
+        .into_iter()
+        .flat_map(|step| (1..=6).map(move |count| (step, count)));
+    assert_recovers_from_crashes("c-crash-sweep", steps.collect());
 }

@@ -1,0 +1,132 @@
+//! A third directory is added to a stopped module, on both nodes or by mistake on only one.
+
+use crate::SCENARIO_TIMEOUT;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tests::cluster::{MODULE, Node, REACTION_TIMEOUT, Setup, Site};
+use tests::engine::poll_until_some;
+use tests::files::copy_tree;
+use tests::lab::{Lab, run_scenario};
+use tests::tree::{Ignore, list_tree_differences};
+
+/// The number of files in each of the first two directories.
+const FILES: usize = 50;
+
+fn module_file(node: &Node) -> PathBuf {
+    let modules = node.host.dir.join("config/modules");
+    modules.join(MODULE).join("module.toml")
+}
+
+/// Returns a stopped module with two directories, and its configuration with three. The third
+/// directory has a file on node 0, which was the primary.
+fn create_stopped_module(lab: &Arc<Lab>) -> (Site, String) {
+    let setup = Setup {
+        directories: 3,
+        application: "records",
+        ..Setup::DEFAULT
+    };
+    let mut site = Site::create_without_starting(lab, setup);
+    let config = fs::read_to_string(module_file(&site.nodes[0])).expect("read module.toml");
+    let third = site.nodes[0].data[2].display().to_string();
+    let table = format!("[[replicate]]\ndirectory = \"{third}\"\n");
+    assert!(config.contains(&table), "{config}");
+    for node in &site.nodes {
+        fs::write(module_file(node), config.replace(&table, "")).expect("write module.toml");
+    }
+    site.perform_first_start();
+    for dir in &site.nodes[0].mounted_dirs()[..2] {
+        for n in 0..FILES {
+            fs::write(dir.join(n.to_string()), "content").expect("write a file");
+        }
+    }
+    site.stop_module_on_both_nodes();
+    fs::write(site.nodes[0].backing_dirs()[2].join("added"), "added").expect("write a file");
+    (site, config)
+}
+
+fn restart_daemon_with_config(node: &mut Node, config: &str) {
+    node.stop_daemon();
+    fs::write(module_file(node), config).expect("write module.toml");
+    node.start_daemon();
+}
+
+fn start_module_on_both_nodes(site: &Site) {
+    for node in &site.nodes {
+        node.send_local_module_request("start");
+    }
+}
+
+/// Returns the number of objects of each resync in an engine's log.
+fn parse_resync_object_counts(log: &str) -> Vec<usize> {
+    let parse = |line: &str| -> Option<usize> {
+        let (_, fields) = line.split_once("resync done")?;
+        let (_, count) = fields.split_once("objects=")?;
+        count.split(' ').next()?.parse().ok()
+    };
+    log.lines().filter_map(parse).collect()
+}
+
+#[test]
+fn added_directory_is_copied_while_the_others_resync_incrementally() {
+    run_scenario("c-added", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, config) = create_stopped_module(lab);
+        for node in &mut site.nodes {
+            restart_daemon_with_config(node, &config);
+        }
+        let run = site.nodes[0].host.dir.join("run");
+        let log = run.join(format!("{MODULE}.engine.log"));
+        fs::write(&log, "").expect("empty the engine's log");
+        start_module_on_both_nodes(&site);
+        site.wait_in_sync_with_primary(0);
+
+        let log = fs::read_to_string(&log).expect("read the engine's log");
+        let counts = parse_resync_object_counts(&log);
+        assert!(counts.len() >= 3, "{log}");
+        assert!(counts.iter().all(|&count| count < FILES), "{log}");
+        let added = fs::read_to_string(site.nodes[1].backing_dirs()[2].join("added"));
+        assert_eq!(added.expect("the new directory is copied"), "added");
+        site.stop_module_on_both_nodes();
+        site.assert_trees_equal();
+    });
+}
+
+#[test]
+fn differing_directory_lists_are_refused_without_changing_data() {
+    run_scenario("c-added-differ", SCENARIO_TIMEOUT, |lab| {
+        let (mut site, config) = create_stopped_module(lab);
+        let copy_path = |index: usize| lab.dir.join(format!("before-{index}"));
+        for (index, dir) in site.nodes[1].backing_dirs().iter().enumerate() {
+            copy_tree(dir, &copy_path(index));
+        }
+        restart_daemon_with_config(&mut site.nodes[0], &config);
+        start_module_on_both_nodes(&site);
+
+        let [a, b] = &site.nodes;
+        a.wait_phase("Alone", REACTION_TIMEOUT);
+        fs::write(a.mounted_dir().join("later"), "later").expect("write a file");
+        let is_refused = || {
+            let view = a.query_engine_view().ok()?;
+            (view["reason_code"] == "directories_differ").then_some(())
+        };
+        assert!(
+            poll_until_some(REACTION_TIMEOUT, is_refused).is_some(),
+            "{:?}",
+            a.query_engine_view()
+        );
+        b.send_local_module_request("stop");
+        b.wait_state("STOP", REACTION_TIMEOUT);
+        for (index, dir) in b.backing_dirs().iter().enumerate() {
+            let found = list_tree_differences(&copy_path(index), dir, &Ignore::default());
+            assert!(found.is_empty(), "{found:?}");
+        }
+
+        restart_daemon_with_config(&mut site.nodes[1], &config);
+        site.nodes[1].send_local_module_request("start");
+        site.wait_in_sync_with_primary(0);
+        site.stop_module_on_both_nodes();
+        site.assert_trees_equal();
+        let dirs = site.nodes[1].backing_dirs();
+        assert!(dirs[0].join("later").exists() && dirs[2].join("added").exists());
+    });
+}
