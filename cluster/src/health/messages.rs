@@ -36,6 +36,7 @@ cases! {
     PeerStopped
     PeerGaveUp
     PeerCannotReplicate
+    PeerDirectoryUnavailable
     ResyncBlocked
     PeerSplit
     PeerWaits
@@ -61,6 +62,7 @@ cases! {
     GaveUp
     Exhausted
     CannotStart
+    DirectoryUnavailable
     CheckWaits
     FirstStart
     Outdated
@@ -139,6 +141,15 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
             "{module} is running on {node}{since}{before}. {peer} cannot replicate: {why}.",
             "{lost}",
             "There is no second copy. Fix the cause on {peer}; it retries automatically.",
+        ),
+        Case::PeerDirectoryUnavailable => (
+            Warning,
+            "peer_directory_unavailable",
+            "{module} is running on {node}{since}{before}. A replicated directory is unavailable \
+             on {peer}: {why}.",
+            "{lost}",
+            "There is no second copy. Mount or repair that disk on {peer}, which then \
+             resynchronises automatically.",
         ),
         Case::ResyncBlocked => (
             Warning,
@@ -328,6 +339,14 @@ pub fn message_template_for(case: Case) -> MessageTemplate {
             "{module} is down: {down}. {node} cannot start it: {why}.",
             "{complete}",
             "Fix the cause on {node}; it retries automatically.",
+        ),
+        Case::DirectoryUnavailable => (
+            Critical,
+            "directory_unavailable",
+            "{module} is down: {down}. A replicated directory is unavailable on {node}: {why}.",
+            "Nothing is lost, provided that the disk comes back with its data.",
+            "Mount or repair that disk. {module} starts automatically on {node} when the disk is \
+             back.",
         ),
         Case::CheckWaits => (
             Critical,

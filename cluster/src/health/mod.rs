@@ -105,6 +105,7 @@ fn classify_running_mirror(
         // The peer's daemon has just started.
         "STOP" if peer.reason_code == "unknown" => Case::PeerWaits,
         "STOP" => Case::PeerStopped,
+        _ if peer.reason_code == "directory_unavailable" => Case::PeerDirectoryUnavailable,
         _ if matches!(peer.reason_code.as_str(), "split" | "unrelated") => Case::PeerSplit,
         _ if peer.reason_code == fsrepl::node::api::RESYNC_BLOCKED => Case::ResyncBlocked,
         _ if peer.reason_code == "exhausted" => Case::FailedOnPeer,
@@ -152,6 +153,7 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
                 }
                 _ if node_status.is_stopped_after_failure() => pair(Case::GaveUp, node_status),
                 _ if node_status.state == "STOP" => None,
+                "directory_unavailable" => pair(Case::DirectoryUnavailable, node_status),
                 _ if node_status.is_in_transition() && node_status.state != "SECOND" => {
                     pair(Case::Moving, node_status)
                 }
@@ -179,9 +181,10 @@ fn classify_unavailable_mirror(module: &ModuleStatus) -> Classification<'_> {
         Case::DaemonGone => 0,
         Case::Moving => 1,
         Case::GaveUp | Case::Exhausted => 2,
-        Case::CannotStart | Case::CheckWaits => 3,
-        Case::Waits => 5,
-        _ => 4,
+        Case::DirectoryUnavailable => 3,
+        Case::CannotStart | Case::CheckWaits => 4,
+        Case::Waits => 6,
+        _ => 5,
     };
     match found.min_by_key(|(case, _)| rank(*case)) {
         Some((case, name)) => (case, module.state_on_node(&name), module.other_node(&name)),
@@ -360,6 +363,7 @@ impl MessageRenderer<'_> {
             Case::PeerGaveUp
                 | Case::ResyncBlocked
                 | Case::PeerCannotReplicate
+                | Case::PeerDirectoryUnavailable
                 | Case::PeerWaits
                 | Case::FailedOnPeer
         )
@@ -374,6 +378,14 @@ impl MessageRenderer<'_> {
             }
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.describe_idle_nodes();
+            }
+            // The node's reason names the directory. Its last failure may be unrelated.
+            _ if matches!(
+                case,
+                Case::DirectoryUnavailable | Case::PeerDirectoryUnavailable
+            ) =>
+            {
+                return node_status.reason.clone();
             }
             Some(failure)
                 if !matches!(case, Case::Moving | Case::FenceFailed | Case::ResyncBlocked) =>

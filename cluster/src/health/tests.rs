@@ -271,6 +271,54 @@ fn each_failover_blocker_has_its_own_code() {
     );
 }
 
+/// The node with the missing disk may have the only current copy, so the summary must name that
+/// disk whatever the other node is waiting for.
+#[test]
+fn unavailable_directory_is_reported_instead_of_its_consequences() {
+    let reason = "cannot use /srv/wal: its metadata in .understudy is missing";
+    let trouble = json!({ "of": "application", "why": "an earlier failure" });
+    let unavailable = json!({
+        "state": "WAIT", "readiness": "not_ready", "session": false, "trouble": trouble,
+        "reason_code": "directory_unavailable", "reason": reason,
+    });
+    let others = [
+        ("WAIT", "peer_unwilling", true),
+        ("WAIT", "outdated", true),
+        ("WAIT", "inconsistent", true),
+        ("WAIT", "first_start", true),
+        ("STOP", "stopped", true),
+        ("WAIT", "outdated", false),
+    ];
+    for (index, name) in [(0, "node1"), (1, "node2")] {
+        let module = with_node_fields(make_healthy_status(), index, &unavailable);
+        let check = |other: &Value, level: Level, code: &str| {
+            let health = evaluate_status_json(&with_node_fields(module.clone(), 1 - index, other));
+            assert_eq!(
+                (health.level, health.code.as_str()),
+                (level, code),
+                "{other}"
+            );
+            let cause = format!("unavailable on {name}: {reason}.");
+            assert!(health.situation.ends_with(&cause), "{health}");
+            assert!(health.next_step.contains("automatically"), "{health}");
+            let text = health.to_string();
+            assert!(
+                !text.contains("--accept") && !text.contains("stopped"),
+                "{text}"
+            );
+        };
+        for (state, code, is_reachable) in others {
+            let other = json!({
+                "state": state, "readiness": "not_ready", "session": false,
+                "reason_code": code, "reachable": is_reachable,
+            });
+            check(&other, Level::Critical, "directory_unavailable");
+        }
+        let serving = json!({ "state": "ALONE", "session": false });
+        check(&serving, Level::Warning, "peer_directory_unavailable");
+    }
+}
+
 #[test]
 fn a_missing_snapshot_is_a_warning_on_both_nodes() {
     for key in ["consistent", "peer_consistent"] {
