@@ -371,10 +371,11 @@ fn build_state_file_seeds() -> Vec<Vec<u8>> {
             "generation": ID, "files": 1, "directories": 1, "bytes": 1, "renamed_in": ["a"],
         }),
         json!({
-            "schema": 1, "module": "pg", "cluster": "demo", "me": 0, "me_name": "a", "peer": 1,
-            "peer_name": "b", "peer_addresses": ["10.0.0.2:7400"], "replication_addresses": [],
-            "key_file": "/key", "quorum": "none", "profile": Profile::LAN, "directory": "/data",
-            "exclude": [], "durable": false, "low_latency": false,
+            "schema": 2, "module": "pg", "cluster": "demo", "me": 0, "me_serial": 0, "me_name": "a",
+            "peer": 1, "peer_name": "b", "peer_addresses": ["10.0.0.2:7400"],
+            "replication_addresses": [], "key_file": "/key", "quorum": "none",
+            "profile": Profile::LAN, "ack": "memory", "low_latency": false, "transport": "plain",
+            "idmap": false, "directories": [{"name": "data", "path": "/data", "exclude": []}],
             "role": {"secondary": {"discard": false}},
         }),
     ]);

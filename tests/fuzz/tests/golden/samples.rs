@@ -1,10 +1,12 @@
 //! Decodes the stored samples and checks that encoding them again gives the same bytes.
 
 use crate::{golden_path, read_golden};
+use fsrepl::identity::{Identity, IdentityStore, Location, META_DIR, ReplicaState};
 use fsrepl::node::api as engine;
 use fsrepl::{op, replica};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
 use std::error::Error;
 use std::fs;
 
@@ -99,7 +101,10 @@ const FORMATS: &[(&str, RoundTrip)] = &[
         "socket-daemon-command-result",
         reencode_json::<cluster::api::CommandResponse>,
     ),
-    ("socket-engine-request", reencode_json::<engine::Request>),
+    (
+        "socket-engine-request",
+        reencode_json::<engine::AddressedRequest>,
+    ),
     ("socket-engine-view", reencode_json::<engine::EngineView>),
     (
         "socket-engine-event",
@@ -157,6 +162,10 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ("disk-users", reencode_json::<cluster::login::Users>),
 ];
 
+/// The samples of identity schemas that are read but no longer written.
+const OLD_IDENTITY_SCHEMAS: &[(&str, u64)] =
+    &[("disk-identity-schema-1", 1), ("disk-identity-schema-2", 2)];
+
 fn reencode_json<T: Serialize + DeserializeOwned>(line: &str) -> Result<String> {
     Ok(serde_json::to_string(&serde_json::from_str::<T>(line)?)?)
 }
@@ -198,12 +207,65 @@ fn golden_samples_reencode_unchanged() {
     assert!(failures.is_empty(), "a format has changed:\n{failures}");
 }
 
+/// Writes `content` as the identity file of a directory, and loads that directory's replica.
+fn load_identity_file(content: &Value) -> Identity {
+    let temp = tempfile::tempdir().expect("create a directory");
+    let meta_dir = temp.path().join(META_DIR);
+    fs::create_dir(&meta_dir).expect("create the metadata directory");
+    let line = format!("{content}\n");
+    let checksum = json!({"blake3": blake3::hash(line.as_bytes()).to_hex().as_str()});
+    fs::write(meta_dir.join("identity"), format!("{line}{checksum}\n")).expect("write the file");
+    let root = fs::File::open(temp.path()).expect("open the directory");
+    let location =
+        Location::read("data", temp.path().to_owned(), root.into()).expect("read the file");
+    let (_, identity) = IdentityStore::open(vec![location]).expect("open the store");
+    identity.expect("the directory is a replica")
+}
+
+#[test]
+fn identities_of_old_schemas_are_adopted() {
+    for &(name, schema) in OLD_IDENTITY_SCHEMAS {
+        let samples = read_golden(&format!("samples/{name}.txt"));
+        assert!(!samples.is_empty(), "{name} has no samples");
+        for (line, number) in samples.lines().zip(1..) {
+            let mut sample: Value = serde_json::from_str(line).expect("the sample is JSON");
+            sample["schema"] = schema.into();
+            let identity = load_identity_file(&sample);
+
+            let mut expected = sample;
+            expected["directories"] = json!([
+                {"id": expected["node"], "name": "data", "set": expected["set"], "state": "current"}
+            ]);
+            if schema == 1 {
+                // The state is derived from flags, for which `fsrepl` has a unit test.
+                assert_eq!(
+                    json!(identity.data_state()),
+                    expected["data"],
+                    "{name}.txt:{number}"
+                );
+                expected["state"] = json!(identity.state);
+                expected["conflict_copy"] = "not_required".into();
+            } else {
+                // The samples are from another boot.
+                let state: ReplicaState =
+                    serde_json::from_value(expected["state"].take()).expect("a valid state");
+                expected["state"] = json!(state.mark_page_cache_lost());
+            }
+            let loaded = json!(identity);
+            for (key, value) in loaded.as_object().expect("an identity is an object") {
+                assert_eq!(value, &expected[key], "{name}.txt:{number}: {key}");
+            }
+        }
+    }
+}
+
 #[test]
 fn every_sample_file_belongs_to_a_format() {
     for entry in fs::read_dir(golden_path("samples")).expect("list the samples") {
         let path = entry.expect("read an entry").path();
         let stem = path.file_stem().expect("a file name");
-        let is_known = FORMATS.iter().any(|(name, _)| stem == *name);
+        let is_known = FORMATS.iter().any(|(name, _)| stem == *name)
+            || OLD_IDENTITY_SCHEMAS.iter().any(|(name, _)| stem == *name);
         assert!(is_known, "{} is not tested", path.display());
     }
 }
