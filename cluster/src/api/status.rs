@@ -242,10 +242,10 @@ pub struct ModuleState {
     /// While the other node is serving, the errors of the TCP checks that this node runs against
     /// the module's virtual IPs, as a client would.
     pub unreached: Vec<String>,
-    /// The program version of the running engines. It is empty if there are none or the version is
+    /// The program version of the running engine. It is empty if there is none or the version is
     /// unknown.
     pub engine_version: String,
-    /// Whether the engines still run the version from before an upgrade.
+    /// Whether the engine still runs the version from before an upgrade.
     pub engine_outdated: bool,
 }
 

@@ -58,7 +58,7 @@ impl AddressOperation {
 
 /// A message for a module's thread.
 pub enum ModuleMessage {
-    /// An event from the module's engines. The ID tells which start of the engines it belongs to.
+    /// An event from the module's engine. The ID tells which start of the engine it belongs to.
     Engine(u64, ProcessEvent),
     /// The state that the peer advertises.
     Peer(Box<AdvertisedState>),

@@ -33,8 +33,8 @@ pub struct Row {
     /// The actions to perform, in order.
     pub actions: &'static [Action],
     /// The reason shown to the operator. The placeholders `{peer}`, `{quorum}`, `{why}`,
-    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}` , `{unavailable}` and `{replaced}` are
-    /// substituted.
+    /// `{accepted}`, `{required}`, `{pause}`, `{check}`, `{trouble}`, `{unavailable}` and
+    /// `{replaced}` are substituted.
     pub because: &'static str,
     /// The stable reason code.
     pub code: &'static str,

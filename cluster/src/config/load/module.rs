@@ -500,10 +500,7 @@ pub(super) fn read_replicated_dirs(
     if let Some(section) = sections.get(limits::MAX_DIRECTORIES) {
         section.report_error(
             format!("{} tables", sections.len()),
-            format!(
-                "at most {} [[replicate]]: each directory needs its own replication process",
-                limits::MAX_DIRECTORIES
-            ),
+            format!("at most {} [[replicate]]", limits::MAX_DIRECTORIES),
         );
     }
     let mut taken: Vec<ReplicateConfig> = Vec::new();

@@ -367,7 +367,7 @@ pub fn find_primary(node: &Node, module: &str) -> Option<NodeId> {
     })
 }
 
-/// Sends a request to a module's engines on the specified node, or by default on the primary.
+/// Sends a request to a module's engine on the specified node, or by default on the primary.
 pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value, Failure> {
     let target = match &to.node {
         Some(name) => find_node(node, name)?,
@@ -376,7 +376,7 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
     execute_request_on_node(node, target, &Request::Engine(to))
 }
 
-/// Sends a request to a module's engines on this node.
+/// Sends a request to a module's engine on this node.
 pub fn send_request_to_local_engines(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
     let module = find_module(node, &to.module)?.module;
     let response = engine::forward_to_engine(

@@ -467,7 +467,7 @@ pub fn query_primary_lag(node: &Node, name: &str) -> Option<Lag> {
     status.modules.pop()?.lag
 }
 
-/// Queries the local engines for their conflict copies.
+/// Queries the local engine for its conflict copies.
 fn query_conflict_copies(node: &Node, handle: &ModuleHandle) -> Option<ConflictCopies> {
     if handle.module.kind != ModuleKind::Mirror {
         return None;
