@@ -158,6 +158,32 @@ fn primary_waits_for_its_missing_second_disk() {
     assert_primary_waits_for_missing_disk("c-disk-missing-1", 1);
 }
 
+/// Regression test: without an identity, the node consented to the promotion of its stale peer.
+#[test]
+fn stale_secondary_is_not_promoted_while_the_only_disk_of_the_primary_is_missing() {
+    run_scenario("c-disk-missing-only", SCENARIO_TIMEOUT, |lab| {
+        let mut rig = Rig::start(lab, AckMode::Disk, 1, true);
+        rig.site.wait_in_sync_with_primary(0);
+        // After a power cut, the secondary does not know that the primary has continued.
+        rig.cut_power(&[1]);
+        rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
+        commit_marker(&rig.site.nodes[0], "alone");
+        rig.shut_down_node(0).expect("the node is running");
+
+        rig.boot_without_disk(0, 0);
+        rig.start_daemon(0);
+        rig.site.nodes[0].wait_for_status("the missing disk", REACTION_TIMEOUT, |status| {
+            status["reason_code"] == "directory_unavailable"
+        });
+        rig.boot(1);
+        wait_until_waiting_with_data(&rig.site.nodes[1], "outdated");
+        assert_promotion_refused(&rig.site.nodes[1]);
+
+        rig.mount_data_disk(0, 0);
+        assert_in_sync_with_markers(&rig, 0, &["alone"]);
+    });
+}
+
 #[test]
 fn swap_succeeds_after_one_disk_of_the_primary_has_failed() {
     run_scenario("c-disk-eio", SCENARIO_TIMEOUT, |lab| {

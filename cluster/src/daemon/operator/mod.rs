@@ -102,7 +102,7 @@ pub fn execute_request_locally(node: &Arc<Node>, request: Request) -> Result<Val
     }
     match request {
         Request::Status { module } => to_json(status::query_full_status(node, module.as_deref())),
-        Request::Engine(to) => send_request_to_local_engines(node, &to),
+        Request::Engine(to) => send_request_to_local_engine(node, &to),
         Request::RestoreSnapshot {
             module, dry_run, ..
         } => to_json(commands::restore_pre_resync_snapshot(
@@ -377,7 +377,7 @@ pub fn route_engine_request(node: &Arc<Node>, to: EngineRequest) -> Result<Value
 }
 
 /// Sends a request to a module's engine on this node.
-pub fn send_request_to_local_engines(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
+pub fn send_request_to_local_engine(node: &Node, to: &EngineRequest) -> Result<Value, Failure> {
     let module = find_module(node, &to.module)?.module;
     let response = engine::forward_to_engine(
         node,
