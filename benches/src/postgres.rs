@@ -66,7 +66,7 @@ impl Installation {
     }
 
     /// Creates an empty directory that is owned by the database user.
-    fn create_owned_directory(&self, path: &Path) -> Result<()> {
+    fn create_directory_for_database_user(&self, path: &Path) -> Result<()> {
         fs::create_dir(path)?;
         chown(path, Some(self.uid), Some(self.gid))?;
         Ok(fs::set_permissions(
@@ -101,8 +101,8 @@ impl Database {
         let install = Installation::find()?;
         let data = rig.working_dir(config).join("pg");
         let socket = rig.path_in_benchmark_dir(&format!("socket-{}", config.name()));
-        install.create_owned_directory(&data)?;
-        install.create_owned_directory(&socket)?;
+        install.create_directory_for_database_user(&data)?;
+        install.create_directory_for_database_user(&socket)?;
         run_and_capture_stdout(
             install
                 .build_command("initdb")
@@ -246,8 +246,8 @@ impl Database {
         );
         let data = rig.path_in_benchmark_dir("peer-b").join("pg");
         let socket = rig.path_in_benchmark_dir("socket-standby");
-        self.install.create_owned_directory(&data)?;
-        self.install.create_owned_directory(&socket)?;
+        self.install.create_directory_for_database_user(&data)?;
+        self.install.create_directory_for_database_user(&socket)?;
         let mut copy = self.install.build_command("pg_basebackup");
         copy.args([
             "--write-recovery-conf",

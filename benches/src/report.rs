@@ -258,8 +258,9 @@ pub fn write_stdout(text: &str) -> Result<()> {
     Ok(out.flush()?)
 }
 
-/// Returns the configurations to measure: those that the benchmark supports and the command line
-/// selects. The lower bound (`floor`) is computed, not measured.
+/// Returns the setups (such as with or without replication) in which to run the benchmark: those
+/// that it supports and the command line selects. [`BenchConfig::Floor`], the theoretical best
+/// result, is not run but computed from the results of the others.
 pub fn select_configs(load: &dyn Load, settings: &RunSettings) -> Vec<BenchConfig> {
     let mut configs = load.supported_configs().to_vec();
     configs.retain(|config| settings.options.includes_config(*config));

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn resync_is_blocked_only_by_new_failures_of_one_directory() {
+    fn resync_counts_as_blocked_after_three_new_declines_in_the_same_directory() {
         let directory = |name: &str, count| Status {
             directory_name: Some(name.into()),
             reason: format!("reason of {name}"),

@@ -1,4 +1,5 @@
-//! Checks the modules proposed for typical vendor services.
+//! Tests the configuration that `understudy module create --from-unit` proposes for typical systemd
+//! services.
 
 use super::*;
 use cluster::templates::{find_template, render_template};

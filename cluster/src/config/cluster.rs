@@ -259,7 +259,8 @@ impl Cluster {
             .map_or("?", |node| &node.name)
     }
 
-    /// Returns the configured serial number of a node. The first server of a name has 0.
+    /// Returns the configured serial number of a node, which is raised when its server is replaced.
+    /// The first server of a name has 0.
     pub fn node_serial(&self, id: NodeId) -> u32 {
         self.nodes
             .get(usize::from(id.0))

@@ -99,7 +99,7 @@ fn edit_file(
     result
 }
 
-/// Sets the serial number of `node`.
+/// Sets the serial number of `node`, which distinguishes its server from those it replaced.
 ///
 /// # Errors
 /// On failure, the file is unchanged.

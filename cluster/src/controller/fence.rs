@@ -1,4 +1,4 @@
-//! The controller's part in fencing without a quorum; see [`crate::quorum::fence`].
+//! The controller's logic for fencing without a quorum; see [`crate::quorum::fence`].
 
 use super::{Controller, Effect, Input};
 use crate::Moment;
@@ -9,9 +9,9 @@ use crate::replica::LeaseHolder;
 use std::time::Duration;
 
 impl Controller {
-    /// Returns how long ago the peer was last known to be running. Only a run of the fence agent
-    /// that started within this time counts, because the peer may have rebooted and replicated
-    /// again after an earlier one.
+    /// Returns how long ago the peer was last known to be running. A run of the fence agent proves
+    /// that the peer is down only if it started within this time: after an earlier run, the peer
+    /// may have rebooted and replicated again.
     pub fn time_since_peer_contact(&self, now: Moment) -> Duration {
         if self.machine.peer_reachability() == Presence::Reachable {
             return Duration::ZERO;

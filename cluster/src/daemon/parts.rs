@@ -154,9 +154,9 @@ impl CheckEvent {
             CheckEvent::WaitCleared => return Some(Event::ChecksPassed),
         };
         match on_failure {
-            config::FailurePolicy::Restart => {
-                Some(Event::AppFailed(format!("check {name} failed: {reason}")))
-            }
+            config::FailurePolicy::Restart => Some(Event::AppFailed(format!(
+                "the check `{name}` failed: {reason}"
+            ))),
             config::FailurePolicy::Failover => Some(Event::CheckFailed(name, OnFailure::Failover)),
             config::FailurePolicy::Stop => Some(Event::CheckFailed(name, OnFailure::Stop)),
             config::FailurePolicy::Wait => Some(Event::CheckFailed(name, OnFailure::Wait)),
@@ -181,7 +181,7 @@ mod tests {
         };
         assert_eq!(
             failed(config::FailurePolicy::Restart),
-            Some(Event::AppFailed("check sql failed: no answer".into()))
+            Some(Event::AppFailed("the check `sql` failed: no answer".into()))
         );
         assert_eq!(
             failed(config::FailurePolicy::Wait),

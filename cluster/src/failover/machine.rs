@@ -308,7 +308,10 @@ impl Machine {
                 *last_failure = trouble(FailedComponent::Application, reason)
             }
             Event::CheckFailed(name, _) => {
-                *last_failure = trouble(FailedComponent::Check, &format!("check {name} is failing"))
+                *last_failure = trouble(
+                    FailedComponent::Check,
+                    &format!("the check `{name}` is failing"),
+                )
             }
             Event::EngineDied(reason) | Event::SessionRefused(reason) => {
                 *last_failure = trouble(FailedComponent::Copy, reason)

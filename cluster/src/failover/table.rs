@@ -151,9 +151,9 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     PRIMARY_PHASES, Evaluate, LOSES_SPLIT => Some(Fencing), [StopAcknowledging, RemoveAddresses, FailRequests, StopApplication, StartTimer(Timer::Stop)],
         "split brain: {peer} was the last primary and continues; local changes are preserved as \
          a conflict copy", "split_lost";
-    &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote one with --accept split", "split_serving";
+    &[Alone], Evaluate, BOTH_SERVE => None, [], "split brain: both nodes are primary; promote the node whose data you want to keep, with --accept split", "split_serving";
     SERVING_PHASES, CheckWait, ALWAYS => Some(Fencing), [RemoveAddresses, StopApplication, StartTimer(Timer::Stop)],
-        "check {check} is failing; the service is suspended", "check_waits";
+        "the check `{check}` is failing; the service is suspended", "check_waits";
     &[Fencing], AppStopped, EXHAUSTED_HERE => Some(Stopped), [StopEngine], "stopped after a failure: {trouble}", "gave_up";
     &[Fencing], AppStopped, STOP_DUE => Some(Stopped), [StopEngine], "stopped: {why}", "stopped";
     &[Fencing], AppStopped, ALWAYS => Some(Waiting), [StopEngine], "the application is stopped", "fenced";
@@ -193,15 +193,15 @@ const PRIMARY_ROWS: &[Row] = rows_of![
     &[Starting, Alone, Prim], AppFailed, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
         "the application failed too often ({why}); stopping", "exhausted";
     &[Prim, Starting], CheckFailover, FAILOVER_READY => Some(HandStop), [StopApplication, StartTimer(Timer::Stop)],
-        "check {check} failed; {peer} is taking over", "check_failover";
+        "the check `{check}` failed; {peer} is taking over", "check_failover";
     &[Alone, Prim, Starting], CheckFailover, RESTART_LEFT => Some(Restarting), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "check {check} failed and no secondary is ready; restarting the application in place", "restart";
+        "the check `{check}` failed and no secondary is ready; restarting the application in place", "restart";
     &[Alone, Starting], CheckFailover, MAY_RETURN => Some(HandStop), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "check {check} failed too often; returning the application to {peer} once that node is \
+        "the check `{check}` failed too often; returning the application to {peer} once that node is \
          in sync", "start_failed";
     &[Alone, Prim, Starting], CheckFailover, ALWAYS => Some(StopApp), [RecordFailure, StopApplication, StartTimer(Timer::Stop)],
-        "check {check} failed too often; stopping", "exhausted";
-    &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "check {check} failed; stopping", "check_stop";
+        "the check `{check}` failed too often; stopping", "exhausted";
+    &[Alone, Prim, Starting], CheckStop, ALWAYS => Some(StopApp), [StopApplication, StartTimer(Timer::Stop)], "the check `{check}` failed; stopping", "check_stop";
     &[Restarting], AppStopped, PAUSE_DUE => Some(Pausing), [StartTimer(Timer::RestartDelay)],
         "the application failed again ({why}); restarting it in {pause} s", "restart_pause";
     &[Restarting], AppStopped, ALWAYS => Some(Starting), [StartApplication, StartTimer(Timer::Start)], "restarting the application", "starting_application";
@@ -276,15 +276,15 @@ const SECONDARY_ROWS: &[Row] = rows_of![
 /// Rows for a node that is determining its role or requesting promotion.
 const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, BACKING_OFF => None, [], "pausing briefly before trying to become primary or secondary", "resting";
-    &[Waiting], CheckWait, ALWAYS => None, [], "check {check} is failing; the service is suspended", "check_waits";
+    &[Waiting], CheckWait, ALWAYS => None, [], "the check `{check}` is failing; the service is suspended", "check_waits";
     &[Waiting], Evaluate, PEER_SERVES => Some(Joining), [StartSecondary], "replicating from {peer}", "joining";
     &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
         "split brain: {peer} is primary; local changes are preserved as a conflict copy", "split_lost";
     &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and the data on {peer} have no common history", "unrelated";
     &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose one", "split";
-    &[Waiting], Evaluate, CHECK_FAILS => None, [], "check {check} is failing; the service is suspended", "check_waits";
+    &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", "check_waits";
     &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no initial data has been chosen yet: promote the node that has the correct data with `--accept first`", "first_start";
-    &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote one node with --accept split", "split";
+    &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote the node whose data you want to keep, with --accept split", "split";
     &[Waiting], Evaluate, EXHAUSTED => None, [], "the application failed too often on this node", "exhausted";
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", "asking";
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", "peer_leads";
@@ -315,7 +315,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     // Back off after yielding, because the peer is about to become primary and must not see a
     // competing request.
     &[Asking], Consented, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "yielded to {peer}, which continues as primary", "gave_way";
-    &[Asking], Evaluate, CHECK_FAILS => Some(Waiting), [CancelPromotionRequest], "check {check} is failing; the service is suspended", "check_waits";
+    &[Asking], Evaluate, CHECK_FAILS => Some(Waiting), [CancelPromotionRequest], "the check `{check}` is failing; the service is suspended", "check_waits";
     &[Asking], Evaluate, PEER_SERVES => Some(Waiting), [CancelPromotionRequest], "{peer} is primary", "peer_serves";
     &[Asking], Evaluate, PEER_SERVES_SPLIT => Some(Waiting), [CancelPromotionRequest], "{peer} is primary", "peer_serves";
     &[Asking], Evaluate, PEER_ELECTED_NOT_YIELDED => Some(Waiting), [CancelPromotionRequest], "{peer} is back and will become primary", "peer_leads";

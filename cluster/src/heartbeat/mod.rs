@@ -66,7 +66,7 @@ pub struct HeartbeatId {
 /// The serial numbers in a heartbeat, which distinguish a server from its replacement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerSerials {
-    /// The sender's serial number.
+    /// The sender's serial number (raised when a server is replaced).
     #[serde(rename = "own")]
     pub sender: u32,
     /// The recipient's serial number, as known to the sender.

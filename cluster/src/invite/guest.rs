@@ -114,7 +114,7 @@ pub fn join_cluster(options: &JoinOptions) -> Result<Joined, Failure> {
             return Err(build_join_failure(
                 FailureKind::Refused,
                 format!("{}: {cause}", host.node),
-                format!("{hint}; the code is still valid"),
+                format!("{hint}; the invitation code is still valid"),
             ));
         }
     };
@@ -205,13 +205,13 @@ fn ensure_no_existing_cluster_files(
         return Ok(());
     }
     let reason = format!(
-        "{} already exists; nothing was changed, and the code is still valid",
+        "{} already exists; nothing was changed, and the invitation code is still valid",
         path.display()
     );
     Err(build_join_failure(
         FailureKind::Refused,
         reason,
-        "to replace it, repeat the command with --replace; the old files are kept as a backup",
+        "to replace the file, repeat the command with --replace, which backs up the old files",
     ))
 }
 

@@ -374,7 +374,7 @@ fn listen_without_daemon(
     });
     let no_daemon = Message::Error {
         code: "no_daemon".into(),
-        reason: "the daemon is not running on this node yet; only an invitation is open".into(),
+        reason: "its daemon is not running; `understudy invite` is listening on its port".into(),
     };
     let handler = Arc::new(move |_: &_, _| no_daemon.encode());
     let identity = NodeIdentity::for_cluster_node(&cluster.name, me.id, &me.name)

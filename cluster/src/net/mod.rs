@@ -103,7 +103,7 @@ impl NodeIdentity {
         }
     }
 
-    /// Sets the serial number.
+    /// Sets the serial number, which distinguishes this server from those it replaced.
     #[must_use]
     pub fn with_server_serial(self, serial: u32) -> NodeIdentity {
         NodeIdentity { serial, ..self }
@@ -145,7 +145,7 @@ impl NodeIdentity {
 pub struct Serials(Arc<RwLock<Vec<u32>>>);
 
 impl Serials {
-    /// Returns the serial numbers from the configuration.
+    /// Returns each node's serial number (raised when a server is replaced) from the configuration.
     pub fn from_config(cluster: &Cluster) -> Serials {
         Serials(Arc::new(RwLock::new(
             cluster.nodes.iter().map(|node| node.serial).collect(),
@@ -161,7 +161,8 @@ impl Serials {
             .unwrap_or_default()
     }
 
-    /// Raises the serial number of `node`. The value must come from an authenticated peer.
+    /// Raises the serial number of `node`, so that its earlier servers are rejected. The value must
+    /// come from an authenticated peer.
     pub fn raise_server_serial(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);

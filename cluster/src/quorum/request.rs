@@ -305,9 +305,10 @@ impl LeadRequest {
         } else {
             heartbeat_interval * 5
         };
-        // The request counts as late, and must wait longer, unless the tiebreaker responds
-        // promptly. For a serving primary, that is before the peer can request promotion. For any
-        // other node, it is in response to the first pings.
+        // If the tiebreaker's first ping reply arrives more than `late_after` into the request,
+        // this node may have been cut off while the peer took over, so the tiebreaker must stay
+        // reachable for longer before a grant. A serving primary needs that reply before the peer
+        // can request promotion. Any other node needs a reply to one of its first pings.
         let late_after = if serving {
             promote.saturating_sub(degrade)
         } else {

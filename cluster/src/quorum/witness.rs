@@ -51,9 +51,9 @@ pub enum WitnessRequest {
     },
     /// Registers a pair that is in sync.
     ///
-    /// After the witness reported `incarnation` and `version`, the secondary confirmed that it is
-    /// replicating and makes no claim. The pair comprises all copies of the data, so the
-    /// registration overrides any record of that version.
+    /// After the witness reported `incarnation` (the ID of its storage) and the record `version`,
+    /// the secondary confirmed that it is replicating and makes no claim. The pair comprises all
+    /// copies of the data, so the registration overrides any record of that version.
     Register {
         /// The witness's storage ID, from the witness's reply that preceded the secondary's
         /// confirmation.

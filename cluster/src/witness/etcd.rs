@@ -243,8 +243,9 @@ impl EtcdStore {
             .unwrap_or(0)
     }
 
-    /// Returns valid store metadata, beginning a new incarnation if necessary, and the values read:
-    /// first that of the metadata, then those of `sets`.
+    /// Returns valid store metadata, beginning a new incarnation (which invalidates all earlier
+    /// records) if necessary, and the values read: first that of the metadata, then those of
+    /// `sets`.
     fn read_state_and_reinitialize_if_invalid(
         &self,
         sets: &[Uuid],

@@ -50,8 +50,8 @@ impl Level {
 }
 
 /// Identifies a dirty region, in the same 16 bytes as on disk. `base` is the object ID or the group
-/// number. `tail` holds the level (top byte), the aspect (next byte) and the extent index (low 48
-/// bits).
+/// number. `tail` holds the level (top byte), the [`Aspect`] (next byte) and the extent index (low
+/// 48 bits).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug, Default)]
 pub struct RegionKey {
     pub(super) base: u64,
@@ -78,12 +78,12 @@ impl RegionKey {
         (self.tail == 0 && !self.is_empty_slot()).then_some(ObjectId(self.base))
     }
 
-    /// Returns the key for one aspect of one object.
+    /// Returns the key for the content, directory entries or attributes of one object.
     pub fn for_object(aspect: Aspect, object: ObjectId) -> RegionKey {
         RegionKey::from_level_and_base(aspect, Level::Object, object.0)
     }
 
-    /// Returns the key for one aspect of all objects.
+    /// Returns the key for the content, directory entries or attributes of all objects.
     pub fn for_all_objects(aspect: Aspect) -> RegionKey {
         RegionKey::from_level_and_base(aspect, Level::All, 0)
     }
@@ -111,7 +111,7 @@ impl RegionKey {
         }
     }
 
-    /// Returns the aspect that the region covers.
+    /// Returns whether the region covers content, directory entries or attributes.
     pub fn aspect(self) -> Aspect {
         match self.tail >> EXTENT_BITS & 0xff {
             0 => Aspect::Content,

@@ -559,7 +559,7 @@ impl DirtySet {
     }
 
     /// Returns a superset with at most `limit` keys, in which no key is finer than an object.
-    /// `limit` must be at least the number of aspects.
+    /// `limit` must be at least 3: one key each for content, directory entries and attributes.
     pub fn coarsened(&self, limit: usize) -> DirtySet {
         let at = |level: Level| {
             let keys = self.keys().map(|key| key.at_level(level.max(key.level())));
@@ -605,7 +605,7 @@ impl DirtySet {
         self.keys.is_empty()
     }
 
-    /// Returns true if every aspect of every object is dirty.
+    /// Returns true if the content, directory entries and attributes of every object are dirty.
     pub fn is_everything(&self) -> bool {
         Aspect::ALL
             .iter()

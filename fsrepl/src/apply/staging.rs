@@ -29,7 +29,7 @@ pub(super) enum Chunk {
     Sent(u64),
     /// The file has no further data.
     End,
-    /// The pair is no longer in sync, so the secondary's staged copy of the file is incomplete.
+    /// The pair is no longer in sync, so the secondary's temporary copy of the file is incomplete.
     Aborted,
 }
 
@@ -70,8 +70,8 @@ impl ReplicatedDir {
         }
     }
 
-    /// Creates the empty object in the staging directory and calls `on_send` under the stream lock.
-    /// Returns false if the pair is not in sync. The caller holds the object's lock.
+    /// Creates the empty object in the secondary's staging directory and calls `on_send` under the
+    /// stream lock. Returns false if the pair is not in sync. The caller holds the object's lock.
     pub(super) fn create_staged_object(&self, id: ObjectId, on_send: impl Fn()) -> Sys<bool> {
         let (stat, staged) = (self.objects.stat(id)?, staging_name(id));
         let target = (Kind::from_mode(stat.st_mode) == Kind::Symlink)
@@ -126,8 +126,8 @@ impl ReplicatedDir {
         })
     }
 
-    /// Completes the staged copy with size, times, extended attributes and inode flags. The caller
-    /// holds the object's lock.
+    /// Completes the secondary's temporary copy with size, times, extended attributes and inode
+    /// flags. The caller holds the object's lock.
     pub(super) fn send_staged_attributes(&self, id: ObjectId) -> Sys<()> {
         let stat = self.objects.stat(id)?;
         let is_file = Kind::from_mode(stat.st_mode) == Kind::File;
@@ -163,8 +163,9 @@ impl ReplicatedDir {
         Ok(())
     }
 
-    /// Makes `done` also wait until the secondary has flushed the staged copy, if the application
-    /// relies on the content being durable: it has flushed the file, or the `ack` mode is `disk`.
+    /// Makes `done` also wait until the secondary has flushed its temporary copy of the file, if
+    /// the application relies on the content being durable: it has flushed the file, or the `ack`
+    /// mode is `disk`.
     fn flush_staged_if_required(&self, id: ObjectId, done: Completion) -> Completion {
         let must_flush = self.objects.table.with_entry(id, |entry| {
             entry.kind == Kind::File
@@ -187,9 +188,9 @@ impl ReplicatedDir {
         rest
     }
 
-    /// Gives a staged object the name `destination` on the secondary, replacing any file of that
-    /// name. `is_new` means that the secondary did not have the object before it was staged. The
-    /// caller holds the locks of the object and the directory.
+    /// Renames an object from the secondary's staging directory to `destination`, replacing any
+    /// file of that name. `is_new` means that the secondary did not have the object before this
+    /// copy was sent. The caller holds the locks of the object and the directory.
     pub(super) fn rename_staged_into_place(
         &self,
         (id, stat): (ObjectId, &Stat),
@@ -219,7 +220,7 @@ impl ReplicatedDir {
     }
 
     /// Returns the PLACE operation that announces the name during resync `epoch`, if one is needed.
-    /// The file is not staged then, because the resync sends its content.
+    /// No temporary copy is sent to the secondary then, because the resync sends its content.
     pub(super) fn build_resync_link_op_for_staged(
         &self,
         epoch: u32,

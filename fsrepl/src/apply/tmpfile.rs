@@ -57,8 +57,8 @@ impl ReplicatedDir {
         (parent, name): (ObjectId, &OsStr),
         done: impl FnOnce(Sys<ObjectStat>) + Send + 'static,
     ) {
-        // An immutable or append-only file cannot be linked. Fail before staging, because the
-        // secondary could not remove a staged copy with these flags.
+        // An immutable or append-only file cannot be linked. Fail before copying it to the
+        // secondary, which could not remove a temporary copy with these flags.
         let is_locked =
             |file: Arc<OpenObject>| flags::get_flags(&file).unwrap_or(0) & flags::LOCKING != 0;
         if self.objects.get_or_open(id).is_ok_and(is_locked) {
@@ -67,8 +67,8 @@ impl ReplicatedDir {
         if self.is_excluded_entry((parent, name)) == Ok(false)
             && self.copy_tmpfile_to_secondary_staging(id) != Ok(true)
         {
-            // Staging failed. If the cause was a read error, it is reported when the link below
-            // stages the file again.
+            // The temporary copy on the secondary is incomplete, so discard it. A read error need
+            // not be reported here: it is reported when `send_first_link` sends the file again.
             let _guard = self.objects.locks.lock_one(id);
             self.discard_staged_copy(id);
         }
@@ -129,12 +129,14 @@ impl ReplicatedDir {
         }
     }
 
-    /// Returns true if the secondary of the current session has a staged copy of this unnamed file.
+    /// Returns true if the secondary of the current session has a temporary copy of this unnamed
+    /// file in its staging directory.
     pub(super) fn has_staged_copy(&self, id: ObjectId) -> bool {
         self.resync_state.staged.lock().contains(&id)
     }
 
-    /// Removes the staged copy, if there is one. The caller holds the object's lock.
+    /// Removes the unnamed file's temporary copy from the secondary, if there is one. The caller
+    /// holds the object's lock.
     fn discard_staged_copy(&self, id: ObjectId) {
         let was_staged = self.resync_state.staged.lock().remove(&id);
         if was_staged {
@@ -191,8 +193,8 @@ impl ReplicatedDir {
         if !in_sync.get() {
             return self.submit_op(false, done, |_| None);
         }
-        // The pair is in sync but the file is not staged: a resync completed after the attempt to
-        // stage it, or that attempt failed.
+        // The pair is in sync but the secondary has no temporary copy of the file: a resync
+        // completed after the attempt to send one, or that attempt failed.
         if matches!(self.plan_newly_included_transfer(id), Ok((_, false))) {
             self.send_new_object(id, destination, done)
         } else {

@@ -221,8 +221,9 @@ impl Objects {
             .map(|(id, kind, _)| (id, kind))
     }
 
-    /// Like [`Objects::list_dirty_objects`], with the aspect that is dirty. A coarse region also
-    /// yields objects to which its aspect does not apply.
+    /// Like [`Objects::list_dirty_objects`], with the aspect (content, directory entries or
+    /// attributes) that is dirty. A coarse region also yields objects to which its aspect does not
+    /// apply.
     pub fn list_dirty_aspects(
         &self,
         dirty: &DirtySet,

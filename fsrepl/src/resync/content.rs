@@ -489,7 +489,8 @@ impl ResyncSource<'_> {
         Ok(Some(round))
     }
 
-    /// Returns true if no round is in flight and no file is waiting for its next part.
+    /// Returns true if no round is in flight and no file is waiting for its next batch of ranges to
+    /// be queried.
     pub(super) fn is_between_rounds(&self) -> bool {
         self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
@@ -579,9 +580,9 @@ impl ResyncSource<'_> {
         Ok(Some(round))
     }
 
-    /// Returns true if digests should be requested for `part`. They are skipped for data that the
-    /// secondary does not have, for dirty data no larger than one fine block, and for data that
-    /// most likely differs throughout.
+    /// Returns true if digests should be requested for the file ranges in `part`. They are skipped
+    /// for data that the secondary does not have, for dirty data no larger than one fine block, and
+    /// for data that most likely differs throughout.
     fn should_request_digests(&mut self, part: &Part) -> bool {
         let bytes = part.ranges.iter().map(|(from, to)| to - from).sum();
         let Some(file) = self.contents.files.get(&part.id.0) else {
@@ -595,8 +596,8 @@ impl ResyncSource<'_> {
             && !self.contents.density.try_skip_comparison(bytes)
     }
 
-    /// Starts the transfer of an object and returns its first part, or `None` if nothing remains to
-    /// be done.
+    /// Starts the transfer of an object and returns its first batch of ranges to compare, or `None`
+    /// if nothing remains to be done.
     fn begin_object_transfer(
         &mut self,
         id: ObjectId,

@@ -338,8 +338,8 @@ impl DiffDensity {
     }
 
     /// Returns true if `bytes` may be sent without comparing, and deducts them from the allowance
-    /// for uncompared data. Small parts are always compared: their queries are cheap when batched,
-    /// and one small file predicts little about another.
+    /// for uncompared data. Small batches of file ranges are always compared: their queries are
+    /// cheap when batched, and one small file predicts little about another.
     pub fn try_skip_comparison(&mut self, bytes: u64) -> bool {
         let can_skip = bytes >= RESYNC_CHUNK as u64 && bytes <= self.remaining_allowance;
         if can_skip {

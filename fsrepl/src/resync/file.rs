@@ -77,7 +77,7 @@ pub enum FileState {
     #[default]
     Querying,
     Comparing,
-    /// The fine digests for the current part have arrived.
+    /// The fine digests for the file ranges being compared have arrived.
     Sending,
     Done,
 }
@@ -92,7 +92,7 @@ pub enum NextAction {
     Send(Range),
     /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
     Refine,
-    /// Wait for the digests of the file's next part ([`FileSync::begin_part`]).
+    /// Wait for the digests of the file's next batch of ranges ([`FileSync::begin_part`]).
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
@@ -117,7 +117,7 @@ pub struct FileSync {
     pub is_remote_empty: bool,
     /// The number of bytes that could differ when the transfer began.
     pub dirty_bytes: u64,
-    /// The ranges that are not yet assigned to a part.
+    /// The file ranges that are not yet assigned to a digest query ([`Part`]).
     unqueried: VecDeque<Range>,
     pub state: FileState,
     /// In a fully dirty file, the offset up to which everything has been sent.
@@ -163,7 +163,8 @@ impl FileSync {
         }
     }
 
-    /// Takes the next part, with up to `max_bytes` of data. Holes do not count towards the limit.
+    /// Takes the file ranges for the next digest query, with up to `max_bytes` of data. Holes do
+    /// not count towards the limit.
     ///
     /// `data` and `hole` return the offset of the next data or hole at or after a given offset.
     /// They are only hints: data written in the meantime is detected later.
@@ -210,7 +211,8 @@ impl FileSync {
         part
     }
 
-    /// Starts the next part, after its response has arrived or if it needed no query.
+    /// Starts on the file's next batch of ranges, after its response has arrived or if it needed no
+    /// query.
     pub fn begin_part(&mut self, part: Part) {
         self.part = part;
         if self.state == FileState::Sending {
@@ -345,7 +347,7 @@ impl FileSync {
         self.state = FileState::Sending;
     }
 
-    /// Ends the transfer, even if queries for later parts are in flight.
+    /// Ends the transfer, even if digest queries for later ranges of the file are in flight.
     pub fn end_transfer(&mut self) {
         self.state = FileState::Done;
         self.unqueried.clear();

@@ -27,7 +27,7 @@ impl ResyncActivity {
             ResyncActivity::ReadingDirtySet => "reading the secondary's dirty regions".into(),
             ResyncActivity::Names(id) => format!("comparing the entries of {}", path_of(id)),
             ResyncActivity::QueryingCreated => {
-                "listing the files that the secondary had to create".into()
+                "querying the secondary for the files it needs in full".into()
             }
             ResyncActivity::Content(id) => {
                 format!(
@@ -89,8 +89,8 @@ impl Progress {
                  and its log"
             );
         }
-        "the secondary has applied all operations but does not respond to a query; check its \
-         disk and its log"
+        "the secondary has applied all operations but does not respond to a resync query; check \
+         its disk and its log"
             .into()
     }
 

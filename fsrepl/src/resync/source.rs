@@ -116,7 +116,8 @@ pub(super) struct ContentQueue {
     pub queued: VecDeque<(ObjectId, u64)>,
     /// Files whose size or modification time has been found to differ.
     pub differing: VecDeque<(ObjectId, u64)>,
-    /// The transfers in progress. An object has one entry until its last part is complete.
+    /// The transfers in progress. An object has one entry until its last batch of ranges is
+    /// complete.
     pub files: FxHashMap<u64, FileSync>,
     /// The file whose transfer continues in the next round.
     pub continued: Option<ObjectId>,
@@ -139,7 +140,8 @@ pub(super) struct Round {
     pub parts: Vec<Part>,
     /// The files that are compared by size and modification time only.
     pub stat_checks: Vec<StatCheck>,
-    /// The query number and, for each chunk of the query, the index of its part and its offset.
+    /// The query number and, for each chunk of the query, the index of its entry in `parts` and its
+    /// offset.
     pub query: Option<(u64, Vec<(usize, u64)>)>,
 }
 

@@ -289,7 +289,8 @@ impl Node {
             .collect()
     }
 
-    /// Sends a request about the module that applies only to this node.
+    /// Sends the command `verb` (such as `stop`) for the test module, restricted to this node as
+    /// with `--node`, and returns the response.
     pub fn send_local_module_request(&self, verb: &str) -> Value {
         self.send_module_request(verb, json!({ "node": self.name }))
     }

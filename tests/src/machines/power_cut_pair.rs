@@ -298,8 +298,9 @@ impl PowerCutPair {
         self.start_secondary(secondary);
     }
 
-    /// Predicts the scope of the next resync from the disks. If a session was interrupted as it
-    /// began, its number may be on only one disk.
+    /// Reads both disks to predict whether the next resync compares all files or only the dirty
+    /// regions. A full comparison is allowed only if power was cut as a replication session began,
+    /// which may leave the session number on only one disk.
     fn predict_resync_scope(&mut self) {
         let [a, b] = [0, 1].map(|n| self.with_mounted_disk(n, |_, root| ResyncState::read(root)));
         let reason = a.full_compare_reason(&b);

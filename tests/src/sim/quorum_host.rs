@@ -71,7 +71,7 @@ impl World {
         }
     }
 
-    /// Simulates the loss of the witness's disk, which starts a new incarnation.
+    /// Simulates the loss of the witness's disk, which gives it a new storage ID (incarnation).
     pub(super) fn wipe_witness(&mut self) {
         self.quorum_host.witness = Witness::without_records(self.random_uuid());
     }

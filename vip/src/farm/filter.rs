@@ -353,7 +353,8 @@ impl Loader {
         })
     }
 
-    /// Starts loading the rules of `plan`. Does nothing while another load is in progress.
+    /// Starts loading the nftables rules for `plan`. Does nothing while another load is in
+    /// progress.
     pub fn start_loading_filter_plan(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
@@ -443,8 +444,8 @@ struct FilterWorker<'a> {
     /// For each server, the epoch in which its run (the time between two restarts) joined the farm.
     /// Only that run's connections are tracked.
     tracked_runs: BTreeMap<Member, u64>,
-    /// The plan whose rules are loaded, or `None` while the rules that block all traffic are
-    /// loaded.
+    /// The filter plan whose nftables rules are loaded, or `None` while the rules that block all
+    /// traffic are loaded.
     plan: Option<Plan>,
     /// The last reported error of a repair that is still outstanding.
     repair_error: Option<String>,

@@ -16,9 +16,9 @@ pub type Mac = [u8; 6];
 /// lower-numbered server wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct MapVersion {
-    /// Incremented with every new map.
+    /// Incremented with every new membership map.
     pub epoch: u64,
-    /// The server that created the map.
+    /// The server that created the membership map.
     pub by: Reverse<Member>,
 }
 
@@ -34,7 +34,8 @@ pub struct MapEntry {
     pub joined: u64,
 }
 
-/// A previous traffic distribution: the servers that received new connections from `epoch` on.
+/// A previous assignment of client buckets to servers, identified by the servers that received new
+/// connections from `epoch` on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastDistribution {
     pub serving: Members,
@@ -46,7 +47,7 @@ pub struct PastDistribution {
 /// ARP. The lowest-numbered live server creates it and all others adopt it.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct MembershipMap {
-    /// The version of this map.
+    /// The version of this membership map.
     pub stamp: MapVersion,
     /// The server that responds to ARP for the virtual addresses.
     pub arp: Option<Member>,
@@ -54,7 +55,7 @@ pub struct MembershipMap {
     pub serving: Members,
     /// The live servers.
     pub seats: Vec<MapEntry>,
-    /// Previous distributions under which live servers may have accepted connections.
+    /// Previous bucket assignments under which live servers may have accepted connections.
     pub former: Vec<PastDistribution>,
 }
 
@@ -206,7 +207,7 @@ impl MembershipMap {
         self.seats.iter().map(|entry| entry.member).collect()
     }
 
-    /// Returns the entry of `member`, or `None` if it is not in the map.
+    /// Returns the entry of `member`, or `None` if it is not in the membership map.
     pub fn entry_of(&self, member: Member) -> Option<&MapEntry> {
         self.seats.iter().find(|entry| entry.member == member)
     }

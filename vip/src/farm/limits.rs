@@ -22,8 +22,8 @@ pub const MAX_NAME_LEN: usize = 60;
 /// The maximum size of a heartbeat, in bytes. The largest heartbeat in a farm of 32 servers is
 /// below 3 KiB.
 pub const MAX_HEARTBEAT_LEN: usize = 8 * 1024;
-/// The number of previous traffic distributions that a farm retains, so that connections
-/// established under them can still be routed.
+/// The number of previous assignments of client buckets to servers that a farm retains, so that
+/// connections established under them can still be routed.
 pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
 /// The number of previous run IDs (one for each start of a server) that are retained per server, so
 /// that a delayed heartbeat from before a restart is not mistaken for another restart.

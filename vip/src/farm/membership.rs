@@ -1,6 +1,6 @@
 //! The farm's membership protocol, as a state machine without I/O. Its inputs are heartbeats and
-//! the time, and its outputs are heartbeats and plans, from which the packet filter rules are
-//! generated.
+//! the time, and its outputs are heartbeats and filter plans, from which the packet filter rules
+//! are generated.
 //!
 //! The lowest-numbered live server is the coordinator and creates the membership maps. Every server
 //! adopts the newest map that it receives (see [`super::heartbeat::MembershipMap`]).
@@ -9,7 +9,7 @@
 //!
 //! - A server never accepts new connections in a hash bucket that another live server might still
 //!   accept. The old owner releases the bucket before the new owner takes it.
-//! - A server that has just started accepts nothing until it is in a map.
+//! - A server that has just started accepts nothing until it is in a membership map.
 //! - The two halves of a partitioned farm continue independently, and merge when they reconnect.
 
 use super::heartbeat::{
@@ -30,7 +30,8 @@ use std::time::Duration;
 /// An action for the I/O layer to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Load the rules of this plan, then call [`Membership::record_loaded_filter_plan`].
+    /// Load the packet filter rules for this bucket assignment, then call
+    /// [`Membership::record_loaded_filter_plan`].
     Load(Plan),
     /// Send this heartbeat to all other servers.
     Send(FarmHeartbeat),
@@ -109,11 +110,12 @@ pub struct Membership {
     /// Servers that are temporarily presumed alive because a newly connected server lists them.
     /// Their own heartbeats may not have arrived yet.
     presumed: BTreeMap<Member, PresumedMember>,
-    /// The time since which newer maps have omitted this server.
+    /// The time since which newer membership maps have omitted this server.
     omitted_since: Option<Duration>,
-    /// The plan whose packet filter rules were last reported as loaded.
+    /// The filter plan whose packet filter rules were last reported as loaded.
     loaded: Option<Plan>,
-    /// The last plan and its inputs. It is cached because computing a plan visits every bucket.
+    /// The last filter plan and its inputs. It is cached because computing a plan visits every
+    /// bucket.
     cached_plan: Option<(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)>,
 }
 
@@ -225,7 +227,7 @@ impl Membership {
         actions
     }
 
-    /// Records that the rules of `plan` are in effect.
+    /// Records that the packet filter rules for `plan` are in effect.
     pub fn record_loaded_filter_plan(&mut self, plan: Plan, now: Duration) {
         if self
             .loaded
@@ -264,12 +266,12 @@ impl Membership {
         self.build_heartbeat(now)
     }
 
-    /// Returns the adopted map, if any.
+    /// Returns the adopted membership map, if any.
     pub fn membership_map(&self) -> Option<&MembershipMap> {
         self.map.as_ref()
     }
 
-    /// Returns the plan whose rules are loaded, if any.
+    /// Returns the filter plan whose nftables rules are loaded, if any.
     pub fn loaded_plan(&self) -> Option<&Plan> {
         self.loaded.as_ref()
     }
@@ -352,7 +354,8 @@ impl Membership {
     }
 
     /// Presumes the servers in `map` alive for `lost_after`. When a partition heals, heartbeats do
-    /// not arrive from all servers at once, and none may be dropped from the map meanwhile.
+    /// not arrive from all servers at once, and none may be dropped from the membership map
+    /// meanwhile.
     fn presume_map_members_alive(&mut self, map: &MembershipMap, now: Duration) {
         let until = now + self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
@@ -439,7 +442,7 @@ impl Membership {
     }
 
     /// Ends the joining phase when possible. A server that has just started listens first, because
-    /// it may be the only one without the current map.
+    /// it may be the only one without the current membership map.
     fn finish_joining_if_ready(&mut self, now: Duration) {
         let has_no_joined_peer = || {
             !self
@@ -553,7 +556,7 @@ impl Membership {
         up && !self.is_drained(member) && self.settings.can_serve(member)
     }
 
-    /// Merges what `map` records about past traffic distributions and about the epoch in which each
+    /// Merges what `map` records about past bucket assignments and about the epoch in which each
     /// server joined. Adopts the map if it is newer than the current one.
     fn adopt_membership_map(&mut self, map: MembershipMap, now: Duration) {
         record_past_bucket_distributions(
@@ -569,7 +572,8 @@ impl Membership {
             *known = entry.joined.min(*known);
         }
         // Forget the join epochs of obsolete runs (a server begins a new run at each restart). Keep
-        // the runs that the map lists, because no heartbeat may have arrived from them yet.
+        // the runs that the membership map lists, because no heartbeat may have arrived from them
+        // yet.
         let (peers, run) = (&self.peers, self.run);
         let current =
             |member: Member, run_id: u64| run_id == peers.get(&member).map_or(run, |peer| peer.run);
@@ -590,9 +594,9 @@ impl Membership {
         }
     }
 
-    /// Returns true if adopting `map` should be deferred. After a partition heals, a map from the
-    /// other half omits this server and assigns its connections to others. The server that creates
-    /// the maps can now reach this one, so it is given the `lost_after` timeout to create a
+    /// Returns true if adopting `map` should be deferred. After a partition heals, a membership map
+    /// from the other half omits this server and assigns its connections to others. The server that
+    /// creates the maps can now reach this one, so it is given the `lost_after` timeout to create a
     /// corrected map.
     fn should_defer_adopting_map(&mut self, map: &MembershipMap, now: Duration) -> bool {
         if self.is_in_map(map)
@@ -633,7 +637,7 @@ impl Membership {
             macs: BTreeMap::new(),
             released: Members::NONE,
         };
-        // A server in the map may be unreachable from here, but it is reachable from the
+        // A server in the membership map may be unreachable from here, but it is reachable from the
         // coordinator that created the map. After `lost_after`, assume that it has loaded the map.
         let overdue = now.saturating_sub(self.adopted_at) >= self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {

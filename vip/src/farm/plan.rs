@@ -1,10 +1,11 @@
-//! Computes the filter plan of one server from the membership map. This module performs no I/O.
+//! Computes the filter plan of one server (the input for its packet filter rules) from the
+//! membership map. This module performs no I/O.
 //!
 //! Clients are hashed into buckets. A bucket has an owner, which receives new connections, and
-//! possibly *previous* owners: live servers that owned it under an earlier distribution and may
-//! still have connections in it. The owner's kernel may reply with RST to a packet of an unknown
-//! connection only if the bucket has no previous owners, because only then can no other server have
-//! that connection.
+//! possibly *previous* owners: live servers that owned it under an earlier bucket assignment and
+//! may still have connections in it. The owner's kernel may reply with RST to a packet of an
+//! unknown connection only if the bucket has no previous owners, because only then can no other
+//! server have that connection.
 
 use super::heartbeat::{Mac, MapVersion, MembershipMap, PastDistribution};
 use super::limits::BUCKETS;
@@ -28,7 +29,7 @@ pub struct BucketRange {
 /// The input from which the filter rules of one server are generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Plan {
-    /// The version of the map from which the plan was computed.
+    /// The version of the membership map from which this filter plan was computed.
     pub stamp: MapVersion,
     /// This server.
     pub local_member: Member,
@@ -46,7 +47,7 @@ pub struct Plan {
     pub accepting: Vec<(u32, u32)>,
 }
 
-/// The local view of the farm's servers at the time a plan is computed.
+/// The local view of the farm's servers at the time a filter plan is computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerKnowledge {
     /// True if the membership map lists this server as it has been running since its last restart.
@@ -61,8 +62,9 @@ pub struct PeerKnowledge {
 }
 
 impl Plan {
-    /// Computes the plan of server `local_member`. `previous` holds the earlier distributions known
-    /// to this server, which may be more than the map lists.
+    /// Computes which buckets (groups of clients) server `local_member` accepts and which belong to
+    /// other servers. `previous` holds the earlier bucket assignments, under which servers may
+    /// still have connections. This server may know more of them than the membership map lists.
     pub fn new(
         shares: &Shares,
         map: &MembershipMap,
@@ -126,8 +128,8 @@ fn compute_bucket_ranges(
     let owners = shares.compute_bucket_owners(map.serving);
     let mut previous_owners = vec![Members::NONE; BUCKETS as usize];
     for old in previous {
-        // Of the servers in that earlier distribution, only those that have not restarted since
-        // still have connections.
+        // Of the servers in that earlier bucket assignment, only those that have not restarted
+        // since still have connections.
         let is_same_incarnation = |member: Member| {
             map.entry_of(member)
                 .is_some_and(|seat| seat.joined <= old.epoch)
@@ -184,8 +186,8 @@ fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
     ranges
 }
 
-/// Adds the current and earlier distributions of `map` to `previous`. For each set of servers, the
-/// latest epoch is retained, and only the `max_entries` most recent sets are kept.
+/// Adds the current and earlier bucket assignments of `map` to `previous`. For each set of servers,
+/// the latest epoch is retained, and only the `max_entries` most recent sets are kept.
 pub fn record_past_bucket_distributions(
     previous: &mut Vec<PastDistribution>,
     map: &MembershipMap,

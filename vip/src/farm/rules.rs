@@ -114,8 +114,9 @@ pub fn build_drop_all_ruleset(settings: &Settings, locals: &[LocalAddress]) -> R
     RulesetBuilder::new(settings, locals, None).finish(Members::NONE, &BTreeSet::new())
 }
 
-/// Returns the rules for `plan`. The tracked connections of the `restarted` servers belong to an
-/// earlier incarnation and are flushed. `old_chains` are the chains that are currently loaded.
+/// Returns the nftables rules for `plan`. The tracked connections of the `restarted` servers date
+/// from before their restart and are flushed. `old_chains` are the chains that are currently
+/// loaded.
 pub fn build_ruleset(
     settings: &Settings,
     locals: &[LocalAddress],

@@ -82,7 +82,8 @@ pub struct ServerStatus {
 #[serde(default)]
 pub struct FarmStatus {
     pub module: String,
-    /// The version of the distribution. It increases with every change.
+    /// The version of the farm's membership map, which determines the clients of each server. It
+    /// increases with every change.
     pub epoch: u64,
     /// Whether this node is a member of the farm and receives new connections.
     pub serving: bool,
@@ -206,8 +207,8 @@ impl Farm {
     /// once per [`limits::HEARTBEAT_INTERVAL`].
     pub fn tick(&mut self, now: Duration) -> Vec<Vec<u8>> {
         let mut heartbeats = Vec::new();
-        // Loading a plan changes the state to report to the other servers, which may cause further
-        // actions.
+        // Loading new filter rules changes the state to report to the other servers, which may
+        // cause further actions.
         for _ in 0..2 {
             for action in self.membership.tick(now) {
                 match action {

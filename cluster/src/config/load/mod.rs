@@ -159,27 +159,34 @@ pub fn load_module_as_if_installed(dir: &Path, file: &Path) -> Result<Module, Ve
 /// that directory does not exist.
 pub fn list_module_names(dir: &Path) -> Result<Vec<String>, Problem> {
     let modules_dir = make_absolute(dir).join(MODULES_DIR);
-    let problem = |found: String| Problem {
+    let problem = |found: String, expected: String| Problem {
         file: modules_dir.clone(),
         line: 0,
         key: String::new(),
         found,
-        expected: format!("at most {} module directories", limits::MAX_MODULES),
+        expected,
+    };
+    let read_problem = |error: std::io::Error| {
+        problem(
+            format!("an unreadable path ({error})"),
+            "a readable directory".into(),
+        )
     };
     let entries = match std::fs::read_dir(&modules_dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
-        Err(error) => return Err(problem(format!("an unreadable path ({error})"))),
+        Err(error) => return Err(read_problem(error)),
     };
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(|error| problem(format!("an unreadable path ({error})")))?;
+        let entry = entry.map_err(read_problem)?;
         let name = entry.file_name().to_string_lossy().into_owned();
         if !name.starts_with('.') && entry.path().is_dir() {
             names.push(name);
         }
         if names.len() > limits::MAX_MODULES {
-            return Err(problem("more".into()));
+            let expected = format!("at most {} module directories", limits::MAX_MODULES);
+            return Err(problem("more".into(), expected));
         }
     }
     names.sort();

@@ -305,7 +305,7 @@ impl Mirror {
             } => {
                 self.status_store.log_notice(
                     &self.module.name,
-                    &format!("check {name} is failing: {cause}"),
+                    &format!("the check `{name}` is failing: {cause}"),
                     "check_failed",
                 );
             }

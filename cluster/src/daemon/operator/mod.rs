@@ -320,6 +320,12 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             cause,
             hint,
         )),
+        Message::Error { code, reason } if code == "no_daemon" => Err(Failure::new(
+            FailureKind::Failed,
+            operation.clone(),
+            reason,
+            format!("wait until the invitation has ended, then start the daemon on {name}"),
+        )),
         Message::Error { reason, .. } => Err(invalid_response(reason)),
         _ => Err(invalid_response("its response is invalid".into())),
     }

@@ -188,20 +188,20 @@ impl Standalone {
             } => {
                 self.status_store.log_notice(
                     &self.module.name,
-                    &format!("check {name} is failing: {reason}"),
+                    &format!("the check `{name}` is failing: {reason}"),
                     "check_failed",
                 );
                 match on_failure {
                     // There is no node to fail over to. The other servers of a farm are serving
                     // anyway.
                     FailurePolicy::Restart | FailurePolicy::Failover => self.handle_service_event(
-                        ServiceEvent::AppFailed(format!("check {name} failed: {reason}")),
+                        ServiceEvent::AppFailed(format!("the check `{name}` failed: {reason}")),
                     ),
                     FailurePolicy::Stop => self.handle_service_event(ServiceEvent::GiveUp(
-                        format!("check {name} is failing: {reason}"),
+                        format!("the check `{name}` is failing: {reason}"),
                     )),
                     FailurePolicy::Wait => self.handle_service_event(ServiceEvent::Wait(format!(
-                        "check {name} is failing: {reason}"
+                        "the check `{name}` is failing: {reason}"
                     ))),
                     FailurePolicy::Log => {}
                 }

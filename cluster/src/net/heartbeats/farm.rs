@@ -97,11 +97,12 @@ impl ReplayWindow {
     }
 }
 
-/// Tracks the serial numbers of the cluster's servers.
+/// Tracks the serial numbers of the cluster's servers, which distinguish a replaced server from its
+/// replacement.
 pub struct SerialTracker {
     serials: Serials,
     local_serial: u32,
-    /// The last serial number received from each node.
+    /// The last server serial number received from each node.
     last_seen: BTreeMap<NodeId, u32>,
     /// For each node, the serial number that was current when its replaced server was reported as
     /// having reappeared. This prevents repeated reports.

@@ -5,7 +5,8 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Marks and changes an object. The fields are aspect, object ID and extent.
+    /// Marks and changes an object. The fields are aspect (content, directory entries or
+    /// attributes), object ID and extent.
     Change(u8, u64, u64),
     /// Marks and changes an object, but gets no sequence number until `FinishPending`.
     BeginPending(u64),

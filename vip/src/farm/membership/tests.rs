@@ -33,7 +33,7 @@ struct SimFarm {
     settings: Settings,
     now: Duration,
     nodes: Vec<Option<Membership>>,
-    /// For each server, the plan that is being loaded and the time at which it takes effect.
+    /// For each server, the filter plan that is being loaded and the time at which it takes effect.
     loading: Vec<Option<(Plan, Duration)>>,
     in_flight: Vec<(Duration, Member, Member, Vec<u8>)>,
     cut_links: BTreeSet<(Member, Member)>,
@@ -131,7 +131,7 @@ impl SimFarm {
         }
         for action in node.tick(now) {
             match action {
-                // `nft` blocks, so further plans must wait.
+                // `nft` blocks, so further filter plans must wait.
                 Action::Load(plan) if self.loading[index].is_none() => {
                     self.loading[index] = Some((plan, now + STEP * lag as u32))
                 }
@@ -194,8 +194,8 @@ impl SimFarm {
         assert!(!overlaps, "two servers accept the same bucket: {maps:?}");
     }
 
-    /// Asserts that the members form one farm: they share one map, exactly one responds to ARP, and
-    /// every bucket is accepted exactly once.
+    /// Asserts that the members form one farm: they share one membership map, exactly one responds
+    /// to ARP, and every bucket is accepted exactly once.
     fn assert_converged(&self, members: &[Member]) {
         let nodes: Vec<&Membership> = members
             .iter()
@@ -395,7 +395,7 @@ fn partitioned_farm_serves_both_sides_and_merges() {
     assert_eq!(all.count(), 5);
 }
 
-/// Two servers can reach a third but not each other. The map must not flap.
+/// Two servers can reach a third but not each other. The membership map must not flap.
 #[test]
 fn partial_partition_does_not_flap() {
     let mut farm = SimFarm::new(3);
