@@ -820,7 +820,7 @@ impl Supervisor {
             } else {
                 "retrying once".into()
             };
-            lost.reason = format!("{} (while {location}); {next}", lost.reason);
+            lost.reason = format!("while {location}: {}; {next}", lost.reason);
         }
         if self.stalled_resyncs > 1 {
             tracing::error!(
