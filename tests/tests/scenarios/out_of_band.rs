@@ -555,7 +555,7 @@ fn a_resync_does_not_delete_recovered_files() {
     run_scenario("oob-fsck-resync", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
-        pair.lose_secondary();
+        pair.kill_secondary_and_wait_degraded();
         write_files_with_unique_content(&pair.mount_path(), "primary", &["another"]);
         write_files_with_unique_content(&pair.dir_b, "recovered", &["lost+found/#12"]);
         let recovered = Versions::read_from_tree(&pair.dir_b);
