@@ -42,8 +42,8 @@ impl Host {
         SocketAddr::new(IpAddr::V4(self.ip), port)
     }
 
-    /// Runs `work` in this host's network namespace. The sockets and processes that it creates stay
-    /// there.
+    /// Runs `work` in this host's network namespace. The sockets and processes that `work` creates
+    /// remain in that namespace afterwards.
     pub fn run_in_namespace<T: Send>(&self, work: impl FnOnce() -> Result<T> + Send) -> Result<T> {
         self.net.run_in_namespace(work)?
     }
@@ -155,7 +155,7 @@ fn read_chunks(mut from: TcpStream, sender: &SyncSender<(Instant, Vec<u8>)>, del
 }
 
 fn forward_chunks(mut to: TcpStream, receiver: &Receiver<(Instant, Vec<u8>)>) {
-    // The default timer slack of 50 µs would be added to every delay.
+    // Minimise the kernel's timer slack, whose default of 50 µs would be added to every delay.
     let _ = rustix::thread::set_current_timer_slack(NonZeroU64::new(1));
     for (due, bytes) in receiver {
         let wait = due.saturating_duration_since(Instant::now());

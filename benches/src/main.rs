@@ -142,7 +142,7 @@ fn run_selected_benchmarks(machine: &report::Machine, settings: &RunSettings) ->
     Ok(code)
 }
 
-/// Returns the benchmarks selected by `names`, in the order of `all`.
+/// Returns the benchmarks selected by `names`, in the order in which `all_benchmarks` lists them.
 fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static str, Box<dyn Load>)>> {
     let loads = loads::all_benchmarks();
     for name in names {

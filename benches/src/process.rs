@@ -201,8 +201,8 @@ pub fn read_cpu_seconds(pid: u32) -> Result<f64> {
     Ok(ticks / TICKS_PER_SECOND)
 }
 
-/// Returns the CPU time of the live threads of `pid` in seconds, with nanosecond resolution. Ticks
-/// are too coarse for a process that uses less than one per sample.
+/// Returns the CPU time of the running threads of `pid` in seconds, with nanosecond resolution. The
+/// 10 ms ticks of `/proc/PID/stat` are too coarse for a nearly idle process.
 pub fn read_precise_cpu_seconds(pid: u32) -> Result<f64> {
     let mut sum = 0.0;
     for task in fs::read_dir(format!("/proc/{pid}/task"))? {

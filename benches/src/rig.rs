@@ -26,7 +26,7 @@ pub struct RunSettings {
     pub binary: PathBuf,
 }
 
-/// The facilities that a benchmark needs in addition to directories.
+/// The facilities that a benchmark needs in addition to its working directories.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Needs {
     /// Route the traffic between the hosts through a relay that adds latency.
@@ -35,7 +35,8 @@ pub struct Needs {
     pub echo_server: bool,
     /// Start no engines for any configuration, because the benchmark runs its own servers.
     pub no_engines: bool,
-    /// The understudy binary is needed despite `no_engines`, because the benchmark runs daemons.
+    /// Require the understudy binary even if `no_engines` is set, because the benchmark starts
+    /// cluster daemons itself.
     pub daemons: bool,
 }
 
@@ -146,7 +147,7 @@ impl Rig {
         &self.hosts
     }
 
-    /// Returns how long the `idle` benchmark keeps console pages open.
+    /// Returns how long the `idle` benchmark simulates open pages of the web console.
     pub fn console_polling_duration(&self) -> std::time::Duration {
         std::time::Duration::from_secs(
             self.settings
@@ -279,7 +280,8 @@ pub struct PairConfig {
     pub port: u16,
     configuration: BenchConfig,
     ack: &'static str,
-    /// The transport that both engines must report; `None` for the binary of `--before`.
+    /// The socket interface (io_uring or plain) that both engines must report using; `None` for the
+    /// earlier binary given by `--before`.
     transport: Option<&'static str>,
     /// The names of the primary and the secondary.
     nodes: [&'static str; 2],
@@ -287,7 +289,7 @@ pub struct PairConfig {
     replica: &'static str,
 }
 
-/// The default configuration.
+/// The replicated pair that benchmarks measure by default, with `ack = memory`.
 pub const DEFAULT_PAIR: PairConfig = PairConfig {
     port: 7400,
     configuration: BenchConfig::Ours,
@@ -362,8 +364,8 @@ const RESYNC_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A pair counts as idle when it has fewer dirty objects than this. The limit allows for objects
 /// that are still being written.
 const IDLE_DIRTY_LIMIT: u64 = 64;
-/// The timeout for dirty regions to clear. Those of a resync are cleared at the next checkpoint,
-/// and those of ordinary writes after eight checkpoints, 30 s apart.
+/// The timeout for the activity log to clear its dirty regions. It clears those of a resync at its
+/// next checkpoint, and those of ordinary writes after eight checkpoints, 30 s apart.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(360);
 /// The `statfs` type of a FUSE file system.
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
@@ -448,7 +450,8 @@ impl MountedEngine {
 impl Drop for MountedEngine {
     fn drop(&mut self) {
         self.server = None;
-        // The mount remains only if the engine had to be killed. Errors are ignored.
+        // Remove the mount, which is left behind only if the engine had to be killed. Errors are
+        // ignored.
         if is_mount_point(&self.dir) {
             let _ = rustix::mount::unmount(&self.dir, UnmountFlags::DETACH);
         }
@@ -654,7 +657,8 @@ impl Pair {
         Ok((pair, start.elapsed()))
     }
 
-    /// Waits until almost nothing is marked dirty, as in a pair that has been in sync for a while.
+    /// Waits until the activity log has almost no dirty regions, as in a pair that has been in sync
+    /// for a while.
     pub fn wait_until_few_dirty_regions(&self, rig: &Rig) -> Result<()> {
         let deadline = Instant::now() + IDLE_TIMEOUT;
         loop {

@@ -91,7 +91,7 @@ pub fn run_in_namespaces(parent: &Path, binary: &Path) -> Result<u8> {
         .arg(INNER)
         .arg(&run.path)
         .args(std::env::args_os().skip(1))
-        // Used by the simulated hosts of cluster benchmarks.
+        // Cluster benchmarks read these variables to create their simulated hosts.
         .env("UNDERSTUDY_TEST_DIR", run.path.join("hosts"))
         .env("UNDERSTUDY_HAND", std::env::current_exe()?)
         .env("UNDERSTUDY_BIN", binary)

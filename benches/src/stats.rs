@@ -43,9 +43,9 @@ impl Bound {
     }
 }
 
-/// The lowest acceptable rate over io_uring, relative to plain sockets.
+/// The lowest acceptable ratio of the throughput with io_uring to that with plain sockets.
 pub const SOCKET_RATE: Bound = Bound::AtLeast(0.95);
-/// The highest acceptable latency over io_uring, relative to plain sockets.
+/// The highest acceptable ratio of the latency with io_uring to that with plain sockets.
 pub const SOCKET_LATENCY: Bound = Bound::AtMost(1.05);
 
 /// The baseline that a benchmark configuration is compared with.
@@ -104,8 +104,9 @@ impl Target {
         }
     }
 
-    /// Returns the target for io_uring: the given configuration (`ours` or `fsync`) reaches 0.95 of
-    /// its speed over plain sockets. `bound` is [`SOCKET_RATE`] or [`SOCKET_LATENCY`].
+    /// Returns the target that the given configuration, which uses io_uring, is at most 5 % slower
+    /// than the same configuration with plain sockets. `bound` is [`SOCKET_RATE`] or
+    /// [`SOCKET_LATENCY`].
     pub const fn for_io_uring_against_sockets(
         metric: &'static str,
         configuration: BenchConfig,
@@ -121,8 +122,8 @@ impl Target {
         }
     }
 
-    /// Returns a target for the 95th percentile of the default replicated configuration's own
-    /// reading.
+    /// Returns an absolute target (not a ratio) for the 95th percentile of `metric` in the default
+    /// replicated configuration.
     pub const fn for_95th_percentile(metric: &'static str, bound: Bound) -> Target {
         Target {
             uses_p95: true,
@@ -149,7 +150,7 @@ impl Target {
 /// The minimum number of rounds for a 95th percentile. With fewer, it would equal the maximum.
 const MIN_ROUNDS_FOR_P95: usize = 20;
 
-/// The median and range of one series.
+/// The median and range of one metric over all rounds.
 #[derive(Clone, Copy, Debug, PartialEq, serde::Serialize)]
 pub struct Summary {
     /// The middle value, or the mean of the two middle values.

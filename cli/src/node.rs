@@ -131,7 +131,7 @@ pub fn start_systemd_unit_or_child(
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()?;
-        // Its first line of output signals readiness.
+        // Wait for the child's first line of output, which signals that it is ready.
         let ready = child
             .stdout
             .as_mut()
@@ -191,7 +191,7 @@ pub fn ensure_daemon_running(global: &Global) -> Result<DaemonStart, Failure> {
         }
         if Instant::now() >= deadline {
             return Err(failed(daemon.err().map_or_else(
-                || "it still uses the previous one".to_owned(),
+                || "it still uses the previous configuration".to_owned(),
                 |failure| failure.to_string(),
             )));
         }

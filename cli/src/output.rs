@@ -35,8 +35,8 @@ pub fn print_json(value: &impl Serialize) {
     print_line(&value.to_string());
 }
 
-/// The stream of an engine's state lines. The reader may be gone or stalled; sequence numbers
-/// reveal any lines that it missed.
+/// The writer for the lines that report an engine's state changes on stdout. Lines are dropped if
+/// the reader has exited or stalled, which it can detect from their sequence numbers.
 static STATES: LossyWriter = LossyWriter::new(false);
 
 /// Prints the one-line error of a failed command.

@@ -335,7 +335,7 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
     let state = copy
         .error
         .as_deref()
-        .unwrap_or("it is made before the next resync begins");
+        .unwrap_or("the conflict copy will be made before the next resync begins");
     let command = format!("`understudy kept {name} waive --dry-run` shows the affected data");
     join_lines(&[
         format!("{name}  conflict copy not made yet"),

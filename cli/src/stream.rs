@@ -16,7 +16,8 @@ use tracing_subscriber::EnvFilter;
 /// The size that a pipe accepts atomically (`PIPE_BUF`). It is certain to fit when `poll` reports
 /// the descriptor as writable.
 const CHUNK_LEN: usize = 4096;
-/// How long one line waits for a slow reader. Later lines do not wait until the reader resumes.
+/// How long a write waits for a slow reader. After one timeout, further lines are dropped without
+/// waiting until the reader resumes.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A lossy writer for one output stream.

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 /// A fake daemon with one two-node module. It records the requests that it receives.
 struct FakeDaemon {
     states: Vec<(String, String, String)>,
-    /// The node states after a command.
+    /// The node states that the fake daemon reports once it has received a module command.
     states_after: Vec<(String, String, String)>,
     response: Result<Value, (FailureKind, String)>,
     requests: Vec<(String, Value)>,

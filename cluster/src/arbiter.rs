@@ -85,7 +85,7 @@ impl QuorumClient {
 /// The settings of a [`ClusterArbiter`].
 #[derive(Clone, Debug)]
 pub struct ArbiterSettings {
-    /// This node's identity.
+    /// The identity that this node presents to other nodes.
     pub local: NodeIdentity,
     /// The peer's node ID.
     pub peer: NodeId,
@@ -93,8 +93,8 @@ pub struct ArbiterSettings {
     pub peer_addresses: Vec<SocketAddr>,
     /// The cluster's keys.
     pub keys: SharedKeys,
-    /// The serial number of each node, by which a server that has been replaced is rejected as the
-    /// peer.
+    /// The current serial number of each node. A peer with an older number is a server that has
+    /// been replaced, and is rejected.
     pub serials: Serials,
     /// The module's name.
     pub module: String,
@@ -104,10 +104,11 @@ pub struct ArbiterSettings {
     pub profile: Profile,
 }
 
-/// The information that the requesting node has about when it lost contact with its peer.
+/// What the requesting node knows about the time at which it lost contact with its peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerLoss {
-    /// The peer may have been lost long ago, without this node having noticed.
+    /// True if contact may have been lost long before this node noticed, so that the peer may
+    /// already have continued alone.
     pub is_late: bool,
     /// A lower bound of the time since the last contact with the peer.
     pub since_contact: Duration,
@@ -116,7 +117,7 @@ pub struct PeerLoss {
 /// The result of arbitration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ArbiterDecision {
-    /// This node may begin the generation.
+    /// This node may be primary and begin the requested data generation.
     Granted {
         /// The party that granted the request.
         by: Granter,
@@ -217,7 +218,8 @@ impl ClusterArbiter {
         }
     }
 
-    /// Makes requests depend on `fencer`, for a cluster without a quorum.
+    /// Sets the fencer that powers off an unresponsive peer before this node may continue, for a
+    /// cluster without a quorum.
     pub fn with_fencer(self, fencer: Option<Arc<Fencer>>) -> ClusterArbiter {
         ClusterArbiter { fencer, ..self }
     }
@@ -262,8 +264,8 @@ impl ClusterArbiter {
         loop {
             let now = start.elapsed();
             if now.saturating_sub(last_iteration) > stall_threshold {
-                // The loop was delayed, so this process was paused and its measurement of the
-                // peer's silence is stale.
+                // A long gap between two iterations means that this process was paused, so it
+                // cannot tell how long the peer has been silent. Start measuring again.
                 request = request.restart_after_pause(now);
             }
             last_iteration = now;
@@ -300,8 +302,8 @@ impl From<Answered> for ArbiterDecision {
     }
 }
 
-/// The requests of one decision. Each round has its own channel, so a late response cannot affect
-/// another decision.
+/// One arbitration round: the requests that are sent to reach one decision. Each round has its own
+/// channel, so a late response cannot affect another decision.
 struct Round<'a> {
     arbiter: &'a ClusterArbiter,
     set: Uuid,
@@ -383,9 +385,10 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Pings the peer on every network, so that a peer that is merely slow is not fenced. An engine
-    /// has no other timely sign that the peer is alive: it receives no heartbeats, and the peer
-    /// responds to a request for consent only after a disk write.
+    /// Pings the peer on every network, so that a peer that is merely slow is not fenced. When a
+    /// replication engine arbitrates, this is its only timely sign that the peer is alive: engines
+    /// receive no heartbeats, and the peer responds to a request for consent only after a disk
+    /// write.
     fn ping_peer(&self) {
         let peers = &self.arbiter.peers;
         for (network, peer) in peers.iter().enumerate() {

@@ -233,8 +233,8 @@ fn witness_decides_when_the_peer_is_unreachable() {
             superseded: vec![]
         }
     );
-    // A second claim based on the same generation is refused, because that generation has been
-    // superseded.
+    // Another node's request based on the same old generation is refused, because the first request
+    // has superseded that generation.
     let mut rival = primary_candidate();
     rival.node = NodeId(2);
     let decision = request_generation_for_candidate(&arbiter, rival, numbered_generation(3));

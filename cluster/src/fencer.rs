@@ -21,16 +21,16 @@ use std::time::Duration;
 
 /// The version of [`Record`].
 const SCHEMA: u64 = 1;
-/// The extension of the file that holds the latest run of the agent.
+/// The extension of the file that records the latest run of the fence agent.
 const AGENT: &str = "json";
-/// The extension of the file that holds the operator's confirmation. It is a separate file so that
-/// a failing agent cannot overwrite it.
+/// The extension of the file that holds the operator's confirmation that the peer is off. It is a
+/// separate file so that a failing fence agent cannot overwrite it.
 const CONFIRMED: &str = "confirmed";
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Record {
     schema: u64,
-    /// The boot whose monotonic clock the times refer to.
+    /// The boot ID. The times in this record are on the monotonic clock of that boot.
     boot: String,
     attempt: Attempt,
     /// The error of the latest attempt that has ended.
@@ -155,7 +155,8 @@ impl Fencer {
         self.run_attempt(self.record_attempt_start())
     }
 
-    /// Returns the result of fencing within the last `since_contact`, if there is one.
+    /// Returns the result of fencing, if there is one since the last contact with the peer, which
+    /// was `since_contact` ago.
     pub fn recent_fence_status(&self, since_contact: Duration) -> Option<FenceStatus> {
         let now = monotonic_now();
         if self.is_power_off_confirmed(since_contact, now) {
@@ -188,8 +189,9 @@ impl Fencer {
 
     fn read_latest_record(&self) -> Option<Record> {
         let shared = Record::read(&state_file_path(&self.run, self.peer, AGENT));
-        // Take the newer of the record in the shared file and the one in memory. On a tie the last
-        // element wins, so the copy in memory comes last: it is never the older one.
+        // Take the newer of the two records, in the shared file and in memory. `max_by_key` returns
+        // the last element on a tie, so the copy in memory, which is then at least as current,
+        // comes last.
         [shared, self.latest.lock().clone()]
             .into_iter()
             .flatten()

@@ -178,8 +178,9 @@ pub struct ConsoleAccess {
     users: RwLock<Users>,
     /// True if another node may have an older version of the user accounts.
     pub needs_push: AtomicBool,
-    /// Triggers an immediate attempt to send the user accounts to the other nodes. Until then, a
-    /// new node accepts no users, and a node that was offline still accepts removed ones.
+    /// Triggers an immediate attempt to send the user accounts to the other nodes. Until they
+    /// arrive, nobody can log in with a password on a new node, and a node that was offline still
+    /// accepts removed users.
     pub push_now: tokio::sync::Notify,
     /// Signals that the virtual addresses to listen on, or their certificate, may have changed.
     pub addresses_changed: tokio::sync::Notify,

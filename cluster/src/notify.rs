@@ -243,7 +243,8 @@ fn now_rfc3339() -> String {
 }
 
 impl NotifyWorker {
-    /// Stops the worker. Always returns false, for use in `retain`.
+    /// Stops the worker. Always returns false, so that a `retain` closure can stop and remove a
+    /// worker in one call.
     fn stop(&self) -> bool {
         self.queue.lock().is_stopped = true;
         self.wakeup.notify_one();

@@ -200,12 +200,12 @@ fn assert_traffic_follows_health(method: &str) {
         .unwrap();
     a.set_serving(true);
     wait_until_served_by(&client, &["a"]);
-    // A mirror fails over.
+    // Simulate the failover of a mirror module from one node to the other.
     a.set_serving(false);
     wait_until_served_by(&client, &[]);
     b.set_serving(true);
     wait_until_served_by(&client, &["b"]);
-    // In a farm, every node that is not drained gets a share.
+    // In a farm module, every node that is not drained receives a share of the requests.
     a.set_serving(true);
     wait_until_served_by(&client, &["a", "b"]);
     b.set_serving(false);

@@ -11,7 +11,7 @@ use uuid::Uuid;
 pub enum ArbiterDecision {
     /// This node may continue. The peer can no longer be promoted with its current data.
     Granted {
-        /// Generations that were claimed and then abandoned in favour of this one.
+        /// Generations that the peer had requested and then abandoned in favour of the granted one.
         superseded: Vec<Uuid>,
     },
     /// The request was not granted, so this node must stop serving.
@@ -33,8 +33,8 @@ pub trait Arbiter: Send + Sync + std::fmt::Debug {
         true
     }
 
-    /// Requests permission for the primary with `identity` to continue degraded in generation
-    /// `next`.
+    /// Requests permission for the primary to continue degraded in generation `next`. `identity` is
+    /// its durable replica metadata.
     ///
     /// The intent to start that generation is already durable. The call returns early once
     /// `is_cancelled` returns true, and the result is then irrelevant.

@@ -18,8 +18,8 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum trusted addresses. It is enough for all nodes of a cluster on several networks, plus
-/// many load balancers.
+/// The maximum number of trusted addresses. It is enough for all nodes of a cluster on several
+/// networks, plus many load balancers.
 const MAX_TRUSTED: usize = 256;
 /// Maximum trusted addresses per /64, so that a single host cannot fill the table.
 const MAX_TRUSTED_PER_PREFIX: usize = 32;
@@ -62,7 +62,8 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns the source against which a connection from `ip` is counted.
+    /// Returns the address under which connections from `ip` are counted: `ip` itself if it is
+    /// trusted, and otherwise its IPv4 address or IPv6 /64 prefix.
     fn rate_limit_key_for(&self, ip: IpAddr) -> IpAddr {
         let ip = ip.to_canonical();
         if self.trusted.contains_key(&ip) {

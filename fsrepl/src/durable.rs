@@ -48,8 +48,8 @@ pub fn replace_file_at(
     Ok(fsync(&dir)?)
 }
 
-/// Replaces the file at `path` atomically but not durably, for files that are void after a reboot.
-/// Several processes may replace the same file concurrently.
+/// Replaces the file at `path` atomically but not durably, for files that need not survive a
+/// reboot. Several processes may replace the same file concurrently.
 pub fn replace_without_flush(path: &Path, content: &[u8]) -> io::Result<()> {
     let temp = path.with_extension(format!("{}.new", uuid::Uuid::new_v4()));
     std::fs::write(&temp, content)
@@ -79,7 +79,8 @@ pub fn replace_file_using_spare_file(path: &Path, content: &[u8]) -> io::Result<
     match renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE) {
         Err(Errno::NOENT | Errno::INVAL) => {
             std::fs::rename(&spare, path)?;
-            // Allocate the spare file for the next call. Nothing depends on it yet.
+            // Allocate the spare file for the next call. An error is ignored, because this call has
+            // already succeeded.
             let _ = write();
         }
         exchanged => exchanged?,

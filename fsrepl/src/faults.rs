@@ -78,7 +78,7 @@ pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
     let Some(setting) = fixed.clone().or_else(read_file) else {
         return Ok(());
     };
-    // Not `tracing`: short-lived commands have no subscriber.
+    // Print directly, because short-lived commands install no `tracing` subscriber.
     let print = |line: String| drop(std::io::stderr().write_all(line.as_bytes()));
     print(format!("test step: {name}\n"));
     let [wanted, count, fault] = setting.split(':').collect::<Vec<_>>()[..] else {
@@ -180,7 +180,7 @@ pub fn hold(variable: &str, should_stop: impl Fn() -> bool) {
     let Some(path) = read_test_variable(variable) else {
         return;
     };
-    tracing::warn!(variable, "fault injection: held until the file is removed");
+    tracing::warn!(variable, "fault injection: blocked until the file is removed");
     while std::path::Path::new(&path).exists() && !should_stop() {
         std::thread::sleep(Duration::from_millis(5));
     }

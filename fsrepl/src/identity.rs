@@ -1,4 +1,5 @@
-//! The identity of a replica: its set, its generation and its durable state.
+//! The identity of a replica, that is, its persistent metadata: the replica set that it belongs to,
+//! its data generation and its sync state.
 //!
 //! It is stored inside the data (`.understudy/identity` in each directory), so that identity and
 //! data roll back together and an unmounted disk is recognised as missing. `docs/formats.md`
@@ -40,7 +41,7 @@ pub enum LeaseHolder {
     Peer,
 }
 
-/// The identity of one replica in a replica set.
+/// The persistent metadata of one replica: its IDs, data generations and sync state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The ID of the replica set. It is created once and is equal on both nodes.
@@ -58,7 +59,7 @@ pub struct Identity {
     pub base: Uuid,
     /// Previous generations, newest first, at most [`IDENTITY_HISTORY`].
     pub history: Vec<Uuid>,
-    /// The durable state. Change it only through its transitions.
+    /// The durable sync state. Change it only through the transition methods of `ReplicaState`.
     pub state: ReplicaState,
     /// Whether data must be preserved before the next resync.
     pub conflict_copy: ConflictCopy,
@@ -68,8 +69,8 @@ pub struct Identity {
     /// The number of checkpoints that both nodes completed together. It never decreases, so a disk
     /// that was rolled back has a lower count than its peer.
     pub checkpoint: u64,
-    /// The number of the last session with the peer. Both nodes record it before the session
-    /// starts, which exposes a disk that was rolled back to an earlier time.
+    /// The number of the last replication session with the peer. Both nodes record it before the
+    /// session starts, which exposes a disk that was rolled back to an earlier time.
     #[serde(default)]
     pub session: u64,
     /// When the pair was last in sync (RFC 3339).
@@ -163,7 +164,8 @@ impl Identity {
     }
 
     /// Returns the identity that directory `index` would have as a replica of its own, or `None` if
-    /// it holds no data of this replica. The admission of a primary is decided on these.
+    /// it holds no data of this replica. A secondary uses these per-directory identities to decide
+    /// whether it accepts a primary.
     pub fn for_directory(&self, index: usize) -> Option<Identity> {
         let member = self.directories.get(index)?;
         let mut identity = Identity {
@@ -183,7 +185,8 @@ impl Identity {
         Some(identity)
     }
 
-    /// Makes the present content of all directories part of the history.
+    /// Records that every directory, including an added or replaced one, now holds valid data of
+    /// this replica.
     pub fn mark_directories_current(&mut self) {
         for member in &mut self.directories {
             member.state = MemberState::Current;
@@ -252,7 +255,8 @@ impl Identity {
         *self.intent.get_or_insert(next)
     }
 
-    /// Abandons the pending request for a new generation, so that a late grant has no effect.
+    /// Abandons the pending request for a new generation, so that a permission that arrives late
+    /// has no effect.
     pub fn abandon_generation_intent(&mut self) {
         if let Some(intent) = self.intent.take() {
             self.abandoned_intents.push(intent);
@@ -303,7 +307,7 @@ impl Identity {
         self.history = history;
         self.prune_primary_generations();
         self.state = self.state.begin_generation();
-        // The activity log of a directory that was replaced or rolled back does not name its
+        // The activity log of a directory that was replaced or rolled back does not record its
         // differences from the peer.
         let is_tracked =
             |member: &Member| matches!(member.state, MemberState::Current | MemberState::Added);
@@ -311,9 +315,9 @@ impl Identity {
             self.require_full_resync();
         }
         self.mark_directories_current();
-        // This node's data now continues, so a pending conflict copy is no longer required. If it
-        // was to cover everything, force a full comparison, so that a conflict copy after a later
-        // split brain covers everything too.
+        // This node's data is now authoritative and will not be overwritten, so a pending conflict
+        // copy is no longer required. If that copy was to cover the whole directory, force a full
+        // comparison, so that a conflict copy after a later split brain covers everything too.
         if let ConflictCopy::Required {
             scope: ConflictScope::Everything,
             ..
@@ -354,8 +358,8 @@ impl Identity {
         self.boot_id = boot;
     }
 
-    /// Records that a session with a primary begins. The data is inconsistent until the resync
-    /// ends.
+    /// Records that a replication session with a primary begins. The data is inconsistent until the
+    /// resync ends.
     ///
     /// While a conflict copy is outstanding, the replica only becomes outdated: its data is still
     /// complete, and nothing may be applied to it.
@@ -388,7 +392,8 @@ impl Identity {
     /// both replicas were equal.
     pub fn record_rollback(&mut self, source_generation: Uuid) {
         self.state = ReplicaState::rolled_back();
-        // A snapshot is taken only if every directory is complete or has just been added.
+        // A snapshot is taken only if every directory is complete or has just been added, so a
+        // directory whose first copy is unfinished goes back to `Added`.
         for member in &mut self.directories {
             if member.state == MemberState::Receiving {
                 member.state = MemberState::Added;

@@ -38,13 +38,16 @@ pub const FLUSH_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// A flush has to wait for this backlog, and a crash of the primary's host can lose it. It amounts
 /// to an eighth of a second at 1 Gbit/s.
 pub const WRITE_BEHIND_BYTES: u64 = 16 * 1024 * 1024;
-/// The write-behind limit in operations: 100 ms of latency at 80,000 operations per second, which
-/// is twice what one node achieves.
+/// Maximum operations that may be acknowledged to the application before the secondary has them.
+/// This allows 100 ms of latency at 80,000 operations per second, twice the rate that one node
+/// achieves.
 pub const WRITE_BEHIND_OPERATIONS: usize = 8 * 1024;
-/// The write-behind limit in time, for a slow link or a paused secondary. It is longer than any
+/// Maximum age of a write that was acknowledged to the application but not yet by the secondary.
+/// Beyond it, writers block. It applies with a slow link or a paused secondary, is longer than any
 /// round trip and equals the default peer timeout.
 pub const WRITE_BEHIND_AGE: Duration = Duration::from_secs(1);
-/// The interval at which a stopping primary checks whether the arbiter has decided.
+/// The interval at which a stopping primary checks whether the peer or the quorum has decided if it
+/// may continue without the secondary.
 pub const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Hitting the write-behind limits repeatedly for this long counts as congestion rather than a
 /// burst. Congestion ends after the same time below the limits.
@@ -145,8 +148,8 @@ pub const ACTIVITY_LOG_BURST_GROUP: u32 = 4;
 /// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a large group of 4096 objects is marked dirty
 /// as a whole once this many of its 256-object groups have been.
 pub const ACTIVITY_LOG_BURST_REGION: u32 = 4;
-/// Writes to the first extents of objects count as a sequential walk if each ID is at most this far
-/// above the previous one.
+/// Writes to the start of one file after another count as a sequential walk through the files if
+/// each object ID is at most this far above the previous one.
 pub const ACTIVITY_LOG_WALK_STEP: u64 = 4;
 /// During a burst, the objects ahead of a sequential walk (see [`ACTIVITY_LOG_WALK_STEP`]) are
 /// marked dirty in advance once the walk has made this many consecutive steps.
@@ -154,8 +157,8 @@ pub const ACTIVITY_LOG_WALK_AFTER: u32 = 16;
 /// The number of objects ahead of a sequential walk whose first extents are marked dirty in
 /// advance.
 pub const ACTIVITY_LOG_WALK_AHEAD: u64 = 15;
-/// The size of an aligned group of objects whose first extents are marked together during a burst
-/// in random order.
+/// When many files are written in random order, the first extents of this many objects with
+/// adjacent IDs are marked dirty together, which saves activity log writes.
 pub const ACTIVITY_LOG_NEIGHBOURS: u64 = 16;
 /// The number of activated first extents in a group of [`ACTIVITY_LOG_NEIGHBOURS`] objects at which
 /// the whole group is marked dirty.
@@ -199,17 +202,18 @@ pub const REMOUNT_BACKOFF: [Duration; 4] = [
 pub const UNGUARDED_SCAN_WINDOW: Duration = Duration::from_secs(60);
 /// Maximum events that an engine buffers for the cluster daemon.
 pub const MAX_BUFFERED_EVENTS: usize = 8;
-/// Maximum previous generations stored in an identity.
+/// Maximum previous generations stored in a replica's identity file.
 pub const IDENTITY_HISTORY: usize = 64;
-/// Maximum abandoned generation requests that an identity stores until the next generation. Each
-/// requires losing the peer, so there are few.
+/// Maximum abandoned generation requests that the identity file stores until the next generation.
+/// Each requires losing the peer, so there are few.
 pub const IDENTITY_ABANDONED_INTENTS: usize = 16;
-/// Maximum IDs of replaced peer replicas that an identity stores, to reject their disks if they
-/// return. The most recent ones are kept.
+/// Maximum IDs of replaced peer replicas that the identity file stores, to reject their disks if
+/// they return. The most recent ones are kept.
 pub const IDENTITY_REPLACED: usize = 16;
 /// Maximum size in bytes of an identity or registry file.
 pub const IDENTITY_FILE: u64 = 64 * 1024;
-/// The number of revisions of the identity that an unavailable directory is assumed to be ahead.
+/// How far the identity file's revision number skips ahead if a directory is unavailable, so that
+/// it exceeds any revision that this directory may hold.
 pub const IDENTITY_UNSEEN_REVISIONS: u64 = 1 << 32;
 /// The maximum number of directories that one engine replicates.
 pub const MAX_DIRECTORIES: usize = 16;
@@ -280,7 +284,7 @@ pub const VERIFY_LISTED: usize = 1000;
 /// Maximum bytes of paths and ranges in the differences that a verify lists. As JSON, the list
 /// stays below [`MAX_CONTROL_LINE`].
 pub const VERIFY_LISTED_BYTES: usize = 256 * 1024;
-/// Maximum ranges listed per file.
+/// Maximum differing byte ranges that a verify lists per file.
 pub const VERIFY_RANGES: usize = 64;
 /// Maximum dirty regions that a repair creates. If more are needed, everything is compared.
 pub const VERIFY_MARKS: usize = 16 * 1024;
@@ -341,9 +345,10 @@ pub const WRITEBACK_ERROR_BYTES: u64 = 1024;
 pub const FORCED_WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum paths listed by a scan for out-of-band modifications.
 pub const OUT_OF_BAND_PATHS: usize = 20;
-/// Ranges of unmodified objects in one request: at most 19 bytes each, below [`FRAME_BODY`].
+/// Maximum ID ranges of unmodified objects in a request for a conflict copy after out-of-band
+/// modifications. At up to 19 bytes each, they stay below [`FRAME_BODY`].
 pub const OUT_OF_BAND_RANGES: usize = 48 * 1024;
-/// Maximum objects counted for an estimate.
+/// Maximum dirty objects counted when estimating the work of a resync.
 pub const ESTIMATE_OBJECTS: usize = 1_000_000;
 /// Conflict copies may use at most the current free space divided by this number.
 pub const CONFLICT_COPY_SPACE_DIVISOR: u64 = 2;
@@ -370,7 +375,7 @@ pub const MAX_REPORTED_CONFLICT_COPIES: usize = 16;
 pub const NEWEST_FILES: usize = 5;
 /// Maximum characters in the path of each of the [`NEWEST_FILES`] most recently modified files.
 pub const NEWEST_PATH_CHARS: usize = 120;
-/// Maximum directories listed in a manifest.
+/// Maximum directories listed in a conflict copy's manifest.
 pub const MAX_MANIFEST_DIRECTORIES: usize = 1000;
 
 /// Maximum bytes of a record in the pre-resync snapshot's undo log, excluding saved content. All
@@ -386,7 +391,8 @@ pub const SNAPSHOT_BATCH_BYTES: u64 = 8 * 1024 * 1024;
 /// Maximum bytes that the pre-resync snapshot saves in advance when a file is overwritten
 /// sequentially.
 pub const SNAPSHOT_SAVE_AHEAD: u64 = 16 * 1024 * 1024;
-/// Upper bound in bytes on the torn tail of the undo log.
+/// Maximum bytes at the end of the pre-resync snapshot's undo log that a crash can leave partially
+/// written.
 pub const SNAPSHOT_MAX_TORN_TAIL: u64 = 64 * 1024 * 1024;
 
 // The object table.

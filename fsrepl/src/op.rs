@@ -1,5 +1,5 @@
-//! Replicated operations and bulk queries. An operation carries the outcome on the primary, never
-//! the application's request.
+//! Replicated operations and bulk queries. An operation describes the result that a change had on
+//! the primary, not the application's request.
 
 use crate::id::{ObjectId, Timestamp};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -19,7 +19,8 @@ pub mod kind {
     pub const FLAGS: u8 = 11;
     /// Flushes one object to stable storage.
     pub const FSYNC: u8 = 12;
-    /// Flushes all directories to stable storage. The body lists their ID high-water marks.
+    /// Flushes all replicated directories to stable storage. The body lists their ID high-water
+    /// marks.
     pub const SYNC_ALL: u8 = 13;
     /// Announces a clean shutdown of the primary. The body is as for [`SYNC_ALL`].
     pub const LEAVE: u8 = 14;
@@ -28,7 +29,8 @@ pub mod kind {
     /// During a resync, moves an object from an in-sync directory to the temporary parking
     /// directory, because its new directory is not in sync yet.
     pub const PARK: u8 = 31;
-    /// Puts an object into an in-sync directory, whether or not the object itself is in sync.
+    /// During a resync, moves an object into a directory whose entries are already in sync, whether
+    /// or not the object itself is in sync.
     pub const PLACE: u8 = 32;
     /// Deletes all objects that the resync has left in its temporary parking directory, once every
     /// name is in place.
@@ -85,7 +87,7 @@ pub struct Op<'a> {
     pub aux: u32,
     /// The MessagePack-encoded fields of the operation that do not fit into the frame header.
     pub body: Vec<u8>,
-    /// Raw data.
+    /// The data, such as written bytes or the value of an extended attribute.
     pub payload: &'a [u8],
 }
 
@@ -124,7 +126,7 @@ impl<'a> Op<'a> {
 
 /// Encodes a frame body as MessagePack.
 pub fn encode<T: Serialize>(body: &T) -> Vec<u8> {
-    rmp_serde::to_vec(body).expect("bodies are plain structures and always encode")
+    rmp_serde::to_vec(body).expect("a frame body should be encodable as MessagePack")
 }
 
 /// Decodes a MessagePack frame body.
@@ -360,7 +362,7 @@ pub enum PreserveFailure {
 #[derive(Clone, Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{reason}")]
 pub struct PreserveError {
-    /// Determines the operator's next step.
+    /// The kind of failure, which selects the hint for the operator.
     pub code: PreserveFailure,
     /// The affected path and the cause.
     pub reason: String,
@@ -390,12 +392,12 @@ pub struct CreatedRange {
     pub empty: bool,
 }
 
-/// The result of a [`QueryRequest`]. The variants are in the same order.
+/// The result of a [`QueryRequest`]. Both enums list their variants in the same order.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum QueryResult {
-    /// See [`Digests`].
+    /// The secondary's file size and block digests for each requested range.
     Digests(Digests),
-    /// An element is `None` if the secondary has no such file.
+    /// The size and modification time of each file, or `None` if the secondary does not have it.
     Stats(Vec<Option<(u64, Timestamp)>>),
     /// One page of the secondary's dirty regions.
     Marks {
@@ -414,13 +416,13 @@ pub enum QueryResult {
     Created(Vec<CreatedRange>),
     /// Success once the conflict copy is flushed, or the reason why it could not be created.
     PreservedModified(Result<(), String>),
-    /// An element is `None` if the object does not exist.
+    /// The metadata of each object, or `None` if it does not exist.
     Details(Vec<Option<ObjectDetails>>),
-    /// `None` if the directory does not exist.
+    /// One page of the directory's entries, or `None` if the directory does not exist.
     Entries(Option<Entries>),
     /// The content digests that `verify` requested.
     Blocks(Digests),
-    /// `None` if only a hole follows or the file does not exist.
+    /// The offset of the next data, or `None` if only a hole follows or the file does not exist.
     Data(Option<u64>),
     /// Sent after the conflict copy is flushed; `None` if none of the selected objects exists.
     Preserved(Result<Option<Preserved>, PreserveError>),

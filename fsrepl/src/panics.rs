@@ -51,8 +51,8 @@ pub fn catch_panic<T>(work: impl FnOnce() -> T) -> Option<T> {
     outcome.ok()
 }
 
-/// Marks all panics on this thread as contained. The caller must catch them, as an executor does
-/// for each task.
+/// Prevents panics on this thread from terminating the process. The caller must catch them, as an
+/// executor does for each task.
 pub fn make_thread_panics_nonfatal() {
     CONTAINED.set(true);
 }

@@ -39,7 +39,7 @@ pub enum DataState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// A generation on another node has superseded this replica's history, so the local data is
+    /// Another node has a newer generation of the data than this replica, so the local data is
     /// outdated.
     Superseded,
     /// Arbitration timed out. This does not mean that this replica has been superseded.

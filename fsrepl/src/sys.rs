@@ -87,7 +87,7 @@ impl Handle {
     fn from_raw(raw: &RawHandle) -> Handle {
         let len = (raw.handle_bytes as usize).min(HANDLE_BYTES);
         Handle::from_parts(raw.handle_type, &raw.bytes[..len])
-            .expect("the length is clamped to HANDLE_BYTES")
+            .expect("the file handle should fit into HANDLE_BYTES")
     }
 
     fn to_raw(&self) -> RawHandle {

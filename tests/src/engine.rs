@@ -322,8 +322,8 @@ impl Engine {
         });
     }
 
-    /// Waits until the latest state event reports `state` and `data`. After `ready`, earlier events
-    /// are ignored, because the engine then reports its state again.
+    /// Waits until the latest state event reports `state` and `data`. Events before the `ready`
+    /// event are ignored, because the engine then reports its state again.
     pub fn wait_state(&self, state: &str, data: &str) -> OutputEvent {
         let (lock, changed) = &*self.output;
         let deadline = Instant::now() + DEFAULT_TIMEOUT;

@@ -30,11 +30,11 @@ pub const NAMES: usize = 4;
 /// A location in the tree whose content encodes a version number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Register {
-    /// Slot `.1` in the file of thread `.0`, which is overwritten in place.
+    /// `(thread, slot)`: a fixed range of the thread's file, which is overwritten in place.
     Slot(usize, usize),
-    /// The log of thread `.0`, which is appended to.
+    /// The append-only log of the given thread.
     Log(usize),
-    /// Name `.1` of thread `.0`, which is published by rename and removed by unlink.
+    /// `(thread, index)`: a file name that is published by rename and removed by unlink.
     Name(usize, usize),
 }
 

@@ -39,7 +39,8 @@ fn assert_survives_faults(ack: AckMode, directories: u64) {
     let faults =
         read_env_number("UNDERSTUDY_FAULTS").unwrap_or(testbed::scale_case_count_to_tier(FAULTS));
     let options = Options {
-        // Each mode starts at another round, so that one seed gives four different schedules.
+        // Each `ack` mode starts at a different round number, so that one seed gives four different
+        // fault schedules.
         first_round: read_env_number("UNDERSTUDY_FAULT_ROUND").unwrap_or(ack as u64 * 10_000 + 1),
         directories: read_env_number("UNDERSTUDY_FAULT_DIRECTORIES").unwrap_or(directories)
             as usize,

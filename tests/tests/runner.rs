@@ -70,7 +70,8 @@ impl Workspace {
     }
 
     fn run_test_runner(&self, arguments: &[&str], variables: &[(&str, &str)]) -> Report {
-        // Keep only what finds the toolchain: the other variables belong to the outer run.
+        // Inherit only the variables that locate the toolchain. The others configure the test run
+        // that contains this test.
         let inherited = std::env::vars_os().filter(|(name, _)| {
             [
                 "PATH",

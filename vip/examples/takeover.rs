@@ -38,7 +38,7 @@ fn main() -> ExitCode {
     if std::env::var_os(INSIDE).is_some() {
         return measure_takeovers();
     }
-    let this = std::env::current_exe().expect("this program has a path");
+    let this = std::env::current_exe().expect("the path of this program should be known");
     let status = Command::new("unshare")
         .arg("--net")
         .arg(this)
@@ -64,7 +64,7 @@ fn measure_takeovers() -> ExitCode {
         .map_or(Some(ROUNDS), |count| count.parse().ok())
         .filter(|rounds| *rounds > 0);
     let Some(rounds) = rounds else {
-        let _ = writeln!(std::io::stderr(), "expected the number of rounds");
+        let _ = writeln!(std::io::stderr(), "usage: takeover [ROUNDS], with ROUNDS > 0");
         return ExitCode::from(2);
     };
     let net = Net::new(2);
@@ -73,8 +73,8 @@ fn measure_takeovers() -> ExitCode {
     let mut missed = false;
     let _ = writeln!(
         out,
-        "milliseconds: median and maximum of {rounds} rounds; target: always reachable within {} \
-         ms after acquire returns",
+        "takeover times in ms (median and maximum of {rounds} rounds); the client must reach the \
+         new node within {} ms after it has acquired the address",
         TARGET.as_millis()
     );
     for old_state in [
@@ -93,7 +93,7 @@ fn measure_takeovers() -> ExitCode {
             missed |= timings.reach.iter().any(|reach| *reach > TARGET);
             let _ = writeln!(
                 out,
-                "{:<10} {:<14} acquire {}   then reached after {}",
+                "old node {:<10} {:<14} time to acquire {}   then until reachable {}",
                 format!("{old_state:?}").to_lowercase(),
                 address.to_string(),
                 format_median_and_max(timings.acquire),
@@ -121,13 +121,13 @@ fn time_one_takeover(
     holder
         .manager
         .acquire_addresses("pg", std::slice::from_ref(address))
-        .expect("the first node acquires the address");
+        .expect("the first node should acquire the address");
     net.client.wait_reachable(&ip, &old.name, Instant::now());
     match old_state {
         OldNodeState::Released => holder
             .manager
             .release_addresses("pg")
-            .expect("the address is released"),
+            .expect("releasing the address should succeed"),
         OldNodeState::Unplugged => drop(run_command(&["ip", "link", "set", &old.name, "down"])),
         OldNodeState::Responding => {}
     }
@@ -137,7 +137,7 @@ fn time_one_takeover(
     taker
         .manager
         .acquire_addresses("pg", std::slice::from_ref(address))
-        .expect("the second node acquires the address");
+        .expect("the second node should acquire the address");
     let added = Instant::now();
     timings.acquire.push(added - started);
     timings
@@ -146,7 +146,7 @@ fn time_one_takeover(
     taker
         .manager
         .release_addresses("pg")
-        .expect("the address is released");
+        .expect("releasing the address should succeed");
     if !matches!(old_state, OldNodeState::Released) {
         let output = old.run_ip(&format!("address del {address} dev eth0"));
         debug_assert!(output.is_empty());

@@ -89,7 +89,8 @@ impl Address {
         }
         tracing::warn!(
             interface = self.interface,
-            "no local route for {ip} after {LOCAL_ROUTE_TIMEOUT:?}"
+            "the kernel has not added the local route for {ip} after {LOCAL_ROUTE_TIMEOUT:?}; \
+             continuing without it"
         );
     }
 

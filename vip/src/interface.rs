@@ -59,15 +59,15 @@ pub struct Snapshot {
 pub enum FindError {
     /// No interface is in the address's network.
     #[error(
-        "no interface of this node has an address in that network; assign one, or specify the \
-         interface"
+        "no interface of this node has an address in the same subnet; give an interface such an \
+         address, or specify the interface"
     )]
     NoMatch,
     /// The only matching interfaces are down.
     #[error("the matching interface {0} is down; bring it up")]
     Down(String),
     /// Several interfaces match equally well.
-    #[error("several interfaces have addresses in that network ({}); specify the interface", .0.join(", "))]
+    #[error("several interfaces have addresses in the same subnet ({}); specify the interface", .0.join(", "))]
     Ambiguous(Vec<String>),
     /// The specified interface does not exist.
     #[error("interface {name} does not exist; this node has {}", .available.join(", "))]

@@ -24,12 +24,13 @@ use tests::lab::Lab;
 use tests::ledger::{Register, check_final_state, read_all_registers};
 use tests::rng::Rng;
 
-/// The default number of rounds, for a normal and for a quick run.
+/// The default number of rounds: first for a normal run, then for a run with `--quick`.
 const ROUNDS: [u32; 2] = [50, 3];
 const HOST_GONE_FAST: &str = "host gone, profile fast: first write on the other node";
 const SWAP_REARM: &str = "swap: until the pair can fail over again";
 
-/// The events of one round with the `lan` profile, in order. Each leaves the pair in sync.
+/// The failures and operator actions of one round with the `lan` failure detection profile, in
+/// order. The pair is in sync again after each.
 const EVENTS: [(&str, Event); 9] = [
     (
         "application killed: first write after its restart in place",
@@ -249,7 +250,7 @@ impl TestCluster {
         })
     }
 
-    /// Sleeps for a random time, so that the next event hits a random point of the load.
+    /// Sleeps for a random time, so that the next failure occurs at a random point in the workload.
     pub fn sleep_random(&mut self) {
         std::thread::sleep(Duration::from_micros(
             self.rng.random_below(MAX_EVENT_DELAY.as_micros() as u64),
@@ -263,7 +264,8 @@ fn client_thread_of_register(register: Register) -> usize {
     }
 }
 
-/// Starts `modules` identical modules, which serve in sync on the first of two nodes.
+/// Starts a two-node cluster with `modules` identical modules, all in sync and with the first node
+/// as their primary.
 pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result<(Arc<Lab>, Site)> {
     let lab = Lab::new(name);
     let site = catch_panic(&lab, || {
@@ -297,7 +299,7 @@ pub fn catch_panic<T>(lab: &Lab, work: impl FnOnce() -> T) -> Result<T> {
     })
 }
 
-/// The number of acknowledgements after which a stall counts as over.
+/// The number of acknowledged writes after which a write stall counts as over.
 const ACKS_AFTER_STALL: u64 = 20;
 
 /// A failure or an operator action.
@@ -333,8 +335,8 @@ impl TestCluster {
             Event::WitnessAway => self.measure_secondary_loss_without_witness(clients),
             Event::HostGone => self.measure_primary_power_loss(clients),
         };
-        // Reset the count of application restarts, except after `ApplicationRestarts`. That failure
-        // must still count, so that the next application failure causes a failover.
+        // Reset the module's restart counter, except after `ApplicationRestarts`: that event uses
+        // up the one allowed restart, so that the next application failure causes a failover.
         if event != Event::ApplicationRestarts {
             self.site
                 .nodes
@@ -371,7 +373,8 @@ impl TestCluster {
         now
     }
 
-    /// Returns the time from an event on the primary until the other node's first acknowledgement.
+    /// Returns the time from a failure of the primary until the other node acknowledges its first
+    /// client write.
     fn measure_failover(
         &mut self,
         clients: &Clients,

@@ -390,8 +390,8 @@ impl Load for Fdatasync {
     }
 }
 
-/// Returns the file that a job writes, or in the `raw` configuration its two files, one for each
-/// host.
+/// Returns the file that writer thread `job` writes. The `raw` configuration (no replication) has
+/// two files per thread, which stand for the disks of the two hosts.
 fn job_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
     match config {

@@ -35,8 +35,8 @@ pub trait Load {
     fn default_rounds(&self, _quick: bool) -> u32 {
         5
     }
-    /// Returns the maximum number of rounds. Some benchmarks are too long to repeat and report no
-    /// ratios.
+    /// Returns the maximum number of rounds, for benchmarks that take too long to repeat and do not
+    /// compare configurations.
     fn max_rounds(&self) -> u32 {
         u32::MAX
     }
@@ -51,7 +51,8 @@ pub trait Load {
     fn compute_theoretical_best(&self, _round: &Round) -> Option<Readings> {
         None
     }
-    /// Stops everything that the benchmark started. The rig's engines are still running.
+    /// Stops everything that the benchmark started. It is called before the fixture (`Rig`) stops
+    /// its replication engines.
     fn tear_down(&mut self) {}
 }
 

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 const TPS: &str = "transactions";
-/// The cases as (round trip in milliseconds, metric name, clients). PostgreSQL flushes its WAL for
-/// one commit group at a time, so only a single client never waits for another's flush.
+/// The measured cases as (round trip in milliseconds, metric name, number of clients). The
+/// single-client cases exclude the time that concurrent commits wait for each other's WAL flush.
 const RTT_CASES: [(u64, &str, &str); 6] = [
     (0, "mean at 0 ms", "4"),
     (1, "mean at 1 ms", "4"),

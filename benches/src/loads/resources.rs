@@ -391,9 +391,9 @@ fn count_activity_log_writes(rig: &Rig) -> Result<f64> {
         .context("the status lacks the activity log write counter")
 }
 
-/// Runs `work` twice: with nothing marked dirty, and then with everything marked. The two passes
-/// differ only in the tracking overhead. Returns the ratio of their durations and the log writes of
-/// the first pass.
+/// Runs `work` twice: first with an empty activity log, then with everything already marked dirty,
+/// which needs no log writes. Returns the ratio of the two durations and the number of log writes
+/// in the first pass.
 fn measure_activity_log_overhead(
     rig: &Rig,
     root: &Path,

@@ -463,7 +463,7 @@ impl Load for Returns {
     }
 
     fn tear_down(&mut self) {
-        // There is one mount for each simulated reboot, and possibly none.
+        // Undo the mounts over the boot ID. There is one for each simulated reboot, possibly none.
         while rustix::mount::unmount(BOOT_ID_PATH, UnmountFlags::DETACH).is_ok() {}
     }
 }
@@ -618,7 +618,8 @@ impl Load for Sparse {
     }
 }
 
-/// Writes blocks at scattered offsets. The offsets are the same for every `value`.
+/// Writes `count` blocks at scattered offsets. `value` selects only the content, so repeated calls
+/// overwrite the same blocks.
 fn write_scattered_blocks(path: &Path, size: u64, count: u64, value: u64) -> Result<()> {
     let (file, mut offsets, block) = (
         open_read_write(path)?,

@@ -158,8 +158,8 @@ pub struct WaitArgs {
     #[arg(value_name = "MODULE")]
     pub module: String,
     /// State to wait for: STOP, WAIT, ALONE, PRIM, SECOND or UP
-    // This is not a path, but clap merges it with the global `--state` option and requires the same
-    // type.
+    // The value is a state name, but its type must be `PathBuf`: clap merges this option with the
+    // global `--state DIR` option and requires both to have the same type.
     #[arg(long, value_name = "STATE", value_parser = parse_target_state, required = true)]
     pub state: PathBuf,
     /// Node whose state to wait for [default: this node]

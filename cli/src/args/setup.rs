@@ -245,7 +245,7 @@ fn parse_new_node(text: &str) -> Result<NewNode, String> {
     }
 }
 
-// The arguments for importing from other products.
+// The arguments of `understudy import`.
 
 const IMPORT_EXAMPLES: &str = "\
 Examples:

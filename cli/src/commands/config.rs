@@ -93,7 +93,7 @@ fn compare_node_settings(global: &Global) -> Result<Vec<ConfigFinding>, Failure>
     findings.extend(unreachable.into_iter().map(|entry| ConfigFinding {
         severity: Severity::Note,
         subject: format!("node {}", entry.node),
-        text: format!("not compared with this node: {}", entry.error),
+        text: format!("its settings could not be compared with this node's: {}", entry.error),
         hint: String::new(),
     }));
     Ok(findings)
@@ -221,7 +221,8 @@ impl CheckReport {
     }
 }
 
-/// Formats a finding without its severity and hint, because the failure supplies its own.
+/// Formats a configuration problem for use inside an error message. Its severity and hint are
+/// omitted, because the error has its own.
 fn format_finding(finding: &ConfigFinding) -> String {
     format!("{}: {}", finding.subject, finding.text)
 }
@@ -372,7 +373,7 @@ pub fn run_notify_test(args: &NotifyArgs, global: &Global) -> EngineResult {
     let node = local.first().map_or("this machine", |node| &node.name);
     let results = notify::send_test_notification(&cluster.notify, &cluster.name, node);
     if results.is_empty() {
-        let hint = "add a notification channel there; docs/notifications.md has examples";
+        let hint = "add a [notify] section with a channel; docs/notifications.md has examples";
         return Err(Failure::new(
             FailureKind::Usage,
             operation,

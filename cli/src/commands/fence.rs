@@ -39,7 +39,7 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         nodes.any(|node| node.node == *name && node.reachable)
     });
     if is_reachable {
-        let hint = "power it off first, then confirm that from the surviving node";
+        let hint = "power it off first, then run this command again on the surviving node";
         return Err(fail(FailureKind::Refused, "it is running", hint));
     }
     if !dry_run {

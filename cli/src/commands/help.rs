@@ -44,7 +44,7 @@ fn render_man_page(command: Option<&str>) -> Result<String, Failure> {
                 let reason = format!("`{name}` is not a command");
                 Failure::new(
                     FailureKind::Usage,
-                    "no such manual page",
+                    "cannot print the manual page",
                     reason,
                     "see `understudy --help`",
                 )

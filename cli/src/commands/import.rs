@@ -231,7 +231,8 @@ fn read_scripts(dir: &Path) -> Result<Vec<RenderedFile>, Failure> {
         usage_error(
             OPERATION,
             &reason,
-            "correct that, or move the file elsewhere: the scripts are copied with the module",
+            "fix the file or move it out of the scripts directory, because all files there are \
+             copied to the other nodes",
         )
     };
     let mut total_bytes = 0;
@@ -316,11 +317,12 @@ fn write_module_and_report(
             ""
         };
         output::print_line(&match checked.as_deref() {
-            None => "not checked: there is no cluster.toml yet; create one with `understudy init`"
+            None => "the module was not checked: there is no cluster.toml yet; create one \
+                     with `understudy init`"
                 .to_owned(),
             Some([]) => format!(
-                "next: {first}`understudy config push`; once the old system has stopped the \
-                 service, `understudy {start}`"
+                "next: {first}run `understudy config push`; once the old system has stopped the \
+                 service, run `understudy {start}`"
             ),
             Some(problems) => problems
                 .iter()

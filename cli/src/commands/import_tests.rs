@@ -254,8 +254,8 @@ fn imports_keepalived_instance() {
     let ambiguous_error = expect_import_error(&["keepalived", &file]);
     assert!(
         ambiguous_error.contains(
-            "several instances: edge, spare; each becomes a separate module: select one with \
-             --instance edge"
+            "several instances: edge, spare; each instance becomes a separate module: select one \
+             with --instance edge"
         ),
         "{ambiguous_error}"
     );

@@ -159,8 +159,8 @@ fn select_replicas(
         return Err(match name {
             Some(name) => {
                 let hint = format!(
-                    "start it, or inspect .understudy/kept in its directories; `understudy \
-                     status {name}` shows its state"
+                    "start the module, or look in .understudy/kept in its replicated directories; \
+                     `understudy status {name}` shows its state"
                 );
                 Failure::new(
                     FailureKind::Refused,
@@ -310,7 +310,8 @@ fn allow_resync_without_conflict_copy(
     let (dry_run, mut last_error) = (args.dry_run, None);
     let is_chosen =
         |holder: &CopyHolder| args.node.is_none() || holder.node() == args.node.as_deref();
-    // Try every selected replica. Only the secondary can have a pending conflict copy to waive.
+    // Send the request to each selected replica until one accepts it. Only the secondary can be
+    // waiting to make a conflict copy.
     for holder in select_replicas(Some(name), &fetch_cluster_status(global)?, global)?
         .into_iter()
         .filter(is_chosen)
@@ -366,7 +367,8 @@ fn print_copies_and_snapshots(name: Option<&str>, global: &Global) -> EngineResu
     let snapshots =
         collect_pre_resync_snapshots(name, cluster.as_ref().unwrap_or(&empty_status), global);
     let found = match cluster.and_then(|cluster| collect_conflict_copies(name, &cluster, global)) {
-        // A snapshot can be reported even when no engine is running.
+        // Ignore the failure to list conflict copies if there are pre-resync snapshots to show,
+        // which can be read without a running engine.
         Err(_) if !snapshots.is_empty() => Vec::new(),
         other => other?,
     };

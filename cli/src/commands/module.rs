@@ -116,7 +116,7 @@ fn create_module(args: &CreateArgs, global: &Global) -> EngineResult {
             return Err(usage_error(
                 "cannot create the module",
                 &format!("{key} is set twice"),
-                "set it once",
+                "pass each key to --set only once",
             ));
         }
     }
@@ -234,7 +234,8 @@ fn print_created_module(
     ));
     match checked {
         None => output::print_line(
-            "not validated: there is no cluster.toml yet; create one with `understudy init`",
+            "the module was not validated: there is no cluster.toml yet; create one with \
+             `understudy init`",
         ),
         Some([]) => {
             let start = match template.kind.as_str() {

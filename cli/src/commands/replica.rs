@@ -87,8 +87,9 @@ pub fn run_resync(args: &ResyncArgs, global: &Global) -> EngineResult {
     Ok(())
 }
 
-/// Waits until the pair is in sync again. The engine responds to `resync` before the old session
-/// ends, so `PRIM` counts only after another state has been seen or 2 s have passed.
+/// Waits until the pair is in sync again. The engine still reports `PRIM` (in sync) briefly after
+/// it has accepted the resync request, so `PRIM` is trusted only after another state has been seen
+/// or 2 s have passed.
 fn wait_until_in_sync(
     replica: &Replica,
     args: &ResyncArgs,
@@ -96,8 +97,8 @@ fn wait_until_in_sync(
     start: Instant,
 ) -> EngineResult {
     let bar = std::io::stderr().is_terminal().then(new_progress_bar);
-    // With `--full`, the caller has already waited for the resync to end, so `PRIM` counts
-    // immediately.
+    // With `--full`, the caller has already waited for the resync to end, so the state `PRIM` (in
+    // sync) can be trusted immediately.
     let mut has_started = args.full;
     let mut declines = ResyncDeclineTracker::default();
     loop {
@@ -157,8 +158,8 @@ fn update_progress_bar(bar: &ProgressBar, status: &Status) {
 const APPLICATION_RECORD_SUFFIX: &str = ".app.json";
 
 pub fn run_release_command(args: &ReleaseArgs, global: &Global) -> EngineResult {
-    // A directory that has not been used since all directories of a module began to share one
-    // engine is still registered as `MODULE:DIRECTORY`.
+    // Also match names of the form `MODULE:DIRECTORY`. Earlier versions ran one engine per
+    // directory and used such names, which remain until the directory is used again.
     let name_matches =
         |name: &str, argument: &str| name == argument || name.split(':').next() == Some(argument);
     let is_selected = |name: &str| {
@@ -316,7 +317,8 @@ fn open_replica_for_release(
             false => {
                 let file = Registry::new(&global.state).record_file_path(dir);
                 let hint = format!(
-                    "mount its disk, or remove {} if the directory was deleted on purpose",
+                    "mount the disk that holds the directory, or remove the record {} if the \
+                     directory was deleted on purpose",
                     file.display()
                 );
                 Failure { hint, ..failure }

@@ -109,7 +109,7 @@ fn build_create_error(file: &Path, err: &io::Error) -> Failure {
     let (err, hint) = match err.kind() {
         io::ErrorKind::AlreadyExists => (
             "it already exists".to_owned(),
-            "edit it, or move it away first",
+            "edit the existing file, or move it away first",
         ),
         _ => (
             err.to_string(),
@@ -231,7 +231,7 @@ pub fn run_invite_command(args: &InviteArgs, global: &Global) -> EngineResult {
             || output::to_single_line(&text),
         );
     })?;
-    // Release the port for the daemon.
+    // Close the invitation's listener, because the daemon needs the same port.
     drop(host);
     let daemon_start = node::ensure_daemon_running(global);
     let has_other_nodes =
@@ -466,7 +466,7 @@ fn serve_setup_page(args: &ConsoleArgs, step: Step, global: &Global) -> EngineRe
             FailureKind::Failed,
             "understudy is no longer running on this machine",
             "its process exited with an error",
-            "correct the error that it printed, then start it again",
+            "correct the error printed above, then start understudy again",
         )),
         _ => Ok(()),
     }
@@ -525,7 +525,7 @@ fn format_replace_response(response: &NodeReplaceResponse) -> Vec<String> {
     }
     if !response.unreachable.is_empty() {
         lines.push(format!(
-            "  unreachable: {}; when they are back, run `understudy config push`",
+            "  unreachable: {}; when these nodes are back, run `understudy config push`",
             response.unreachable.join(", ")
         ));
     }

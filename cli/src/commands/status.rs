@@ -35,7 +35,7 @@ pub fn run_status(args: &StatusArgs, global: &Global) -> EngineResult {
     } else {
         output::print_text(&status.render_text(stream::should_use_colours(&std::io::stdout())));
     }
-    // A module without its daemon is an error, even if it is serving.
+    // Fail if a module is running while the daemon is down, even if the module is still serving.
     match status.daemon_error {
         Some(failure) if !status.unsupervised.is_empty() => Err(failure),
         _ => Ok(()),
@@ -174,7 +174,7 @@ impl Status {
     }
 }
 
-/// Returns the health of the running replicas that belong to the stopped daemon.
+/// Returns the health of the modules whose engines are still running although the daemon is down.
 fn summarize_modules_without_daemon(
     replicas: &[EngineReport],
     global: &Global,

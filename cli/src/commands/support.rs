@@ -105,7 +105,8 @@ fn print_summary(path: &Path, nodes: &[Value], missing: &[Value], global: &Globa
 
 /// Collects this node's data from its directories and its engines.
 fn collect_local_files(global: &Global) -> Vec<Value> {
-    // The files do not pass through a socket, so their total size needs no limit.
+    // Use no total size limit: unlike files from other nodes, these do not have to fit into a
+    // response on the control socket.
     let files = support::collect_files(&global.config, &global.state, &global.run, u64::MAX);
     let mut all: Vec<Value> = files.iter().map(|file| json!(file)).collect();
     for name in engine::list_running_engines(&global.run).unwrap_or_default() {

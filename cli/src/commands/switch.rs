@@ -109,7 +109,7 @@ pub fn set_write_guard(args: &ModuleNodeArgs, guarded: bool, global: &Global) ->
     let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {
         let reason = format!(
-            "it is a {} module, and only mirrors have replicated directories",
+            "it is a {} module, and only mirror modules have replicated directories",
             module.kind
         );
         return Err(Failure::new(
@@ -178,8 +178,8 @@ impl SettingCommand<'_> {
         check_all_nodes_accepted(name, &response)
     }
 
-    /// Performs a dry run locally, for commands that the daemon cannot simulate. Only an invalid
-    /// node is rejected.
+    /// Performs a dry run without the daemon, for commands that the daemon cannot simulate. It
+    /// fails only if the module is not configured on the given node.
     fn dry_run_locally(
         &self,
         module: &crate::model::ModuleStatus,

@@ -204,8 +204,9 @@ fn list_cgroup_pids(group: &str) -> Vec<u32> {
         .collect()
 }
 
-/// Returns true if the process has a different root directory. A service with systemd's file system
-/// protection has the same root, mounted again.
+/// Returns true if the process has a different root directory than this one, as in a chroot. A
+/// service that systemd merely sandboxes does not count: its root is a new mount of the same
+/// directory.
 fn has_different_root_dir(process: &Path) -> bool {
     let id = |path: &Path| {
         fs::metadata(path)
@@ -473,7 +474,8 @@ fn find_config_files(facts: &mut ServiceFacts) {
         .into_iter()
         .flat_map(|property| unit.parse_path_property(property))
         .chain(command);
-    // Files in `/usr` or `/lib` belong to the package and depend only on its version.
+    // Keep only files in `/etc`. Those in `/usr` or `/lib` come from the package, so they are equal
+    // on servers with the same version.
     let existing =
         named.filter(|path| path.starts_with("/etc") && path.is_file() && is_printable_path(path));
     // If the service has a dedicated directory in `/etc`, include all of it, because it contains
@@ -519,8 +521,8 @@ fn find_listening_ports(process: &Path, sockets: &BTreeSet<u64>, facts: &mut Ser
     for (number, addresses) in bound {
         let all = addresses.iter().any(IpAddr::is_unspecified);
         let loopback = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), number);
-        // A generated health check must pass now, and an IPv6 socket may or may not accept IPv4, so
-        // try to connect.
+        // Test the connection, because the health check generated for this port connects to
+        // 127.0.0.1 and an IPv6 socket may or may not accept IPv4.
         let reach = match TcpStream::connect_timeout(&loopback, CONNECT_TIMEOUT) {
             Ok(_) if all => Reach::All,
             Ok(_) => Reach::Loopback,

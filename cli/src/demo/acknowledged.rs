@@ -92,13 +92,15 @@ impl Recorder {
         self.total.values().map(Histogram::total).sum()
     }
 
-    /// Resets the gap and the counters. A gap that is in progress still counts in full.
+    /// Resets the counters and the longest time without an acknowledgement. An interruption that is
+    /// still in progress is measured from its real start.
     pub fn reset_counters(&self) {
         let served = &mut self.lock_state().served;
         (served.gap, served.host_changes, served.ack_count) = (Duration::ZERO, 0, 0);
     }
 
-    /// Returns the service statistics, including a gap that is still in progress.
+    /// Returns the service statistics. An interruption that is still in progress counts towards the
+    /// longest one.
     pub fn service_stats(&self) -> ServiceStats {
         let mut served = self.lock_state().served.clone();
         if let Some(last) = served.last {
@@ -134,7 +136,8 @@ fn record_client_output(
         // Ignore a truncated line.
         if line.ends_with('\n') {
             output.write_all(line.as_bytes())?;
-            // An `X` line marks a closed connection. The data checks read the file at that point.
+            // An `X` line marks a closed connection. Flush now, because the check for lost data
+            // reads the lines of closed connections from the file.
             if line.starts_with('X') {
                 output.flush()?;
             }

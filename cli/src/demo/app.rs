@@ -107,7 +107,8 @@ impl App {
         }
     }
 
-    /// Compares the data on node `index` with everything acknowledged on closed connections.
+    /// Checks that node `index` has every write that was acknowledged on a client connection that
+    /// has since closed.
     pub fn check_acknowledged_data(self, env: &DemoEnv, index: usize) -> Result<Findings, Failure> {
         let cannot = io_error_mapper("cannot read the record of acknowledgements");
         let record = fs::read_to_string(env.path("record")).map_err(cannot)?;
@@ -252,7 +253,7 @@ impl Workload {
                 } else {
                     format!("node1: {}; node2: {}", state(0), state(1))
                 };
-                let hint = "run it again with --keep, and check the logs that it lists";
+                let hint = "run the demo again with --keep, and check the logs that it lists";
                 return Err(Failure::new(FailureKind::TimedOut, operation, cause, hint));
             }
             std::thread::sleep(POLL_INTERVAL);

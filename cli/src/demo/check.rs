@@ -173,7 +173,7 @@ fn parse_acknowledgement_record(lines: impl BufRead) -> io::Result<BTreeMap<u32,
                     .or_default()
                     .push(done);
             }
-            // The serving host and the end of a connection are irrelevant here.
+            // Skip the lines that name the serving host (`H`) or mark a closed connection (`X`).
             ["H", ..] | ["X", _] => {}
             _ => return Err(invalid()),
         }
@@ -244,7 +244,8 @@ fn check_operations_at_position(
         findings.found += operations.len() as u64;
         return;
     }
-    // If an older operation is present instead, it and its predecessors count as found.
+    // The last operation is missing. If the position holds the data of an older operation, count
+    // that one and all before it as found, and only the later ones as lost.
     let older = operations
         .iter()
         .rposition(|operation| is_record_present(path, operation))
@@ -408,8 +409,8 @@ mod tests {
             findings
         }
 
-        /// Removes worker 0's last `A` line from the record, which turns that operation into one in
-        /// flight.
+        /// Removes worker 0's last acknowledgement (`A` line) from the record, so that the
+        /// operation appears to be still in flight.
         fn forget_last_acknowledgement(&self) {
             let record = fs::read_to_string(self.path("record")).expect("a record");
             let mut lines: Vec<&str> = record.lines().collect();
@@ -502,7 +503,7 @@ mod tests {
 
     #[test]
     fn in_flight_operation_may_be_complete_or_torn() {
-        // Operation 6 of each worker is the first append.
+        // Run seven operations, so that each worker's last one (number 6) is its first append.
         let fixture = LedgerRun::new(7);
         fixture.forget_last_acknowledgement();
         let findings = fixture.run_ledger_check();
@@ -528,7 +529,7 @@ mod tests {
 
     #[test]
     fn torn_document_counts_as_loss_even_if_unacknowledged() {
-        // Operation 169 publishes document 0 for the second time.
+        // Run 170 operations, so that the last one (number 169) replaces the existing document 0.
         let fixture = LedgerRun::new(170);
         fixture.forget_last_acknowledgement();
         assert!(fixture.run_ledger_check().found_no_problems());

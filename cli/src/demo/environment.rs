@@ -50,7 +50,7 @@ impl DemoEnv {
             files: args.files,
             keep: args.keep,
         };
-        // The database user must be able to reach its directory.
+        // The database user must be able to traverse the work directory to reach its data.
         let permissions = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         fs::set_permissions(work_dir.path(), permissions)
             .map_err(io_error_mapper("cannot create a work directory"))?;

@@ -23,7 +23,7 @@ use testbed::host::Host;
 pub fn check_prerequisites() -> Result<(), Failure> {
     if !rustix::process::geteuid().is_root() {
         return Err(missing_prerequisite_error(
-            "it creates network and mount namespaces",
+            "it needs root privileges to create network and mount namespaces",
             "run it as root",
         ));
     }
@@ -75,7 +75,7 @@ pub fn start_host(name: &str, exe: &Path, keep: bool) -> Result<Host, Failure> {
             "creating namespaces is not permitted",
             "run it as root, outside a restricted container",
         ),
-        _ => io_error_mapper("cannot create a host")(err),
+        _ => io_error_mapper("cannot create a simulated host")(err),
     })
 }
 
@@ -87,7 +87,7 @@ pub fn run_init_process(name: &str, keep: bool) -> EngineResult {
         "",
     );
     run.and_then(|_| testbed::host::run_init(name, keep))
-        .map_err(io_error_mapper("cannot set up a host"))
+        .map_err(io_error_mapper("cannot set up a simulated host"))
 }
 
 /// Returns a command that runs in `host`, in its own process group. Ctrl-C then reaches only the
@@ -282,7 +282,8 @@ fn mount_image(host: &Host, image: &Path, mount_point: &Path) -> bool {
             .args(["-t", "ext4", &device])
             .arg(mount_point),
     );
-    // The detach takes effect when the host's mounts are gone.
+    // The kernel defers the detach until the disk is unmounted, so the loop device is freed
+    // automatically when the host exits.
     command_succeeds(command_in_host(host, "losetup").args(["--detach", &device]));
     mounted
 }

@@ -185,14 +185,14 @@ pub fn run_helper_process(part: &DemoPart) -> EngineResult {
         DemoPart::CheckTree { dir, manifest } => {
             let mut findings = Findings::default();
             check::compare_tree_with_manifest(dir, manifest, &mut findings)
-                .map_err(io_error_mapper("cannot check the tree"))?;
+                .map_err(io_error_mapper("cannot check the generated files"))?;
             print(serde_json::json!(findings))
         }
         DemoPart::List { dir } => {
             let mut out = io::BufWriter::new(io::stdout().lock());
             let written =
                 tree::write_tree_listing(dir, &mut out).and_then(|_| io::Write::flush(&mut out));
-            written.map_err(io_error_mapper("cannot list a tree"))
+            written.map_err(io_error_mapper("cannot list the replicated files"))
         }
     }
 }

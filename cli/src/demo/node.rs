@@ -113,7 +113,7 @@ impl Node {
         }
         fs::remove_dir_all(self.run_dir())
             .and_then(|()| fs::create_dir_all(self.run_dir()))
-            .map_err(io_error_mapper("cannot empty a run directory"))?;
+            .map_err(io_error_mapper("cannot empty the run directory of a demo node"))?;
         hosts::delete_links(outside, self.number);
         hosts::connect_node_to_networks(outside, &self.host, self.number)?;
         self.start_daemon()
@@ -125,7 +125,7 @@ impl Node {
             .create(true)
             .append(true)
             .open(self.log_path())
-            .map_err(io_error_mapper("cannot write a log"))?;
+            .map_err(io_error_mapper("cannot open the daemon's log file"))?;
         let mut command = command_in_host(&self.host, &self.paths.exe);
         command
             .arg("--config")
@@ -139,7 +139,7 @@ impl Node {
         let child = command
             .stdout(
                 log.try_clone()
-                    .map_err(io_error_mapper("cannot write a log"))?,
+                    .map_err(io_error_mapper("cannot open the daemon's log file"))?,
             )
             .stderr(log)
             .spawn();

@@ -24,7 +24,7 @@ pub struct DemoOutput {
     json: bool,
     terminal: bool,
     bold: bool,
-    /// The range of `KINDS` that is shown.
+    /// The columns of the latency table that are shown, as indices into `KINDS`.
     kinds: std::ops::Range<usize>,
     summary: serde_json::Map<String, Value>,
 }

@@ -226,7 +226,7 @@ pub fn create_database(env: &DemoEnv, database: Database) -> EngineResult {
                 run_command_with_input(
                     command_in_host(host, "tee").arg("-a").arg(data.join(file)),
                     addition,
-                    "cannot write a configuration",
+                    "cannot write the PostgreSQL configuration",
                 )?;
             }
             let mut command = command_in_host(host, "setpriv");
@@ -321,8 +321,8 @@ pub fn run_clients(database: Database, to: SocketAddr, workers: u32) -> EngineRe
         .map_err(io_error_mapper("the database client failed"))
 }
 
-/// Runs transactions on one connection until it closes. A worker ID is taken from `next` only once
-/// the server has responded.
+/// Runs transactions on one connection until it closes. The connection takes its worker ID from the
+/// counter `next` only after the server has responded, so failed attempts use up no IDs.
 fn run_session(database: Database, next: &AtomicU32, stop: &AtomicBool) -> io::Result<()> {
     let mut shell = Shell::open(&mut database.build_client_command())?;
     let greeting = shell

@@ -68,7 +68,7 @@ pub fn write_sample_file_tree(env: &DemoEnv, files: u32, out: &mut DemoOutput) -
         .args(["--files", &files.to_string()])
         .arg("--manifest")
         .arg(env.path("manifest"));
-    let built: TreeSize = run_and_parse_json(&mut command, "cannot build the tree")?;
+    let built: TreeSize = run_and_parse_json(&mut command, "cannot generate the sample files")?;
     let seconds = start.elapsed().as_secs_f64();
     out.clear_progress();
     out.print_step(
@@ -250,7 +250,8 @@ pub fn switch_over(
         env.interrupt.fail_if_interrupted()?;
         match env.nodes[0].call_daemon::<CommandResponse>(&Request::Swap(default_module_command()))
         {
-            // The command is refused until both nodes know that they are ready.
+            // Retry, because the switchover is refused until each node has learned that the other
+            // is ready.
             Err(err) if err.kind == FailureKind::Refused && Instant::now() < deadline => {
                 std::thread::sleep(Duration::from_millis(50))
             }
@@ -283,7 +284,7 @@ pub fn kill_primary_and_check_data(
     app: App,
     out: &mut DemoOutput,
 ) -> EngineResult {
-    out.print_title("2  node1 fails: all its links and processes at once");
+    out.print_title("2  node1 fails: it loses all its links and processes at once");
     work.recorder.reset_counters();
     hosts::set_links_up_or_down(&env.outside, 0, Links::All, false)?;
     env.nodes[0].kill();
@@ -340,7 +341,7 @@ pub fn rejoin_node(
     out.print_step(
         "resync",
         format!(
-            "{}, sent {} of {} changed, in {:.1} s",
+            "{}, sent {} of {} marked as changed, in {:.1} s",
             describe_resync_scan(everything, files),
             render::format_bytes(sent),
             render::format_bytes(estimate.bytes_at_most.max(sent)),
@@ -357,7 +358,7 @@ pub fn rejoin_node(
     out.print_step(
         "application",
         format!(
-            "never stopped: {} acknowledged meanwhile, longest pause {}",
+            "never stopped: {} operations acknowledged meanwhile, longest pause {}",
             format_thousands(served.ack_count),
             format_milliseconds(served.gap)
         ),
@@ -379,7 +380,7 @@ fn describe_resync_scan(everything: bool, files: Option<u32>) -> String {
     }
 }
 
-/// The reason codes with which a node stops serving or yields to its peer.
+/// The reason codes that a node logs when it stops serving or yields the primary role to its peer.
 const REFUSALS: [&str; 6] = [
     "fenced",
     "superseded",
@@ -406,7 +407,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
     out.print_step(
         "outage",
         format!(
-            "{}, then node2 serves with the witness's grant",
+            "{}, then node2 serves with the witness's permission",
             format_milliseconds(served.gap)
         ),
     );
@@ -414,7 +415,7 @@ pub fn partition_nodes(env: &DemoEnv, work: &mut Workload, out: &mut DemoOutput)
     let idle =
         |status: &ModuleStatus| !matches!(status.local.state.as_str(), "PRIM" | "ALONE" | "");
     first.wait_for_status(
-        "aware that it was superseded",
+        "aware that node2 has taken over",
         STEP_TIMEOUT,
         &env.interrupt,
         idle,
@@ -503,13 +504,13 @@ pub fn verify_results(
     out.print_step(
         "trees",
         format!(
-            "{} paths of node1 and node2: equal",
+            "all {} paths are equal on node1 and node2",
             format_thousands(count as u64)
         ),
     );
     out.print_step(
         "",
-        "names, types, content, modes, owners, times to the nanosecond, links, attributes",
+        "compared: names, types, content, modes, owners, times (ns), links, attributes",
     );
     if app == App::Ledger {
         check_tree_matches_manifest(env, out)
@@ -541,7 +542,7 @@ fn list_file_trees_on_both_nodes(env: &DemoEnv, app: App) -> Result<[String; 2],
 }
 
 fn spawn_tree_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), Failure> {
-    let to_failure = io_error_mapper("cannot list a tree");
+    let to_failure = io_error_mapper("cannot list the replicated files");
     let path = env.path(&format!("listing{}", index + 1));
     let mut command = env.build_helper_command(&env.nodes[index].host, "list");
     command
@@ -552,7 +553,7 @@ fn spawn_tree_listing(env: &DemoEnv, index: usize) -> Result<(Child, PathBuf), F
 }
 
 fn read_tree_listing(mut child: Child, path: PathBuf) -> Result<String, Failure> {
-    let to_failure = io_error_mapper("cannot list a tree");
+    let to_failure = io_error_mapper("cannot list the replicated files");
     if !child.wait().map_err(to_failure)?.success() {
         return Err(to_failure(std::io::Error::other(
             "a file could not be read",
@@ -569,11 +570,11 @@ fn check_tree_matches_manifest(env: &DemoEnv, out: &mut DemoOutput) -> EngineRes
         .arg("--manifest")
         .arg(env.path("manifest"));
     let findings: crate::demo::check::Findings =
-        crate::demo::run_and_parse_json(&mut command, "cannot read the tree")?;
+        crate::demo::run_and_parse_json(&mut command, "cannot read the generated files")?;
     out.print_step(
         "files",
         format!(
-            "{} of {} match the data written in step 1",
+            "{} of {} files match the data written in step 1",
             format_thousands(findings.files_equal),
             format_thousands(findings.files)
         ),

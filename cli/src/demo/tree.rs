@@ -29,10 +29,10 @@ pub fn generate_tree(root: &Path, files: u32, manifest: &Path) -> Result<TreeSiz
         generate_directory_files(root, files, dir_index as u32)
     });
     let (lines, bytes): (String, Vec<u64>) = directories
-        .map_err(io_error_mapper("cannot build the tree"))?
+        .map_err(io_error_mapper("cannot generate the sample files"))?
         .into_iter()
         .unzip();
-    fs::write(manifest, lines).map_err(io_error_mapper("cannot write the tree's digests"))?;
+    fs::write(manifest, lines).map_err(io_error_mapper("cannot write the file digests"))?;
     Ok(TreeSize {
         files: files.into(),
         bytes: bytes.iter().sum(),
@@ -95,7 +95,7 @@ pub fn write_tree_listing(root: &Path, out: &mut impl Write) -> io::Result<usize
     collect_paths(root, root, &mut paths)?;
     paths.sort_unstable();
     let lines = map_on_all_cores(paths.len(), |index| describe_path(root, &paths[index]))?;
-    // A hard link refers to the first name of its file.
+    // Map each inode to its first path, so that further hard links to it can name that path.
     let mut first: HashMap<u64, usize> = HashMap::new();
     for (index, (inode, links, text)) in lines.into_iter().enumerate() {
         let first_link = if links > 1 {

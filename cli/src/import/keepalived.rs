@@ -230,7 +230,7 @@ fn select_instance<'a>(
         (None, 1) => 0,
         (None, _) => {
             let hint = format!(
-                "each becomes a separate module: select one with --instance {}",
+                "each instance becomes a separate module: select one with --instance {}",
                 names[0]
             );
             return Err(import_error(
@@ -257,7 +257,7 @@ struct InstanceReader<'a> {
     scripts: BTreeMap<&'a str, &'a Statement>,
     files: Vec<RenderedFile>,
     context: &'a ImportContext,
-    /// The notify commands by keyword.
+    /// The `notify_*` statements (commands that keepalived runs on a state change), by keyword.
     commands: BTreeMap<&'a str, &'a Statement>,
 }
 
@@ -313,8 +313,8 @@ impl<'a> InstanceReader<'a> {
                     self.notes.add_action_required_note(
                         line,
                         keyword,
-                        "they do not move with the address: add them in `start` and remove them \
-                         in `stop`",
+                        "routes and rules do not move with the address: add them in the `start` \
+                         script and remove them in `stop`",
                     );
                 }
                 "group" if part.keyword() == "vrrp_sync_group" => {}
@@ -351,7 +351,7 @@ impl<'a> InstanceReader<'a> {
             .nth(1)
             .map(String::as_str);
         self.draft.virtual_ip.push(VirtualIp {
-            // Without a prefix, keepalived adds a host address.
+            // Without a prefix length, keepalived uses /32 (or /128 for IPv6).
             address: format_cidr(ip, given.unwrap_or(host_prefix)),
             interface: device.or(interface).map(str::to_owned),
             on_loss: (self.draft.kind == ModuleKind::Mirror).then_some("failover"),
@@ -552,13 +552,13 @@ impl<'a> InstanceReader<'a> {
                         0,
                         path,
                         format!(
-                            "keepalived had a script only for the opposite transition: add its \
-                             counterpart to `{path}`"
+                            "keepalived had a notify script for only one of start and stop: add \
+                             the commands for the other to `{path}`"
                         ),
                     );
                     self.files.push(make_rendered_file(
                         path,
-                        "#!/bin/sh\n# keepalived had no script for this.\n",
+                        "#!/bin/sh\n# keepalived had no notify script for this state change.\n",
                         true,
                     ));
                 }
@@ -622,11 +622,11 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
     for (content, line) in text.lines().zip(1..) {
         let mut begun = false;
         for token in tokenize(content).ok_or((line, "unterminated quotation mark"))? {
-            let within = open.last_mut().expect("the top level is never popped");
+            let within = open.last_mut().expect("the block stack should not be empty");
             match token {
                 Token::Word(word) if begun => within
                     .last_mut()
-                    .expect("a statement has been started")
+                    .expect("the current statement should exist")
                     .words
                     .push(word),
                 Token::Word(word) => {
@@ -646,7 +646,7 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
                     begun = false;
                 }
                 Token::Close => {
-                    let block = open.pop().expect("the top level is never popped");
+                    let block = open.pop().expect("the block stack should not be empty");
                     let opener = open.last_mut().and_then(|within| within.last_mut());
                     opener.ok_or((line, "unmatched closing brace"))?.block = block;
                     begun = false;

@@ -15,7 +15,8 @@ use std::time::SystemTime;
 /// The column headers of a module's node table.
 const HEADERS: [&str; 6] = ["NODE", "STATE", "DATA", "READY", "SINCE", "REASON"];
 
-/// Renders all modules, followed by the findings. `colours` enables terminal colours.
+/// Renders all modules, followed by the problems that the daemon has detected. `colours` enables
+/// terminal colours.
 pub fn render_cluster_status(status: &ClusterStatus, now: SystemTime, colours: bool) -> String {
     let quorum = match status.quorum.kind.as_str() {
         "" | "none" => "no quorum configured".to_owned(),
@@ -260,7 +261,8 @@ fn render_detail_lines(module: &ModuleStatus) -> Vec<String> {
     lines
 }
 
-/// Formats the replication transport of the reachable nodes; per node, unless both use the same.
+/// Formats the replication transport (io_uring or plain sockets) of the reachable nodes. It is
+/// listed per node only if they differ.
 fn format_transports(module: &ModuleStatus) -> Option<String> {
     let in_use: Vec<_> = module
         .nodes
@@ -502,8 +504,8 @@ pub fn render_monitoring_output(
     )
 }
 
-/// Formats the plugin's exit code and line from `found`. `ok_text` supplies the text if nothing was
-/// found.
+/// Returns the exit code and output line of the monitoring plugin for the problems in `found`.
+/// `ok_text` supplies the text if there are none.
 pub fn format_monitoring_result(
     mut found: Vec<(Level, String)>,
     ok_text: impl Fn() -> String,

@@ -33,8 +33,8 @@ pub struct Proposal {
     pub directories: Vec<PathBuf>,
     /// The observations and the conclusions drawn from them.
     pub reasons: Vec<String>,
-    /// The open questions that the administrator must check. Each continues the heading "Could not
-    /// be determined:".
+    /// The open questions that the administrator must check. They are printed as a list below the
+    /// heading "Could not be determined:", so each is worded to complete that phrase.
     pub unknown: Vec<String>,
     /// The units that must be disabled on both servers.
     pub units: Vec<String>,
@@ -107,7 +107,7 @@ impl Refusal {
                  directory=DIR",
             ),
             Refusal::NoWrites => (
-                "no data that it writes was found",
+                "no directory in which it writes data was found",
                 "specify its data with --set directory=DIR. If it has none, `--from farm` runs \
                  it on all nodes and `--from service` on one",
             ),
@@ -346,8 +346,8 @@ fn find_data_directories(facts: &ServiceFacts, proposal: &mut Proposal) -> Vec<P
     found
 }
 
-/// Chooses the part of a program directory to replicate: the only subdirectory that is written, if
-/// there is just one, or else all of it.
+/// For a directory that holds the service's programs, chooses what to replicate: the subdirectory
+/// that the service writes to, if there is only one, or else the whole directory.
 fn choose_data_dir_within_program_dir(
     top: &Path,
     written: &BTreeSet<&Path>,
@@ -379,9 +379,9 @@ fn choose_data_dir_within_program_dir(
         return subdir.clone();
     }
     proposal.unknown.push(format!(
-        "how it is updated: {shown} is replicated with its programs, because it writes among \
-         them. Install updates on the primary only, and install nothing in that directory on the \
-         other server"
+        "how it is updated: {shown} is replicated with its programs, because the service writes \
+         its data next to them. Install updates on the primary only, and install nothing in that \
+         directory on the other server"
     ));
     top.to_owned()
 }
@@ -419,7 +419,8 @@ fn add_replicated_directories(
             } else {
                 pattern
             });
-            // Stale PID files and sockets prevent some applications from starting after a crash.
+            // Exclude PID files and sockets, because leftover ones prevent some applications from
+            // starting after a crash.
             if *kind != LocalKind::Logs && !path.to_string_lossy().contains(' ') {
                 clear.push(path.display().to_string());
             }
@@ -479,7 +480,7 @@ fn describe_data_directory_evidence(evidence: Evidence) -> &'static str {
     match evidence {
         Evidence::Open => "files in it are open for writing",
         Evidence::Changed => "files in it have changed since the service started",
-        Evidence::Declared => "the unit declares it as its data",
+        Evidence::Declared => "the unit declares it as a data directory",
         Evidence::Owned => "it belongs to the service's user",
     }
 }
@@ -645,7 +646,8 @@ fn add_related_units(unit: &Unit, proposal: &mut Proposal) {
     if !triggers.is_empty() {
         let all = triggers.iter().cloned().collect::<Vec<_>>().join(" ");
         proposal.reasons.push(format!(
-            "{all} can start it at any time, so the module starts and stops that too."
+            "{all} can start it at any time, so the module also starts and stops these trigger \
+             units."
         ));
         proposal.values.insert("triggers".into(), all);
     }

@@ -42,8 +42,8 @@ pub enum Request {
     /// Starts or stops draining a farm server, according to `on`. A drained server accepts no new
     /// clients.
     Drain(ModuleCommand),
-    /// Enables or disables the guard mounts that cover a stopped module's directories, according to
-    /// `on`.
+    /// Enables or disables, according to `on`, the read-only mounts that protect a stopped module's
+    /// directories from writes.
     Guard(ModuleCommand),
     /// Returns the [`status::ClusterStatus`] of one module or of all modules.
     Status {
@@ -115,7 +115,8 @@ pub enum Request {
         #[serde(default)]
         dry_run: bool,
     },
-    /// Applies a node replacement on one node. Returns [`NodeReplaceResult`].
+    /// Records on one node that another node's server has been replaced. Returns
+    /// [`NodeReplaceResult`].
     NodeReplaced {
         node: String,
         serial: u32,

@@ -37,10 +37,11 @@ pub struct NodeConfig {
     pub id: NodeId,
     /// The node's name, as accepted by `--node`.
     pub name: String,
-    /// The node's addresses, in an order of networks that is the same on all nodes.
+    /// The node's addresses, one entry per network. The networks are in the same order on all
+    /// nodes.
     pub networks: Vec<Network>,
-    /// Distinguishes successive servers with this name. The first is 0, and `understudy node
-    /// replace` assigns a higher number.
+    /// Distinguishes a replacement server from earlier servers with the same node name. The first
+    /// server has 0, and `understudy node replace` assigns a higher number.
     pub serial: u32,
 }
 
@@ -66,12 +67,13 @@ pub enum Quorum {
     Witness {
         /// The address of the witness.
         address: SocketAddr,
-        /// A key that authorises only voting.
+        /// The file with the witness's key. Unlike the cluster key, it authorises only requests to
+        /// the witness.
         key_file: PathBuf,
     },
     /// An address that responds to pings.
     Tiebreaker {
-        /// Usually the router.
+        /// The address to ping, usually the router's.
         address: IpAddr,
     },
     /// An existing etcd cluster, which may be shared with other applications.
@@ -195,7 +197,8 @@ pub struct Fence {
     pub command: Vec<String>,
     /// The time limit for the agent. A failure or timeout is reported and prevents the failover.
     pub timeout: std::time::Duration,
-    /// Without a quorum, how much longer the node that is listed later waits before it fences.
+    /// Without a quorum, the extra time that the node listed later in `cluster.toml` waits before
+    /// it fences, so that two isolated nodes do not power each other off.
     pub delay: std::time::Duration,
 }
 

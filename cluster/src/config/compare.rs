@@ -10,7 +10,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Smaller clock differences are not reported, because exchanging the facts takes time too.
+/// The largest clock difference between two nodes that is not reported. It allows for the time that
+/// exchanging their clock readings takes.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// The properties of one node that are compared with other nodes. Daemons exchange them.
@@ -47,7 +48,8 @@ pub struct Owner {
     pub group: Option<String>,
 }
 
-/// Gathers the facts of this machine. `node` is its name and `version` the program version.
+/// Collects the properties of this machine that are compared with other nodes. `node` is its name
+/// and `version` the program version.
 pub fn gather_node_facts(
     cluster: &Cluster,
     modules: &[Module],
@@ -151,7 +153,10 @@ fn compare_config_digests(a: &NodeFacts, b: &NodeFacts, all: &mut Vec<ConfigFind
     }
     for (name, digest) in &a.modules {
         if b.modules.get(name).is_some_and(|other| other != digest) {
-            differ(format!("module {name}"), "its directory differs between");
+            differ(
+                format!("module {name}"),
+                "its configuration directory differs between",
+            );
         }
     }
     for (with, without) in [(a, b), (b, a)] {
@@ -224,7 +229,8 @@ impl Account<'_> {
             change,
             ..
         } = self;
-        // An ID without a name cannot be compared. The node's local check reports it.
+        // A UID or GID without an account name cannot be compared. The node's own configuration
+        // check reports it.
         let Some(name) = self.name else { return };
         let taken = self
             .peer_accounts

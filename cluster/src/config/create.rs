@@ -70,11 +70,11 @@ fn choose_default_nodes(template: &Template, directory: &Path) -> Result<Option<
             .first()
             .map(|node| node.name.clone())),
         (_, 1) => refuse(
-            "it needs two nodes, but the cluster has only one",
+            "the module needs two nodes, but the cluster has only one",
             "add the other machine first with `understudy invite`".into(),
         ),
         ("mirror", 3..) => refuse(
-            "it runs on two nodes, but the cluster has more",
+            "a mirror runs on exactly two nodes, but the cluster has more",
             format!("choose two of {all}: --set nodes={},{}", names[0], names[1]),
         ),
         _ => Ok(Some(all)),

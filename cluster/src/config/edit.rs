@@ -25,8 +25,8 @@ pub enum EditError {
     Invalid(Problem),
     /// The table to edit is written in a form that this editor does not support.
     #[error(
-        "cluster.toml has no [[node]] table{0} on separate lines: write {1} there on every node, \
-         then run `understudy reload`"
+        "cannot edit cluster.toml automatically, because it has no [[node]] table{0} written on \
+         separate lines: add `{1}` by hand on every node, then run `understudy reload`"
     )]
     UnsupportedLayout(String, String),
 }
@@ -79,7 +79,8 @@ fn edit_file(
 ) -> Result<Cluster, EditError> {
     let path = dir.join(CLUSTER_FILE);
     let text = change(&fs::read_to_string(&path)?).ok_or_else(&layout_error)?;
-    // Use the same directory, so that relative paths resolve identically.
+    // Write the edited copy next to the original, so that relative paths in it resolve identically
+    // when it is validated.
     let next = dir.join(format!(".{CLUSTER_FILE}.next"));
     let mut file = File::create(&next)?;
     file.set_permissions(fs::metadata(&path)?.permissions())?;
@@ -99,7 +100,8 @@ fn edit_file(
     result
 }
 
-/// Sets the serial number of `node`, which distinguishes its server from those it replaced.
+/// Sets the serial number of `node`, which distinguishes its current server from earlier servers
+/// with the same name.
 ///
 /// # Errors
 /// On failure, the file is unchanged.
@@ -328,7 +330,7 @@ mod tests {
             set_node_serial(dir.path(), "b", 3)
                 .unwrap_err()
                 .to_string()
-                .contains("write serial = 3")
+                .contains("add `serial = 3`")
         );
         fs::write(&path, "schema = 1\n[[node]]\nname = \"a\"").unwrap();
         assert!(matches!(

@@ -16,7 +16,7 @@ pub const FARM_NODES: std::ops::RangeInclusive<usize> = 2..=32;
 pub const MAX_MODULES: usize = 1024;
 pub use fsrepl::limits::MAX_DIRECTORIES;
 /// Maximum bytes in the name of a replicated directory. The name is stored in the replica's
-/// identity.
+/// metadata file.
 pub const MAX_DIRECTORY_NAME_LEN: usize = 128;
 /// Maximum entries in any list.
 pub const MAX_LIST_LEN: usize = 1024;

@@ -51,8 +51,8 @@ pub struct Module {
     pub application: Option<Application>,
     /// The health checks that run while the module is running.
     pub checks: Vec<Check>,
-    /// The drift check: a script that prints state that is not replicated but must be identical on
-    /// both nodes.
+    /// A script that prints state that is not replicated but must be identical on both nodes. The
+    /// outputs are compared to detect configuration drift.
     pub drift_check: Option<PathBuf>,
     /// User-defined environment variables for the module's scripts.
     pub variables: BTreeMap<String, String>,
@@ -141,7 +141,7 @@ pub struct ReplicateConfig {
     pub name: String,
     /// The absolute path.
     pub directory: PathBuf,
-    /// Anchored patterns of the paths that are not replicated.
+    /// Patterns of the paths that are not replicated, anchored at the replicated directory.
     pub exclude: Vec<String>,
     /// Relative paths that must exist before the module starts as primary.
     pub require: Vec<PathBuf>,
@@ -335,7 +335,7 @@ pub struct BalanceRule {
     pub protocol: Protocol,
     /// The destination port.
     pub port: u16,
-    /// The unit of traffic that is assigned to one server.
+    /// Whether traffic is assigned to a server per client or per connection.
     pub affinity: Affinity,
 }
 
@@ -348,7 +348,7 @@ pub enum Protocol {
     Udp,
 }
 
-/// The unit of traffic that is assigned to one server.
+/// Whether traffic is assigned to a server per client or per connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Affinity {
     /// All connections of a client go to the same server.

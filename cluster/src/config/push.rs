@@ -179,8 +179,9 @@ pub fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError>
     install_config_with_keys(dir, images, &[])
 }
 
-/// Like [`install_config`], and also installs key files, which only an invitation to join the
-/// cluster carries. They are placed next to `cluster.toml` and replace files of the same name.
+/// Like [`install_config`], but also installs key files, which a node receives only when it joins
+/// the cluster by invitation. They are placed next to `cluster.toml` and replace files of the same
+/// name.
 pub fn install_config_with_keys(
     dir: &Path,
     images: &[FileImage],
@@ -299,8 +300,8 @@ fn is_transferable_path(path: &str) -> bool {
     if path == CLUSTER_FILE {
         return true;
     }
-    // `components` ignores repeated slashes, trailing slashes and inner dots, so the normalised
-    // path must equal the original.
+    // `Path::components` hides repeated slashes, trailing slashes and inner `.` components. To
+    // reject them, require that the rejoined components equal the original path.
     let parts: Option<Vec<&str>> = Path::new(path)
         .components()
         .map(|part| match part {
@@ -498,9 +499,9 @@ fn find_quorum_change_problem(dir: &Path, next: &Cluster) -> Option<&'static str
         ),
         (Some(Quorum::Witness { .. }), Some(Quorum::Witness { .. })) => None,
         (_, Some(Quorum::Witness { key_file, .. })) if !key_file.exists() => Some(
-            "it configures a witness whose key this node lacks, so the daemon would not start: \
-             run `understudy invite` on the node that has the key, and `understudy join ADDRESS \
-             CODE --replace` on this node",
+            "the pushed configuration uses a witness whose key this node lacks, so the daemon \
+             would not start: run `understudy invite` on the node that has the key, and \
+             `understudy join ADDRESS CODE --replace` on this node",
         ),
         _ => None,
     }

@@ -41,7 +41,7 @@ pub(super) fn read_text(file: &Path) -> Result<String, Problem> {
         .read_to_end(&mut bytes)
         .map_err(unreadable)?;
     if bytes.len() as u64 > limits::MAX_FILE_BYTES {
-        return Err(problem("a larger file".into()));
+        return Err(problem("a file larger than 1 MiB".into()));
     }
     String::from_utf8(bytes).map_err(|_| problem("invalid UTF-8".into()))
 }
@@ -291,7 +291,8 @@ impl<'d> Value<'d> {
         }
     }
 
-    /// Returns any string without a NUL, which could not be passed to a program or system call.
+    /// Returns the value as a string. A string that contains a NUL is rejected, because it could
+    /// not be passed to a program or system call.
     pub(super) fn read_text(&self, expected: &str) -> Option<&'d str> {
         match self.value {
             DeValue::String(text) if !text.contains('\0') => Some(text),

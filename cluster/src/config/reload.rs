@@ -29,7 +29,8 @@ pub struct KeyChange {
     pub kind: ChangeKind,
     /// The point at which the change takes effect.
     pub takes_effect: TakesEffect,
-    /// True if the key is in `cluster.toml`, so that a restart refers to the daemon.
+    /// True if the key is in `cluster.toml`. If the change needs a restart, it is then the daemon
+    /// that must be restarted, not a module.
     pub cluster: bool,
 }
 
@@ -243,7 +244,7 @@ fn compare_replicate_tables(changes: &mut KeyChanges, old: &Module, new: &Module
         &after.directory,
         TakesEffect::AfterRestart,
     );
-    // Both engines of a session must use the same exclusions.
+    // The replication engines on both nodes must use the same exclude patterns.
     changes.compare_value(
         "replicate.exclude",
         &before.exclude,
@@ -352,11 +353,13 @@ pub fn list_cluster_changes(old: &Cluster, new: &Cluster) -> Vec<KeyChange> {
             .collect::<Vec<_>>()
     };
     if order(old) != order(new) {
-        // A node's position is its identity in the state that the other nodes store.
+        // Nodes refer to each other in their stored state by position in this list, so a new order
+        // requires a restart.
         changes.push("node", ChangeKind::Changed, AfterRestart);
     }
-    // Ignore a node's serial number, which `understudy node replace` increases. A new one takes
-    // effect immediately on the other nodes, and the node itself reads it when its daemon starts.
+    // Ignore the serial numbers, which `understudy node replace` increases, because they need no
+    // restart: the other nodes apply a new number immediately, and the replacement server reads it
+    // when its daemon starts.
     let without_serials = |nodes: &[NodeConfig]| {
         nodes
             .iter()

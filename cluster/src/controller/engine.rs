@@ -13,11 +13,11 @@ pub struct EngineReport {
     pub primary: bool,
     /// True if the directory is mounted (primary only).
     pub serving: bool,
-    /// True if it is connected to the peer's engine.
+    /// True if the engine is connected to the peer's engine.
     pub session: bool,
     /// True if both copies are in sync.
     pub in_sync: bool,
-    /// True if it acknowledges writes without a secondary.
+    /// True if the engine acknowledges writes without a secondary (degraded).
     pub alone: bool,
     /// The reason why I/O is suspended, if it is.
     pub suspend_reason: Option<String>,
@@ -92,7 +92,8 @@ impl Controller {
             Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => {
                 self.dispatch_to_state_machine(event_for_cause(cause, report.reason.clone()))
             }
-            // From here on, this is handled like an engine that was killed.
+            // Kill the failed engine. Its exit then goes through the normal handling of a killed
+            // engine.
             Some(Cause::Failed | Cause::PrimaryRefused | Cause::Unreachable) => {
                 self.effects.push(Effect::KillEngine)
             }
@@ -147,8 +148,9 @@ impl Controller {
     }
 }
 
-/// Returns true if the primary has begun to continue degraded. In phase `Prim`, this holds even if
-/// no earlier report showed the loss of the secondary.
+/// Returns true if the primary has just begun to run without its secondary (degraded). While the
+/// failover state machine is still in phase `Prim` (in sync), this holds even if no earlier engine
+/// report showed the loss of the secondary.
 fn became_degraded(report: &EngineReport, previous: &EngineReport, phase: Phase) -> bool {
     let was_mirrored = previous.suspend_reason.is_some() || previous.in_sync;
     report.alone
@@ -214,8 +216,8 @@ mod tests {
             event_for_engine_exit(refused(Cause::Cancelled), serving_primary_report()),
             died("b serves")
         );
-        // The engine could not write the cause because its run directory was full, but the daemon
-        // had received it in a report.
+        // The engine could not write its exit cause to a file because its run directory was full,
+        // but the daemon had already received the cause in a status report.
         let reported = EngineReport {
             exit_cause: Some(Cause::Superseded),
             reason: "b serves".into(),
@@ -231,9 +233,9 @@ mod tests {
         );
     }
 
-    /// Regression test: an engine report sent after the grant to continue degraded, but before the
-    /// engine did so, showed it neither suspended nor degraded. The module was then shown with I/O
-    /// suspended indefinitely.
+    /// Regression test: an engine sent a report after it was permitted to continue degraded but
+    /// before it did so, showing it neither suspended nor degraded. The daemon then missed the
+    /// change to degraded, and the status showed I/O as suspended indefinitely.
     #[test]
     fn degradation_is_detected_after_any_previous_report() {
         let in_sync = EngineReport {

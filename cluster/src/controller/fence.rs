@@ -1,4 +1,5 @@
-//! The controller's logic for fencing without a quorum; see [`crate::quorum::fence`].
+//! Decides when the peer must be fenced (powered off) before this node is promoted, and tracks the
+//! last contact with it. The rules for fencing without a quorum are in [`crate::quorum::fence`].
 
 use super::{Controller, Effect, Input};
 use crate::Moment;
@@ -29,7 +30,8 @@ impl Controller {
                 self.now.saturating_sub(view.policy.profile.promote)
             }
             Input::Event(Event::Presence(Presence::Reachable)) => self.now,
-            // Engines can begin a session while the daemons exchange no heartbeats.
+            // A new replication session also counts as contact, because the engines can connect
+            // while the daemons exchange no heartbeats.
             Input::Stored(stored) if stored.session != self.stored.session => self.now,
             _ => self.last_contact.unwrap_or(self.now),
         };
@@ -43,7 +45,8 @@ impl Controller {
             if self.accepted {
                 return presence != Presence::Reachable;
             }
-            // A promotion request is granted only after any fencing that it needs.
+            // This promotion comes from a granted request, and arbitration has already fenced the
+            // peer if that was necessary.
             if step.from == Phase::Asking {
                 return false;
             }
@@ -51,8 +54,9 @@ impl Controller {
         presence == Presence::Lost
     }
 
-    /// Takes the failover lease back after a clean stop, so that this node can start later without
-    /// fencing its peer. Makes one attempt per replication session.
+    /// After a clean stop, moves the failover lease (the right to continue alone) back to this
+    /// node, so that it can start later without fencing its peer. Makes one attempt per replication
+    /// session.
     pub(super) fn reclaim_failover_lease(&mut self) {
         let view = self.machine.decision_inputs();
         let should_reclaim = view.policy.arbitrates_by_fencing

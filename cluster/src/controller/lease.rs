@@ -1,5 +1,6 @@
-//! Drives the failover lease while the pair is in sync. The primary decides which node holds it,
-//! and the secondary records each decision and confirms it.
+//! Drives the failover lease, which determines who may continue alone if the nodes lose contact.
+//! While the pair is in sync, the primary decides who holds the lease, and the secondary records
+//! each decision and confirms it.
 
 use super::{Controller, Effect, Session};
 use crate::Moment;
@@ -33,7 +34,8 @@ impl LeaseState {
         }
     }
 
-    /// Returns the session for which this node manages the lease as primary, if any.
+    /// Returns the replication session for which this node manages the failover lease as primary,
+    /// if any.
     pub(super) fn session(&self) -> Option<Session> {
         self.primary.as_ref().map(|(session, _)| *session)
     }
@@ -43,8 +45,8 @@ impl LeaseState {
         self.primary = None;
     }
 
-    /// Handles a failure to record a lease transfer. The effects that depended on the record were
-    /// not performed either.
+    /// Handles a failure to write the new holder of the failover lease to disk. The effects that
+    /// depended on that write were not performed either.
     pub(super) fn on_lease_transfer_write_failed(&mut self, session: Session, now: Moment) {
         self.recorded = None;
         if let Some((_, lease)) = self
@@ -109,7 +111,8 @@ impl Controller {
         ));
     }
 
-    /// Handles a lease message from the peer, in the session for which it was sent.
+    /// Handles a failover lease message from the peer. `session` is the replication session to
+    /// which the message applies.
     pub(super) fn on_lease_message(&mut self, session: Session, message: LeaseMessage) {
         if matches!(message, LeaseMessage::Given(_) | LeaseMessage::Taken(_)) {
             if self
@@ -150,8 +153,9 @@ impl Controller {
         });
     }
 
-    /// Periodically notifies the witness while this node runs degraded with the peer's consent or
-    /// under its own lease. A peer whose disk has been rolled back then learns that it is outdated.
+    /// Periodically tells the witness that this node is running degraded, if the witness did not
+    /// grant this itself (the peer consented, or this node held the failover lease). A peer whose
+    /// disk has been rolled back then learns from the witness that its data is outdated.
     pub(super) fn notify_witness_while_degraded(&mut self) {
         let policy = &self.machine.decision_inputs().policy;
         let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)
@@ -185,8 +189,8 @@ fn lease_actions_to_effects(
     let mut effects = Vec::new();
     while let Some(action) = actions.next() {
         effects.push(match action {
-            // Once the pair can survive the failure of either node (the lease is armed), the quorum
-            // is monitored continuously anyway.
+            // No explicit query is needed once the pair can survive the failure of either node
+            // (`armed`), because the daemon then polls the quorum continuously.
             LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping if armed => continue,
             LeaseAction::Witness(WitnessRequest::Query) | LeaseAction::Ping => Effect::QueryQuorum,
             LeaseAction::Witness(request) => Effect::SendToWitness(request),

@@ -33,8 +33,8 @@ use std::time::Duration;
 /// The time after a forced `stop` at which the application is killed.
 const FORCE_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Identifies one session of a generation. For a module with several directories, it stands for one
-/// session of each.
+/// Identifies a replication session (one connection between the two engines) by data generation and
+/// session number. For a module with several directories, it covers the sessions of all of them.
 pub type Session = (Generation, u64);
 
 /// The module's durable state on this node, as last read or written.
@@ -44,7 +44,7 @@ pub struct Stored {
     pub replica: Replica,
     /// True if a replica exists. Otherwise the directory holds data that is not protected yet.
     pub exists: bool,
-    /// The current session, or `None` without a replica.
+    /// The current replication session, or `None` without a replica.
     pub session: Option<Session>,
     /// The reason why a directory cannot be used, if one cannot.
     pub unavailable: Option<String>,
@@ -57,7 +57,7 @@ pub enum Input {
     Tick,
     /// An event that the failover table handles directly.
     Event(Event),
-    /// The durable state was read or written.
+    /// The replica's metadata was read from disk or written to it.
     Stored(Stored),
     /// A starting daemon found the engine running. The flag is true if the application is running
     /// too.
@@ -67,20 +67,20 @@ pub enum Input {
     /// The engine has exited: `None` after a clean shutdown, otherwise with its last reported cause
     /// and reason.
     EngineExited(Option<(Cause, String)>),
-    /// [`Effect::RequestPromotion`] was granted. Holds the generations that the peer had requested
-    /// for itself and then abandoned.
+    /// [`Effect::RequestPromotion`] was granted. Holds the data generations that the peer had
+    /// requested for its own promotion and has now abandoned.
     Granted(Vec<Generation>),
     /// The peer requests consent to continue without this node.
     PeerRequest(ConsentRequest),
-    /// [`Effect::RecordConsent`] is durable.
+    /// This node's consent to the peer continuing alone ([`Effect::RecordConsent`]) is now on disk.
     ConsentRecorded(ConsentResponse),
     /// A failover lease message from the peer.
     LeaseMessage(Session, LeaseMessage),
     /// A response from the quorum, and the time since the request was sent.
     Quorum(LeaseEvent, Duration),
-    /// [`Effect::MoveLease`] could not be recorded.
+    /// The new holder of the failover lease ([`Effect::MoveLease`]) could not be written to disk.
     LeaseMoveFailed(Session),
-    /// [`Effect::AddAddresses`] failed.
+    /// Adding the virtual addresses ([`Effect::AddAddresses`]) failed, for the given reason.
     AddressesFailed(String),
 }
 
@@ -92,7 +92,7 @@ pub struct ScriptContext {
     pub state: State,
     /// The state after the transition.
     pub next: State,
-    /// `start`, `stop`, `restart`, `swap`, `failover`, …
+    /// The cause of the transition: `start`, `stop`, `restart`, `swap`, `failover`, …
     pub action: &'static str,
 }
 
@@ -103,7 +103,8 @@ pub struct Promotion {
     pub generation: Option<Generation>,
     /// The generations that this promotion supersedes.
     pub superseded: Vec<Generation>,
-    /// True if the operator confirmed it with `--accept`, which overrides the quorum's record.
+    /// True if the operator forced the promotion with `--accept`, which overrides the quorum's
+    /// record.
     pub accepted: bool,
     /// True if the peer must be fenced first, provided that a fence command is configured.
     pub fence: bool,
@@ -124,8 +125,9 @@ pub enum Effect {
     RequestEngineExit,
     /// Stops the engine and reads the durable state (→ [`Input::Stored`]).
     StopEngine,
-    /// A primary drains and exits (→ [`Input::EngineExited`]). A secondary stops accepting
-    /// operations and exits (→ [`Input::Stored`]).
+    /// Shuts the engine down cleanly. A primary drains its pending writes and exits (→
+    /// [`Input::EngineExited`]). A secondary stops accepting operations and exits (→
+    /// [`Input::Stored`]).
     Quiesce,
     /// Kills an engine that has failed, whatever it is still doing.
     KillEngine,
@@ -144,10 +146,12 @@ pub enum Effect {
     RecordConsent(Generation, ConsentResponse),
     /// Responds to the peer's request for consent to continue without this node.
     Respond(ConsentResponse),
-    /// Durably records a change to the replica's identity (→ [`Input::Stored`]).
+    /// Durably records a change to the replica's metadata, such as its generation or data state (→
+    /// [`Input::Stored`]).
     Record(IdentityChange),
-    /// Moves the failover lease, for this session only. The nested effects are executed only once
-    /// the move is durable (→ [`Input::Stored`], [`Input::LeaseMoveFailed`]).
+    /// Records a new holder of the failover lease, valid for the given replication session only.
+    /// The nested effects are executed only once that record is durable (→ [`Input::Stored`],
+    /// [`Input::LeaseMoveFailed`]).
     MoveLease(LeaseHolder, Session, Vec<Effect>),
     /// Informs the witness that the operator has chosen this generation.
     OverrideWitness(Generation),
@@ -226,14 +230,16 @@ pub struct Controller {
     engine_running: bool,
     /// The engine's latest report, or the default before the first one.
     report: EngineReport,
-    /// The granted generation (`None` for a new one) and the generations that it supersedes.
+    /// Set once a promotion has been permitted: the data generation to begin (`None` to create a
+    /// new one) and the generations that it supersedes.
     granted: Option<(Option<Generation>, Vec<Generation>)>,
     accepted: bool,
     fence_peer_first: bool,
     /// The last time at which the peer was known to be running; `None` until the controller has
     /// handled its first input. See [`Controller::time_since_peer_contact`].
     last_contact: Option<Moment>,
-    /// The session whose failover lease this node has tried to take back after a clean stop.
+    /// The replication session for which this node has already tried to take the failover lease
+    /// back after a clean stop.
     reclaimed: Option<Session>,
     /// Whether this node had all acknowledged writes when it became primary. `None` if unknown, for
     /// example because an earlier daemon promoted it.
@@ -284,8 +290,10 @@ impl Controller {
             Input::Event(event) => self.preprocess_and_dispatch_event(event),
             Input::Stored(stored) => {
                 let previous = std::mem::replace(&mut self.stored, stored);
-                // A node must be unwilling before it evaluates an incomplete state, and must have
-                // the complete state before it is willing again.
+                // The order of these events matters. While a directory is unavailable, the
+                // replica's state is incomplete and must not lead to a promotion. So report an
+                // unavailable directory before the new state, and its return only after the new
+                // state.
                 let (was_available, reason) = (
                     previous.unavailable.is_none(),
                     self.stored.unavailable.clone(),
@@ -304,7 +312,8 @@ impl Controller {
             Input::Engine(report) => self.handle_engine_report(report),
             Input::EngineExited(reason) => self.handle_engine_exit(reason),
             Input::Granted(superseded) => {
-                // Ignore the grant if the promotion intent has been withdrawn in the meantime.
+                // Ignore the permission if this node has withdrawn its recorded intent to become
+                // primary in the meantime.
                 if let Some(next) = self.stored.replica.intent {
                     self.granted = Some((Some(next), superseded));
                     self.dispatch_to_state_machine(Event::Granted);
@@ -519,8 +528,8 @@ impl Controller {
             }
             Action::KillApplication => return self.escalate_application_stop(step),
             Action::StopAcknowledging | Action::FailRequests => Effect::FenceEngine,
-            // These need no effect: they are conveyed by the advertised state, or the machine has
-            // already performed them.
+            // These actions need no `Effect`: the peer learns of them from the state that this node
+            // advertises, or the state machine has already performed them.
             Action::Offer
             | Action::Refuse
             | Action::RecordFailure
@@ -555,7 +564,8 @@ impl Controller {
         };
         let accepted = std::mem::take(&mut self.accepted);
         let view = self.machine.decision_inputs();
-        // A lagging secondary can miss writes only if the old primary did not hand over cleanly.
+        // With `ack = "async"`, a promoted secondary may lack acknowledged writes, unless the old
+        // primary handed over cleanly.
         let may_lack_writes = view.policy.is_async && view.was_in_sync && !view.was_handed_over;
         let local = &self.stored.replica;
         // With `ack = "async"`, a primary still has its flushed writes after a power cut, but
@@ -592,8 +602,8 @@ impl Controller {
             .concat()
         });
         superseded.retain(|generation| !local.has_generation(*generation));
-        // On a node that is already primary, `--accept` only selects its history. On any other
-        // node, it also grants the promotion.
+        // On a node that is already primary, `--accept` only declares that its data wins over the
+        // peer's. On any other node, it also permits the promotion.
         if !matches!(step.to, Phase::Alone | Phase::Prim) {
             self.accepted = true;
             self.granted = Some((local.intent, superseded));
@@ -630,7 +640,7 @@ impl Controller {
     }
 
     fn start_application(&mut self, step: &Step) {
-        // Restore the addresses if they were removed temporarily.
+        // Add the virtual addresses again if they were removed temporarily.
         if !std::mem::replace(&mut self.wants_addresses, true) {
             self.effects
                 .push(Effect::AddAddresses(self.address_script_context()));
@@ -690,8 +700,9 @@ impl Controller {
         );
         match response {
             ConsentResponse::No(_) => self.effects.push(Effect::Respond(response)),
-            // Record a repeated consent too, because that withdraws any promotion request that this
-            // node has begun since. An unavailable disk may hold a replica.
+            // Record the consent even if it was given before, because recording it withdraws any
+            // promotion request that this node has begun since. Also try if the directory is
+            // unavailable, because its disk may hold a replica.
             _ if self.stored.exists || self.stored.unavailable.is_some() => self
                 .effects
                 .push(Effect::RecordConsent(request.next, response)),
@@ -725,7 +736,8 @@ mod tests {
     use crate::quorum::QuorumKind;
     use uuid::Uuid;
 
-    /// Regression test: the command line used to extract the required value from the message text.
+    /// Regression test: the command line used to parse the required `--accept` value out of the
+    /// refusal's text.
     #[test]
     fn refused_promotion_names_required_accept_value() {
         let machine = Machine::new(
@@ -794,8 +806,8 @@ mod tests {
         (controller, report)
     }
 
-    /// Regression test: the lease referred to a session that had ended, so the secondary ignored it
-    /// and the pair could never fail over.
+    /// Regression test: the primary's failover lease referred to a replication session that had
+    /// ended, so the secondary ignored the lease messages and the pair could never fail over.
     #[test]
     fn lease_adopts_session_whose_start_was_missed() {
         let (mut controller, report) = create_in_sync_controller(true);
@@ -806,8 +818,9 @@ mod tests {
         ));
     }
 
-    /// Regression test: after one failed write of the identity file, the lease was dropped. The
-    /// secondary could never take over, although the status showed that it could.
+    /// Regression test: after one failed write of the replica's metadata file, the transfer of the
+    /// failover lease was abandoned. The secondary could never take over, although the status
+    /// showed that it could.
     #[test]
     fn failed_lease_transfer_write_is_retried() {
         let (mut controller, _) = create_in_sync_controller(true);

@@ -60,7 +60,7 @@ impl AddressOperation {
 pub enum ModuleMessage {
     /// An event from the module's engine. The ID tells which start of the engine it belongs to.
     Engine(u64, ProcessEvent),
-    /// The state that the peer advertises.
+    /// The module's state on the peer, as last reported by the peer.
     Peer(Box<AdvertisedState>),
     /// The reachability of the peer.
     Presence(Presence),
@@ -74,7 +74,7 @@ pub enum ModuleMessage {
     /// The peer requests consent to continue without this node. A response of `None` means that no
     /// decision is possible now.
     PeerRequest(Box<ConsentRequest>, Sender<Option<ConsentResponse>>),
-    /// A failover lease message for the given generation and session.
+    /// A failover lease message for the given data generation and replication session.
     Lease(Generation, u64, LeaseMessage),
     /// A response from the quorum, and the time at which the request was sent.
     Quorum(QuorumResponse, Instant),
@@ -82,8 +82,8 @@ pub enum ModuleMessage {
     Command(Command, Sender<Result<String, Refusal>>),
     /// A dry run of a command. The response describes the effect and gives its reason code.
     DryRun(Command, Sender<Result<(String, &'static str), Refusal>>),
-    /// A command for a system shutdown. Unlike `Command`, it does not change the persistent desired
-    /// state.
+    /// A command that is issued because the machine is shutting down. Unlike `Command`, it does not
+    /// change the stored record of whether the module should be running.
     TransientCommand(Command, Sender<Result<String, Refusal>>),
     /// Restore the pre-resync snapshot. If the flag is true, only check that this is possible.
     RestoreSnapshot(bool, Sender<Result<RestoreResponse, Failure>>),

@@ -86,8 +86,8 @@ pub struct Node {
     pub boot: String,
     /// The cluster's keys.
     pub keys: SharedKeys,
-    /// For each node name, the serial number of the server that currently has it. The number is
-    /// raised when a server is replaced.
+    /// The serial number of the current server of each node. The number is raised when a server is
+    /// replaced by a new one with the same node name.
     pub serials: Serials,
     /// Set if this server has been replaced by another one.
     pub replaced: ReplacedNotice,
@@ -181,8 +181,8 @@ impl Node {
         self.loaded.1.notify_all();
     }
 
-    /// Waits until the modules are loaded, so that an early request does not find none. Returns
-    /// false on timeout.
+    /// Waits until the modules are loaded, so that a request during startup does not see an empty
+    /// module list. Returns false on timeout.
     pub fn wait_until_modules_loaded(&self) -> bool {
         let mut loaded = self.loaded.0.lock();
         if !*loaded {
@@ -321,8 +321,8 @@ impl Node {
         }
     }
 
-    /// Sends a heartbeat event to the mirrors of `peer`, and stores it for modules that start later
-    /// ([`Node::send_peer_state_to_new_module`]).
+    /// Sends a heartbeat event to every mirror module shared with `peer`, and stores it for modules
+    /// that start later ([`Node::send_peer_state_to_new_module`]).
     pub fn dispatch_heartbeat_event(&self, peer: NodeId, event: PeerUpdate) {
         let mut peer_states = self.peer_states.lock();
         let known = peer_states
@@ -377,8 +377,8 @@ pub fn build_state_event(state: &str, reason: &str, code: &str, consequence: Str
 
 // Warnings about the daemon's environment.
 //
-// Free space in the daemon's own directories: nothing fails immediately when they are full, but a
-// restarted daemon then has less state and events are not recorded.
+// Free space in the daemon's own directories: nothing fails immediately when they are full, but
+// events are not recorded, and neither is the state that a restarted daemon would need.
 //
 // Outdated programs: a process keeps the binary from which it was started. After an upgrade, the
 // daemon must be restarted, and engines keep running until a switchover.

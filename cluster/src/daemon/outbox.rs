@@ -12,7 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
-/// The capacity of a node's message queue. A sender that needs a response repeats its message.
+/// The capacity of the queue of messages to one node. Messages may be dropped, so a sender that
+/// needs a response repeats its message.
 const MESSAGE_QUEUE_LEN: usize = 1024;
 /// The capacity of the job queue.
 const JOB_QUEUE_LEN: usize = 1024;
@@ -43,7 +44,8 @@ pub struct Outboxes {
     jobs: Sender<Job>,
 }
 
-/// The node-level part of the advertised state.
+/// The information about this node itself that is sent to the other nodes along with the state of
+/// its modules.
 #[derive(Clone, Debug)]
 pub struct NodeInfo {
     /// The program version.
@@ -161,7 +163,7 @@ impl OutboxWorker {
     fn send_state(&self) {
         let (version, modules) = self.status_store.version_and_local_module_statuses();
         let text = |shown: &PeerStatus| {
-            serde_json::to_string(shown).expect("plain data serializes to JSON")
+            serde_json::to_string(shown).expect("a module's status should serialize to JSON")
         };
         let message = Message::AdvertisedState {
             version,

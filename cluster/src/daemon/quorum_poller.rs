@@ -74,7 +74,8 @@ fn query_quorum(
 struct Subscription {
     inputs: Sender<ModuleMessage>,
     renewed_at: Instant,
-    /// The last response and the time of its query. The state may have changed since.
+    /// The last quorum response, and when it was queried. The quorum's state may have changed since
+    /// then.
     response: Option<(QuorumResponse, Instant)>,
 }
 
@@ -222,7 +223,8 @@ fn run_poll_loop(
             last = queried_at;
             let responses = match query(sets) {
                 Ok(responses) => responses,
-                // The remaining batches would only wait for the same timeout.
+                // Skip the remaining batches of replica sets: each would only run into the same
+                // timeout.
                 Err(reason) => {
                     last_contact.lock().1 = reason;
                     break;

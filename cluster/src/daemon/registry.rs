@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use vip::manager::Event as AddressEvent;
 
 /// Returns the modules whose engine, started by an earlier daemon, is running as primary. Their
-/// virtual IPs must stay.
+/// virtual IPs must not be removed when this daemon starts.
 pub fn find_local_primary_modules(home: &EnginePaths) -> BTreeSet<String> {
     let running = fsrepl::node::control::list_running_engines(&home.run);
     running
@@ -205,8 +205,8 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         if module.digest == handle.module.digest {
             return Vec::new();
         }
-        // Update the digest. Otherwise the peer would conclude, after its daemon restarts, that
-        // this node runs different files.
+        // Update the digest of the module's files. Otherwise the peer would conclude, after its
+        // daemon restarts, that this node runs different files.
         let module = Arc::new(Module {
             digest: module.digest,
             ..(*handle.module).clone()
@@ -236,7 +236,7 @@ pub fn reload_module(node: &Arc<Node>, handle: &ModuleHandle, module: Module) ->
         let _ = handle.inputs.send(ModuleMessage::Shutdown);
         return match start_module(node, module) {
             Ok(()) => changes.iter().map(ToString::to_string).collect(),
-            Err(reason) => vec![format!("cannot be loaded: {reason}")],
+            Err(reason) => vec![format!("failed to load the new configuration: {reason}")],
         };
     }
     changes

@@ -175,7 +175,8 @@ fn handle_heartbeat_event(node: &Node, event: HeartbeatEvent) {
                         .get()
                         .map(|beats| beats.link_states_to(peer))
                         .unwrap_or_default();
-                    // The start of the silence is unknown for a node that was never reachable.
+                    // A node that was never reachable has no last heartbeat, so it is unknown when
+                    // it became unreachable.
                     let silence = links
                         .iter()
                         .map(|link| link.silence)
@@ -245,8 +246,8 @@ fn stop_serving_as_replaced_server(node: &Node, by: NodeId, serial: u32) {
 fn report_replaced_server_reappeared(node: &Node, of: NodeId, serial: u32) {
     let name = node.cluster.node_name(of);
     let text = format!(
-        "the previous server of {name} has reappeared and is refused: it was replaced on {}, and \
-         its data is not used",
+        "the old server that used to be {name} is online again, but it was replaced on {}, so its \
+         connections are refused and its data is not used",
         net::format_server_replacement_date(serial)
     );
     let affected: Vec<String> = node

@@ -44,7 +44,8 @@ pub struct DesiredState {
     /// Whether this farm server is drained.
     #[serde(default)]
     pub drained: bool,
-    /// Whether the directories of a stopped module are covered by guard mounts.
+    /// Whether the directories of a stopped module are hidden under guard mounts, which prevent
+    /// writes that would bypass replication.
     #[serde(default = "default_true")]
     pub guard: bool,
 }
@@ -113,8 +114,9 @@ struct Inner {
 }
 
 impl ModuleEntry {
-    /// Describes the period of serving that this module starts on this node now. `lost` is the time
-    /// at which the previously serving node became unreachable.
+    /// Builds the status record for a module that starts serving on this node now: the start time
+    /// and the preceding downtime. `lost` is the time at which the previously serving node became
+    /// unreachable.
     fn build_serving_period_record(
         &self,
         had_all_writes: Option<bool>,
@@ -136,10 +138,10 @@ impl ModuleEntry {
         }
     }
 
-    /// Records the time if the module stops serving with the new snapshot `now`.
+    /// Records the current time as the end of service if the module was serving and, according to
+    /// its new status snapshot `now`, no longer is.
     fn record_time_if_serving_stopped(&mut self, now: &ModuleSnapshot) {
-        // If the module was marked as not serving before its stop, the time has already been
-        // recorded.
+        // If `mark_not_serving` was called before the stop, it has already recorded the time.
         if self.status.snapshot.serves
             && self.status.snapshot.service.is_some()
             && now.service.is_none()

@@ -13,7 +13,8 @@ use fsrepl::report::Cause;
 use std::time::Duration;
 use uuid::Uuid;
 
-/// The arbiter of a clustered engine. It queries the peer, on every network, and the quorum.
+/// Obtains permission for a primary engine to continue without its secondary. It queries the peer,
+/// on every network, and the quorum.
 pub struct EngineArbiter {
     /// The arbiter that was configured when the engine started.
     pub arbiter: ClusterArbiter,

@@ -292,8 +292,9 @@ impl Engine {
                 }
             }
             None if self.is_alive() => None,
-            // Only the parent process can obtain the exit status. Assume a clean exit. The
-            // replica's identity file records whether it was one.
+            // This daemon did not start the engine, so it cannot obtain the exit status. Assume a
+            // clean exit: the replica's metadata file records whether the shutdown really was
+            // clean.
             None => Some(recorded_exit().unwrap_or(EngineExit::Clean)),
         }
     }

@@ -107,8 +107,8 @@ fn build_arbiter(
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),
         keys: keys.into(),
-        // Only the daemons track the serial numbers that identify a server retired by `node
-        // replace`. The engine does not need them, because such a server refuses its requests.
+        // The engine does not check for a peer server that `node replace` has retired, so it needs
+        // no server serial numbers. Such a server's daemon refuses the requests anyway.
         serials: Serials::default(),
         quorum,
         profile: spec.profile,

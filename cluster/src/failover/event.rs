@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// The state of a module that a node advertises to its peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdvertisedState {
-    /// The node's standing as a candidate for the primary role.
+    /// The information about the node that the election of a primary uses.
     #[serde(rename = "party")]
     pub candidate: Candidate,
     pub state: State,
@@ -33,7 +33,8 @@ pub enum Event {
     Peer(AdvertisedState),
     /// The reachability of the peer.
     Presence(Presence),
-    /// Whether the peer has been reachable for long enough to be relied on.
+    /// Whether the peer has been reachable for long enough to allow non-urgent actions such as
+    /// failback.
     Steady(bool),
     /// The replication session was established (true) or has ended (false).
     Replication(bool),
@@ -45,7 +46,7 @@ pub enum Event {
     /// Permission was granted, and the engine continues degraded.
     Degraded,
     /// The engine's request to continue degraded, or this node's promotion request, was refused
-    /// because the peer's competing generation was chosen instead.
+    /// because the peer was allowed to be primary instead.
     Refused(String),
     /// I/O has been suspended for longer than the application should be blocked.
     SuspendTimeout,
@@ -79,8 +80,8 @@ pub enum Event {
     Replaced(String),
     /// The peer's server was replaced, so the state that the previous one advertised is obsolete.
     PeerReplaced,
-    /// Whether the peer would run the application with a module configuration that matches neither
-    /// the one that this node is running nor this node's current files.
+    /// Whether the peer's module configuration is out of date: it matches neither the configuration
+    /// that this node is running nor this node's current files.
     PeerStale(bool),
     /// Whether a verify or repair is running on this node.
     Verifying(bool),
@@ -150,61 +151,61 @@ impl Accept {
 /// The kinds of events on which the rows of the transition table match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Trigger {
-    /// Fires after every event, so that the row is taken whenever its guard holds.
+    /// Fires after every event, so that the row is taken whenever its condition holds.
     Evaluate,
     /// The timer of the current phase has expired.
     Timeout,
-    /// [`Event::InSync`]
+    /// The replicas are in sync.
     InSync,
-    /// [`Event::Suspended`]
+    /// The primary has lost the secondary and suspended I/O.
     Suspended,
-    /// [`Event::Degraded`]
+    /// The primary was allowed to continue without the secondary.
     Degraded,
-    /// [`Event::Refused`]
+    /// The request to become primary or to continue degraded was refused.
     Refused,
-    /// [`Event::SuspendTimeout`]
+    /// I/O has been suspended for too long.
     SuspendTimeout,
-    /// [`Event::FenceFailed`]
+    /// Fencing the peer has failed.
     FenceFailed,
-    /// [`Event::EngineUp`]
+    /// The engine is serving as primary.
     EngineUp,
-    /// [`Event::EngineDied`]
+    /// The engine exited unexpectedly or could not be started.
     EngineDied,
-    /// [`Event::SessionRefused`]
+    /// One of the two engines refused the replication session.
     SessionRefused,
-    /// [`Event::Quiesced`]
+    /// The engine no longer accepts or acknowledges operations.
     Quiesced,
-    /// [`Event::Granted`]
+    /// The promotion request was granted.
     Granted,
-    /// [`Event::Consented`]
+    /// This node has consented to the peer continuing without it.
     Consented,
-    /// [`Event::PeerClean`]
+    /// Both nodes have recorded that their replicas are identical and clean.
     PeerClean,
-    /// [`Event::AppStarted`]
+    /// The application is running.
     AppStarted,
-    /// [`Event::AppFailed`]
+    /// The application has failed.
     AppFailed,
-    /// [`Event::AppStopped`]
+    /// All processes of the application have exited.
     AppStopped,
-    /// [`Event::Replication`] reported the end of the session.
+    /// The replication session has ended.
     ReplicationLost,
-    /// [`OnFailure::Failover`]
+    /// A health check with `on_failure = "failover"` has failed.
     CheckFailover,
-    /// [`OnFailure::Stop`]
+    /// A health check with `on_failure = "stop"` has failed.
     CheckStop,
-    /// [`OnFailure::Wait`]
+    /// A health check with `on_failure = "wait"` has failed.
     CheckWait,
-    /// [`Command::Start`]
+    /// The operator starts the module on this node.
     Start,
-    /// [`Command::Stop`]
+    /// The operator stops the module on this node.
     Stop,
-    /// [`Command::StopAll`]
+    /// The operator stops the module on both nodes.
     StopAll,
-    /// [`Command::Swap`]
+    /// The operator requests a switchover.
     Swap,
-    /// [`Command::Promote`]
+    /// The operator requests the promotion of this node.
     Promote,
-    /// [`Command::Restart`]
+    /// The operator requests a restart of the application.
     Restart,
 }
 
@@ -253,13 +254,13 @@ pub enum Action {
     /// Like `StartSecondary`, but changes that only this node has are saved as a conflict copy and
     /// then overwritten.
     StartSecondaryWithConflictCopy,
-    /// Close the session cleanly, so that the primary requests consent immediately instead of
-    /// waiting for a timeout.
+    /// Close the replication session cleanly, so that the primary immediately requests this node's
+    /// consent to continue degraded instead of waiting for a timeout.
     CloseSession,
     /// Stop the engine. It has exited when the action returns.
     StopEngine,
-    /// Stop accepting and acknowledging operations, drain, unmount or close the session, and flush.
-    /// Results in `Quiesced`.
+    /// Stop accepting and acknowledging operations, complete those in flight, unmount (primary) or
+    /// close the replication session (secondary), and flush. Results in `Quiesced`.
     Quiesce,
     /// Record on disk which generation this node intends to start, then request permission to
     /// become primary. Results in `Granted` or `Refused`.
@@ -293,7 +294,7 @@ pub enum Action {
     StopAcknowledging,
     /// Fail all file system requests with `EIO`, so that blocked processes can be killed.
     FailRequests,
-    /// Notify the peer that it may take over. The advertised state also contains the offer.
+    /// Notify the peer that it may take over. This node's advertised state also carries the offer.
     Offer,
     /// Refuse the operator's command, with the reason from the matching row of the transition
     /// table.

@@ -121,12 +121,12 @@ impl Machine {
         self.view.phase
     }
 
-    /// Returns the state that guards are evaluated against.
+    /// Returns the inputs against which the conditions of the transition table are evaluated.
     pub fn decision_inputs(&self) -> &View {
         &self.view
     }
 
-    /// Gives tests access to the state, so that they can start in any phase.
+    /// Lets tests modify the decision inputs, so that they can start in any phase.
     #[cfg(test)]
     pub(super) fn decision_inputs_mut(&mut self) -> &mut View {
         &mut self.view
@@ -170,7 +170,8 @@ impl Machine {
         steps
     }
 
-    /// Updates the view from an event, and returns the trigger for the table, if any.
+    /// Updates the decision inputs (`view`) from an event, and returns the trigger to look up in
+    /// the transition table, if any.
     fn apply_event(&mut self, event: Event) -> Option<Trigger> {
         self.track_last_failure(&event);
         let view = &mut self.view;
@@ -386,8 +387,8 @@ impl Machine {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };
         let Some(&row) = self.rows.iter().find(matches_row) else {
-            // No row matches, so the phase stays the same. Even if the engine has died, the view
-            // stays in sync until a later transition notifies the peer.
+            // No row matches, so the phase stays the same. `view.in_sync` also keeps its value,
+            // even if the engine has died, until a later transition notifies the peer.
             return;
         };
         let from = self.view.phase;
@@ -516,7 +517,8 @@ impl Machine {
             .replace("{replaced}", view.replaced.as_deref().unwrap_or_default())
     }
 
-    /// Returns true if the guard currently holds. Used for `can_fail_over` and dry runs.
+    /// Returns true if this condition of the transition table currently holds. Used for
+    /// `can_fail_over` and dry runs.
     pub fn is_transition_guard_satisfied(&self, guard: view::Guard) -> bool {
         (guard.test)(&self.view)
     }

@@ -87,7 +87,7 @@ pub enum Phase {
     Stopped,
     /// The node is determining its role.
     Waiting,
-    /// The node has requested promotion and is awaiting the grant.
+    /// The node has requested promotion and is waiting for permission from the peer or the quorum.
     Asking,
     /// Promotion was granted, and the engine is starting as primary.
     Promoting,
@@ -116,9 +116,9 @@ pub enum Phase {
     Returning,
     /// The node has lost the right to serve and is fencing itself.
     Fencing,
-    /// Stopping: the application is stopping.
+    /// The module is stopping, step 1: the application is stopping.
     StopApp,
-    /// Stopping: the engine is draining.
+    /// The module is stopping, step 2: the engine is completing its last writes.
     StopSeal,
     /// Stopping as secondary: the primary is being notified.
     Leaving,
@@ -270,9 +270,9 @@ impl Policy {
         }
     }
 
-    /// Returns true if split brain is resolved automatically, in favour of the last common primary.
-    /// That applies when the quorum does not record its grants, so that both partitioned nodes may
-    /// continue.
+    /// Returns true if split brain is resolved automatically, in favour of the node that was
+    /// primary before the split. That applies when the quorum does not record which node it has
+    /// allowed to continue, so that both partitioned nodes may do so.
     pub fn auto_resolves_split_brain(&self) -> bool {
         !self.kind.persists_grants()
     }

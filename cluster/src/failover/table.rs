@@ -124,7 +124,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "{peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
     &[Joining, Second], Promote, ALWAYS => None, [Refuse], "this node is the secondary of {peer}; use `understudy swap`, or stop the module \
          there first", "follows";
-    &[Returning], Promote, ALWAYS => None, [Refuse], "this node is already primary; restart the application here, or wait for {peer}", "serves";
+    &[Returning], Promote, ALWAYS => None, [Refuse], "this node is already primary; restart the application here, or wait until {peer} is in sync and takes it back", "serves";
     SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "this node is already primary", "serves";
     &[Stopped], Promote, ALWAYS => None, [Refuse], "the module is stopped; start it first", "stopped";
     &[Waiting, Asking], Promote, ACCEPT_MATCHES => Some(Promoting), [CancelPromotionRequest, OverrideQuorum, FencePeer, PromoteEngine],
@@ -135,7 +135,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Waiting, Asking], Promote, ALWAYS => None, [Refuse], "promoting this node may lose data", "word_needed";
 ];
 
-/// Rows for a primary, from the grant until it stops serving.
+/// Rows for a primary, from its promotion until it stops serving.
 const PRIMARY_ROWS: &[Row] = rows_of![
     // Self-fencing follows a fixed order: stop acknowledging, remove the addresses, fail pending
     // I/O, stop the application.
@@ -262,14 +262,16 @@ const SECONDARY_ROWS: &[Row] = rows_of![
     SECONDARY_PHASES, Evaluate, ALL_LOST_MAY_PROMOTE => Some(Asking), [Quiesce, RequestPromotion], "{peer} is lost; {arbitrating} take over", "asking";
     SECONDARY_PHASES, Evaluate, ALL_LOST => Some(Waiting), [StopEngine], "{peer} is lost", "peer_lost";
     &[Joining], Evaluate, IDLE_LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "taking over from {peer}", "taking_over";
-    // There is no primary to replicate from. A waiting node reports the reason and can be promoted.
+    // There is no primary to replicate from. Return to `Waiting`, in which the node reports why it
+    // is not serving and can be promoted.
     &[Joining], Evaluate, IDLE => Some(Waiting), [StopEngine], "{peer} is no longer primary", "peer_idle";
 
     &[Leaving], Consented, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} continues without a secondary", "stopped";
     &[Leaving], PeerClean, ALWAYS => Some(Stopped), [StopEngine], "stopped; both replicas are identical and clean", "stopped";
     &[Leaving], EngineDied, ALWAYS => Some(Stopped), [StopEngine], "stopped", "stopped";
-    // A primary that was not in sync sends no LEAVE and needs no consent from this node.
-    &[Leaving], Evaluate, PEER_DONE => Some(Stopped), [StopEngine], "stopped; no more data is expected from {peer}", "stopped";
+    // A primary without an in-sync secondary sends no LEAVE (clean shutdown) message and needs no
+    // consent from this node, so there is nothing to wait for.
+    &[Leaving], Evaluate, PEER_DONE => Some(Stopped), [StopEngine], "stopped; the replication connection to {peer} is closed", "stopped";
     &[Leaving], Timeout, ALWAYS => Some(Stopped), [StopEngine], "stopped; {peer} did not respond", "stopped";
 ];
 
@@ -289,7 +291,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, LOCAL_ELECTED => Some(Asking), [Quiesce, RequestPromotion], "elected primary; waiting for {peer} to confirm", "asking";
     &[Waiting], Evaluate, PEER_ELECTED => None, [], "waiting for {peer} to become primary", "peer_leads";
     &[Waiting], Evaluate, NO_LEADER_UNWILLING => None, [], "the node with the most complete data was stopped by the operator or after a failure", "peer_unwilling";
-    &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "the newest data is incomplete: promote with --accept to use the available data", "unusable";
+    &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "neither node has a complete, up-to-date copy; to use the available data anyway, promote a node with --accept", "unusable";
     &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", "looking";
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", "inconsistent";
     &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it", "outdated";
@@ -307,7 +309,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     // A timeout does not mean that the peer has won, so the data is not recorded as outdated.
     &[Asking], SuspendTimeout, ALWAYS => Some(Waiting), [CancelPromotionRequest, Backoff], "{quorum} is unreachable; retrying shortly", "not_asked";
     &[Asking], FenceFailed, ALWAYS => None, [], "the promotion is waiting because fencing {peer} failed: {why}", "fence_failed";
-    // Recording the promotion intent rereads the replica's identity file. That can reveal that the
+    // Recording the promotion intent rereads the replica's metadata file. That can reveal that the
     // page cache was lost, and with it any acknowledged writes that were not flushed.
     &[Asking], Evaluate, LOST_POWER_CUT => Some(Waiting), [CancelPromotionRequest], "unflushed writes may be missing here, and {peer} may have them", "power_cut";
     &[Asking], Evaluate, NO_LEADER_UNWILLING => Some(Waiting), [CancelPromotionRequest], "the node with the most complete data was stopped by the operator or after a failure", "peer_unwilling";

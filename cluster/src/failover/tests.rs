@@ -690,8 +690,8 @@ fn commands_interrupt_the_restart_backoff() {
     }
 }
 
-/// Regression test: the stop took a minute, because the primary was also stopped and, without an
-/// in-sync secondary, sent no LEAVE.
+/// Regression test: stopping a secondary that was not in sync yet took a minute. It waited for the
+/// LEAVE (clean shutdown) message, which a primary sends only to an in-sync secondary.
 #[test]
 fn joining_secondary_stops_promptly_once_the_session_ends() {
     let (primary, _) = make_in_sync_replicas();

@@ -1,5 +1,5 @@
-//! The inputs to a node's failover decisions, and the guards that the transition table evaluates on
-//! them.
+//! The inputs to a node's failover decisions, and the guards (conditions) that the transition table
+//! evaluates on them.
 
 use super::event::{Accept, AdvertisedState};
 use super::{Phase, Policy, RestartBudget, State};
@@ -40,7 +40,7 @@ pub enum FailedComponent {
     Other,
 }
 
-/// All inputs of the guards.
+/// All inputs to the conditions of the failover transition table.
 #[derive(Clone, Debug)]
 pub struct View {
     /// The module's failover policy.
@@ -131,9 +131,9 @@ impl View {
         }
     }
 
-    /// Returns true if a promotion request made now counts as late
-    /// ([`crate::quorum::LeadRequest::new`]): the peer was not lost within the last five heartbeat
-    /// intervals, so it may have entered degraded mode long ago.
+    /// Returns true unless the peer was lost within the last five heartbeat intervals. The peer may
+    /// then have entered degraded mode long ago, so a promotion request made now is marked as late
+    /// ([`crate::quorum::LeadRequest::new`]).
     pub fn is_long_after_peer_loss(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
@@ -272,8 +272,8 @@ impl View {
             DataState::Uptodate if secondary && !self.policy.failover => {
                 Some(PromotionBlocker::FailoverOff)
             }
-            // Without a quorum that keeps records, this node cannot learn whether the primary
-            // continued without it.
+            // Unless the quorum records which node it has allowed to continue, this node cannot
+            // learn whether the primary continued without it.
             DataState::Uptodate
                 if secondary && !self.policy.kind.persists_grants() && !self.was_in_sync =>
             {
@@ -325,7 +325,8 @@ pub enum PromotionBlocker {
     Inconsistent,
     /// The peer has continued without this node.
     Outdated,
-    /// The peer holds the failover lease, because the witness was unavailable.
+    /// The peer holds the failover lease (the right to continue alone), which the primary is given
+    /// while the witness is unavailable.
     LeaseAtPeer,
     /// Writes that were acknowledged from memory may be missing after a crash.
     PowerCut,
@@ -340,7 +341,7 @@ pub enum PromotionBlocker {
     SecondaryWaits,
 }
 
-/// A condition on a [`View`].
+/// A condition of the failover transition table, evaluated on a [`View`].
 #[derive(Clone, Copy, Debug)]
 pub struct Guard {
     /// The description of the condition in the generated documentation of the failover table.
@@ -405,7 +406,7 @@ guards! {
     PEER_SERVES_OTHER "peer is primary, its data is incompatible" |view| view.serving_peer().is_some() && !can_replicate_from_peer(view);
     LOCAL_ELECTED "peer reachable, this node is elected" |view| view.elect_primary() == Some(Election::Local);
     PEER_ELECTED "peer reachable and elected" |view| view.elect_primary() == Some(Election::Peer);
-    PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not yielded" |view| {
+    PEER_ELECTED_NOT_YIELDED "peer reachable and elected, and has not consented to this promotion" |view| {
         let yielded_to = view.reachable_peer().and_then(|peer_state| peer_state.candidate.replica.yielded_to);
         view.elect_primary() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
@@ -414,7 +415,7 @@ guards! {
     };
     NO_LEADER_SPLIT "split brain" |view| view.has_no_election_winner(NoWinnerReason::SplitBrain);
     NO_LEADER_UNRELATED "unrelated data" |view| view.has_no_election_winner(NoWinnerReason::Unrelated);
-    NO_LEADER_UNWILLING "the node with the most complete data is unwilling" |view| view.has_no_election_winner(NoWinnerReason::Unwilling);
+    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.has_no_election_winner(NoWinnerReason::Unwilling);
     NO_LEADER_UNUSABLE "no usable data" |view| view.has_no_election_winner(NoWinnerReason::Unusable);
     PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
     LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);

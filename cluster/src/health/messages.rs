@@ -81,7 +81,8 @@ cases! {
     Down
 }
 
-/// The level, stable code, situation, data loss and next step.
+/// The parts of a health summary: the severity, the stable code, and the texts that describe the
+/// situation, the data loss and the operator's next step.
 pub type MessageTemplate = (
     Level,
     &'static str,
@@ -90,7 +91,7 @@ pub type MessageTemplate = (
     &'static str,
 );
 
-/// Returns the message templates of a case.
+/// Returns the message templates for a module in the given overall state.
 pub fn message_template_for(case: Case) -> MessageTemplate {
     match case {
         Case::InSync => (
@@ -492,9 +493,10 @@ pub fn data_loss_text(had_all_writes: Option<bool>, no_split_brain: bool) -> &'s
 pub const CONFLICT_COPY_CREATED: &str = "Data that differed between the nodes was saved as a \
      conflict copy: `understudy kept {module}` shows where, and how to use it.";
 
-/// The text for the `{followed}` placeholder if the primary's daemon is down, but the secondary is
-/// in sync and still connected.
+/// The statement about data loss (placeholder `{followed}`) if the primary's daemon is down, but
+/// the secondary is in sync and still connected.
 pub const STILL_REPLICATING: &str = "No data is being lost: {peer} still receives every change.";
 
-/// The text for the `{complete}` placeholder if both nodes are reachable and one has complete data.
+/// The statement about data loss (placeholder `{complete}`) if both nodes are reachable and one has
+/// complete data.
 pub const NO_DATA_LOST: &str = "No acknowledged writes were lost.";

@@ -379,7 +379,8 @@ impl MessageRenderer<'_> {
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
                 return self.describe_idle_nodes();
             }
-            // The node's reason names the directory. Its last failure may be unrelated.
+            // Use the reason for the node's current state, which names the directory. The node's
+            // last recorded failure may be unrelated.
             _ if matches!(
                 case,
                 Case::DirectoryUnavailable | Case::PeerDirectoryUnavailable
@@ -485,9 +486,10 @@ fn format_outage(seconds: Option<f64>, prefix: &str) -> String {
     }
 }
 
-// Findings: problems that the health summaries do not cover, for `status` and for monitoring.
+// Findings are warnings and errors that the health summaries do not cover. They are shown by
+// `status` and exported for monitoring.
 
-/// Collects findings.
+/// Collects the problems that `status` reports in addition to the health summaries.
 #[derive(Default)]
 struct Findings {
     module: String,
@@ -505,7 +507,7 @@ impl Findings {
     }
 }
 
-/// Returns all findings for the cluster.
+/// Returns all problems of the cluster that the modules' health summaries do not cover.
 pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
     let mut found = Findings::default();
     for module in &status.modules {
@@ -551,8 +553,8 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
         );
         found.add_warning("kept", text);
     }
-    // If no node is serving, the health summary reports that, and the remaining findings would only
-    // be its consequences.
+    // If no node is serving, the health summary reports that, and the problems checked below would
+    // only be consequences of the outage.
     if !module.nodes.iter().any(ModuleOnNode::is_serving) {
         return;
     }
@@ -669,7 +671,8 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
     }
 }
 
-/// Reports drift between the nodes, so that it is fixed before a failover exposes it.
+/// Reports unreplicated settings that differ between the nodes (drift), so that they are fixed
+/// before a failover exposes them.
 fn warn_about_drift_between_nodes(module: &ModuleStatus, found: &mut Findings) {
     let known: Vec<&ModuleOnNode> = module
         .nodes

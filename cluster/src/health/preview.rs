@@ -133,7 +133,8 @@ pub fn predict_command_steps(
                     steps.push(degraded_step(&peer.node, node));
                 }
             } else if let [(node, peer), _] = requesting[..] {
-                // Each node's prediction assumes that the other one is still stopped.
+                // Both nodes predict their own promotion, because each assumes that the other one
+                // is still stopped. In reality they hold an election.
                 steps = vec![
                     format!("{node} and {} elect a primary.", peer.node),
                     start_step("The elected node"),

@@ -1,4 +1,4 @@
-//! Tests the rendered messages and the case that each status maps to.
+//! Tests the health summary: which message each module status selects, and how it is rendered.
 
 use super::*;
 use serde_json::{Value, json};
@@ -41,7 +41,7 @@ fn with_node_fields(mut module: Value, index: usize, change: &Value) -> Value {
     module
 }
 
-/// Review the snapshot as prose: would an on-call operator know what to do?
+/// When `messages.snap` changes, read it as prose: would an on-call operator know what to do?
 #[test]
 fn all_messages_match_the_snapshot() {
     let mut module = make_healthy_status();

@@ -31,11 +31,11 @@ pub struct Heartbeat {
     /// The sending node.
     pub from: NodeId,
     pub boot: Uuid,
-    /// The number of times that the sender's daemon has started, recorded on disk before its first
-    /// heartbeat. A lower epoch is treated as a replay unless the heartbeat echoes one that the
-    /// recipient sent recently.
+    /// Identifies the run of the sender's daemon. It increases with every start, and is recorded on
+    /// disk before the first heartbeat. A lower epoch is treated as a replay unless the heartbeat
+    /// echoes one that the recipient sent recently.
     pub epoch: u64,
-    /// The sequence number within this epoch and network, starting at 1.
+    /// The sequence number, which starts at 1 for each daemon run (epoch) and network.
     pub seq: u64,
     /// The network on which the heartbeat was sent.
     pub network: u8,
@@ -57,9 +57,9 @@ pub struct Heartbeat {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeartbeatId {
     pub network: u8,
-    /// The epoch of that heartbeat's sender.
+    /// The daemon run (epoch) that sent the identified heartbeat.
     pub epoch: u64,
-    /// The sequence number of that heartbeat.
+    /// The sequence number of the identified heartbeat.
     pub seq: u64,
 }
 
@@ -81,7 +81,7 @@ pub struct Malformed;
 impl Heartbeat {
     /// Encodes the heartbeat for the wire.
     pub fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("plain data always encodes as MessagePack")
+        rmp_serde::to_vec(self).expect("a heartbeat should encode as MessagePack")
     }
 
     /// Decodes a heartbeat. No input makes this allocate more than its own size.

@@ -7,8 +7,9 @@ use crate::{Moment, NodeId};
 use std::time::Duration;
 use uuid::Uuid;
 
-/// How many heartbeats one network may lag behind another. With more, heartbeats recorded on a
-/// disconnected network could be replayed to make a dead peer appear alive.
+/// By how many sequence numbers a heartbeat may lag behind the newest one received on any network.
+/// With a higher limit, heartbeats recorded on a disconnected network could be replayed to make a
+/// dead peer appear alive.
 const MAX_NETWORK_LAG: u64 = 2;
 
 /// The reachability of the peer.
@@ -53,17 +54,18 @@ pub struct Stall {
 pub struct PeerMonitor {
     node: NodeId,
     profile: Profile,
-    /// The epoch of the local daemon.
+    /// The number that identifies this run of the local daemon.
     local_epoch: u64,
     boot: Uuid,
     links: Vec<Link>,
     states: Vec<LinkState>,
     presence: Presence,
-    /// The running time since the start, which is compared with the startup wait.
+    /// The time since the daemon started, excluding pauses of this process. An unknown peer counts
+    /// as lost once it reaches `startup_wait`.
     running_time: Duration,
     last_tick: Moment,
-    /// The peer's accepted epoch (its count of daemon starts), and the highest sequence number
-    /// received from it on any network.
+    /// The epoch that identifies the current run of the peer's daemon, and the highest sequence
+    /// number received from that run on any network.
     current: Option<(u64, u64)>,
     peer_boot: Option<Uuid>,
     state_version: u64,
@@ -106,7 +108,8 @@ impl PeerMonitor {
         self.presence
     }
 
-    /// Returns the epoch of the peer's daemon, or `None` unless it is reachable.
+    /// Returns the epoch that identifies the current run of the peer's daemon, or `None` unless the
+    /// peer is reachable.
     pub fn peer_daemon_epoch(&self) -> Option<u64> {
         self.current
             .filter(|_| self.presence == Presence::Reachable)
@@ -183,9 +186,9 @@ impl PeerMonitor {
             self.links[network].record_possible_replay(heartbeat);
             return changes;
         }
-        // A peer whose disk was restored or replaced sends a lower epoch, because it has lost its
-        // count of daemon starts. Accept that only once the daemon with the higher epoch is no
-        // longer reachable.
+        // A peer whose disk was restored or replaced may send a lower epoch (daemon run number),
+        // because it has lost the recorded one. Accept that only once the daemon with the higher
+        // epoch is no longer reachable.
         if last_accepted.is_some_and(|(epoch, _)| heartbeat.epoch < epoch) {
             return changes;
         }
@@ -314,14 +317,15 @@ pub struct Link {
     /// The newest heartbeat since the last tick that may be a replay, because it echoes no recent
     /// local heartbeat.
     unproven: Option<HeartbeatId>,
-    /// The possibly replayed heartbeat (`unproven`) from before the last tick. It is echoed, so
-    /// that its sender can prove freshness with its next heartbeat.
+    /// The heartbeat that was in `unproven` at the last tick. It may be a replay, so it is echoed
+    /// as a challenge: a live sender responds by echoing this node's heartbeat in its next one.
     challenge: Option<HeartbeatId>,
     /// The time at which the last accepted heartbeat arrived.
     received_at: Moment,
     /// The time without a heartbeat, excluding pauses of this process.
     silence: Duration,
-    /// The running time since the peer last echoed a newer local heartbeat.
+    /// The time since the peer last echoed a new heartbeat of this node, excluding pauses of this
+    /// process.
     unechoed: Duration,
     /// The highest local sequence number that the peer has echoed.
     echoed: u64,
@@ -405,8 +409,8 @@ impl Link {
         self.silence
     }
 
-    /// Processes a heartbeat of the accepted epoch. Returns false if it is not newer than the last
-    /// one.
+    /// Processes a heartbeat from the current run of the peer's daemon. Returns false if it is not
+    /// newer than the last one.
     pub fn handle_heartbeat(
         &mut self,
         heartbeat: &Heartbeat,
@@ -447,7 +451,7 @@ impl Link {
         self.unechoed += listened;
     }
 
-    /// Resets the silence after a pause of this process.
+    /// Restarts the timers that measure the time without heartbeats, after a pause of this process.
     pub fn reset_silence_timers(&mut self) {
         self.challenge = self.unproven.take();
         self.silence = Duration::ZERO;

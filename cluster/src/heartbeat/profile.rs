@@ -123,19 +123,20 @@ impl Profile {
     /// if they are invalid.
     pub fn validation_error(&self) -> Option<&'static str> {
         if self.heartbeat_interval.is_zero() {
-            Some("`pulse` must be greater than 0")
+            Some("the heartbeat interval `pulse` must be greater than 0")
         } else if self.degrade < self.heartbeat_interval * 4 {
             Some(
-                "`degrade` must be at least four times `pulse`, so that one lost heartbeat does \
-                 not count as a failure",
+                "the timeout `degrade` must be at least four times the heartbeat interval `pulse`, \
+                 so that one lost heartbeat does not count as a failure",
             )
         } else if self.promote < self.degrade + self.peer_timeout.max(self.heartbeat_interval * 2) {
             Some(
-                "`promote` must exceed `degrade` by at least `patience` and by at least twice \
-                 `pulse`, so that a link failure does not move the application",
+                "the timeout `promote` must exceed the timeout `degrade` by at least `patience` \
+                 (the wait for the peer's consent) and by at least two heartbeat intervals \
+                 (`pulse`), so that a link failure does not move the application",
             )
         } else if self.suspend_timeout < self.promote {
-            Some("`hold` must not be shorter than `promote`")
+            Some("the I/O suspension limit `hold` must not be shorter than the timeout `promote`")
         } else {
             None
         }

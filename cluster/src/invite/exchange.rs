@@ -42,7 +42,7 @@ impl RngCore for SystemRng {
 
     fn fill_bytes(&mut self, bytes: &mut [u8]) {
         aws_lc_rs::rand::fill(bytes)
-            .expect("the system's random number generator does not fail once initialised");
+            .expect("the system's random number generator should not fail once initialised");
     }
 
     fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
@@ -67,7 +67,7 @@ const MAGIC: [u8; 8] = *b"USTYin\0\x01";
 const REQUEST_LEN: usize = 96;
 const RESPONSE_LEN: usize = 320;
 const FINALIZATION_LEN: usize = 64;
-/// The values of the status byte with which the host's response starts.
+/// The values of the status byte with which the inviting node's response starts.
 const STATUS_CONTINUE: u8 = 0;
 const STATUS_CLOSED: u8 = 1;
 /// The context string that binds both sides to this protocol.
@@ -237,8 +237,8 @@ fn derive_connection_key(session: &[u8]) -> Auth {
     let id_material = blake3::derive_key("understudy invitation 1: id", session);
     let id = *id_material
         .first_chunk()
-        .expect("a 32-byte hash has a 16-byte prefix");
-    Auth::Keys(KeyRing::new(vec![Key::new(id, secret)]).expect("a single key is a valid key ring"))
+        .expect("a 32-byte hash should have a 16-byte prefix");
+    Auth::Keys(KeyRing::new(vec![Key::new(id, secret)]).expect("one key should form a key ring"))
 }
 
 /// Receives and decodes one message after the exchange.

@@ -235,14 +235,15 @@ fn detect_addresses(networks: &[IpAddr]) -> Result<Vec<IpAddr>, Failure> {
     {
         Some((at, _)) => {
             let cause = format!(
-                "this machine has no separate address on network {} of the cluster ({})",
+                "each cluster network needs its own local address, but this machine would reach \
+                 network {} ({}) from an address that it already uses for another network",
                 at + 1,
                 networks[at]
             );
             Err(build_join_failure(
                 FailureKind::Refused,
                 cause,
-                "configure one, or specify the addresses with --address",
+                "add an address on that network, or specify one address per network with --address",
             ))
         }
         None => Ok(found),

@@ -89,7 +89,8 @@ pub struct JoinedMachine {
 struct Attempts {
     guesses: u32,
     in_progress: u32,
-    /// The number of guests that have proved the code and are being admitted.
+    /// The number of joining machines that have proved that they know the code and are being
+    /// admitted.
     guests: u32,
     used: bool,
 }
@@ -603,7 +604,7 @@ pub(super) fn admit_node(
         }
         Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {
             return Err(build_join_refusal(
-                format!("its address belongs to node {} in cluster.toml", node.name),
+                format!("cluster.toml assigns the joining machine's address to node {}", node.name),
                 "omit --name",
             ));
         }

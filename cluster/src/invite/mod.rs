@@ -23,8 +23,8 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::str::FromStr;
 
-/// The name that a guest's connection gives in place of a module name; no module can have it. The
-/// daemon hands such connections to the inviting process, as it hands others to engines.
+/// The pseudo module name with which a joining machine connects; no real module can have it. The
+/// daemon hands such connections to the `invite` process, as it hands others to engines.
 const INVITATION_ENDPOINT: &str = ":invitation";
 
 /// The digits of an invitation code.
@@ -139,7 +139,7 @@ pub struct Welcome {
 }
 
 fn encode_message(message: &impl Serialize) -> Vec<u8> {
-    rmp_serde::to_vec_named(message).expect("plain data always encodes as MessagePack")
+    rmp_serde::to_vec_named(message).expect("a join message should encode as MessagePack")
 }
 
 fn host_name() -> String {

@@ -38,10 +38,11 @@ pub const KILL_ROUNDS: u32 = 20;
 pub const KILL_PAUSE: Duration = Duration::from_millis(10);
 /// The longest pause after a round of killing.
 pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
-/// Time limit of an application's probe script.
+/// The timeout for a module's probe script, which reports whether the application is already
+/// running.
 pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit of each health check that is used, if the module has no probe script, to detect an
-/// application instance that was started before the current mount.
+/// The timeout for each health check when the checks substitute for a missing probe script, to
+/// detect an application instance that was started before the current mount.
 pub const STALE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for an application instance that was started before the current mount to exit after it was
 /// killed.

@@ -64,7 +64,7 @@ pub struct ProcessStat {
     /// The process group ID.
     pub group: u32,
     pub session: u32,
-    /// See [`ProcessIdentity::start`].
+    /// The start time, in clock ticks since boot.
     pub start: u64,
 }
 

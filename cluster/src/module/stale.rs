@@ -40,7 +40,7 @@ enum UnitActivity {
     Running,
 }
 
-/// The result of one inspection.
+/// The application's systemd units and running instances, as found by one inspection.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     /// All units of the application, running or not.
@@ -126,12 +126,13 @@ impl Inspector {
             self.kill_units_and_instances(&found);
             found = self.wait_for_exit()?;
         } else if let Some(evidence) = self.describe_local_checks_if_all_pass() {
-            // A health check may observe something that the module does not control, so a passing
-            // check justifies a stop but never a refusal to start.
+            // A passing health check may be observing a process that does not belong to the module.
+            // So stop the application, but do not refuse the start if the check still passes.
             report(&evidence);
             self.force_stop();
         }
-        // Refused starts count towards systemd's start limit, which must not block the real start.
+        // Clear failed units: starts that our drop-in refused count towards systemd's start limit,
+        // which must not block the real start.
         self.run_systemctl_on_units(
             &["reset-failed"],
             found.unit_names_in_state(UnitActivity::Failed),
@@ -249,7 +250,8 @@ impl Inspector {
 
 /// Returns the form of `check` that passes only if the application runs on this node, if any.
 fn to_local_check(check: &Check, virtual_ips: &[IpAddr]) -> Option<CheckKind> {
-    // Only a check that is repaired by a restart observes the application itself.
+    // Only a check whose configured reaction is a restart is known to observe the application
+    // itself, rather than something that it depends on.
     if check.on_failure != FailurePolicy::Restart {
         return None;
     }

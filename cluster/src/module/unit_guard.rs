@@ -52,8 +52,8 @@ impl DropIns {
         })
     }
 
-    /// Makes the services among `units` the guarded units of `module`. Sockets and timers need no
-    /// drop-in, because they only start a service.
+    /// Installs the drop-in of `module` for exactly the services among `units`. Sockets and timers
+    /// need no drop-in, because they only start a service.
     ///
     /// Returns true if a file changed, in which case [`DropIns::reload_systemd`] must follow.
     ///

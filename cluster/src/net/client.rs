@@ -192,11 +192,12 @@ impl CallError {
 pub enum PoolPurpose {
     /// Requests to a daemon.
     Control {
-        /// The local identity.
+        /// How this node identifies itself in the handshake.
         me: NodeIdentity,
         /// The expected node, or `None` for any node of the cluster.
         peer: Option<NodeId>,
-        /// The serial numbers with which replaced servers are rejected.
+        /// The current serial number of each node's server, used to reject a server that has been
+        /// replaced.
         serials: Serials,
     },
     /// Requests to the witness.
@@ -327,7 +328,7 @@ impl ConnectionPool {
 
     fn connect(&self, deadline: Instant) -> Result<SecureConnection, CallError> {
         if self.addresses.is_empty() {
-            return Err(CallError::Unreachable("no address is known".into()));
+            return Err(CallError::Unreachable("no remote address is known".into()));
         }
         let preferred = self
             .preferred

@@ -43,7 +43,8 @@ pub enum Message {
         /// The decision.
         answer: ConsentResponse,
     },
-    /// A failover lease message, which applies to one session of one generation.
+    /// A message that moves the failover lease (the right to continue without the peer). It applies
+    /// to one replication session of one generation.
     #[serde(rename = "Word")]
     Lease {
         /// The module's name.
@@ -109,7 +110,7 @@ pub enum DecodeError {
     #[error("unsupported message version {0} (this node uses {VERSION}); upgrade the older node")]
     Version(u16),
     /// The message is invalid or of an unknown kind.
-    #[error("unknown message; upgrade the older node ({0})")]
+    #[error("cannot decode the message ({0}); if the node versions differ, upgrade the older one")]
     Unknown(String),
 }
 
@@ -135,7 +136,7 @@ impl Message {
     /// Encodes the version (2 bytes, little-endian) followed by the message.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = VERSION.to_le_bytes().to_vec();
-        bytes.extend(rmp_serde::to_vec_named(self).expect("plain data serializes to MessagePack"));
+        bytes.extend(rmp_serde::to_vec_named(self).expect("a message should be serializable"));
         bytes
     }
 

@@ -73,7 +73,8 @@ impl From<KeyRing> for SharedKeys {
     }
 }
 
-/// The identity that each side sends in its encrypted hello.
+/// The cluster name, node name and server serial number with which each side identifies itself in
+/// the encrypted handshake.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// The cluster's name. A node of another cluster is refused even if it has the key.
@@ -82,8 +83,8 @@ pub struct NodeIdentity {
     pub node: Option<NodeId>,
     /// The node's name, for messages.
     pub name: String,
-    /// The server's serial number. The first server of a name has 0, and each replacement has a
-    /// higher one.
+    /// Distinguishes a server from earlier ones with the same node name. The original server has 0,
+    /// and each replacement has a higher number.
     #[serde(default)]
     pub serial: u32,
 }
@@ -111,7 +112,7 @@ impl NodeIdentity {
 
     /// Encodes the identity for the handshake.
     fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec_named(self).expect("plain data serializes to MessagePack")
+        rmp_serde::to_vec_named(self).expect("plain data should serialize to MessagePack")
     }
 
     /// Decodes an identity from a handshake. Names that no configuration can contain are rejected.
@@ -139,8 +140,8 @@ impl NodeIdentity {
     }
 }
 
-/// The current serial number of each node. All clones share them, so a replacement takes effect
-/// everywhere at once.
+/// The serial number of each node's current server, which increases when the server is replaced.
+/// All clones share the numbers, so a replacement takes effect everywhere at once.
 #[derive(Clone, Debug, Default)]
 pub struct Serials(Arc<RwLock<Vec<u32>>>);
 
@@ -179,7 +180,8 @@ pub fn serial_for_replacement_server(previous: u32) -> u32 {
     now.max(previous.saturating_add(1))
 }
 
-/// Returns the time of the replacement that `serial` stands for (RFC 3339).
+/// Returns the time (RFC 3339) at which a server was replaced. The serial number of its replacement
+/// is that time in Unix seconds.
 pub fn format_server_replacement_date(serial: u32) -> String {
     humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(serial.into())).to_string()
 }

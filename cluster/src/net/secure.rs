@@ -16,7 +16,7 @@ const MORE: u8 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum MessageKind {
-    /// Expects a response with the same number.
+    /// A request. Its response carries the same request number.
     Request = 80,
     Response = 81,
     /// Checks that the connection works.
@@ -121,7 +121,7 @@ impl SecureConnection {
             if requested == channel {
                 respond(hello)
             } else {
-                Err("this port is not for connections of that kind".into())
+                Err("this port does not serve the requested protocol".into())
             }
         })?;
         Ok(SecureConnection::new(stream, established))
@@ -208,7 +208,7 @@ impl SecureConnection {
                 message.bytes.extend_from_slice(frame.body);
                 let more = frame.header.flags & MORE != 0;
                 if more && frame.body.is_empty() {
-                    return Err(SecureError::Malformed("empty message part"));
+                    return Err(SecureError::Malformed("empty frame within a message"));
                 }
                 if !more && let Some(message) = partial.take() {
                     return Ok(message);

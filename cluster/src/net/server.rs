@@ -130,8 +130,8 @@ impl Dispatcher {
                 drop(slot);
                 (self.replication)(&module, stream);
             }
-            // Port checks close without sending data. So does a client that tried several networks
-            // at once and connected on another one first.
+            // The client closed the connection without sending data. That is normal for a port
+            // check, and for a client that tried several networks at once and used another one.
             Err(PrefaceError::Empty) => {}
             Err(err) => {
                 if let Some(suppressed) = self.invalid_log.try_acquire_permit() {
@@ -209,7 +209,8 @@ impl Dispatcher {
         let (kind, response) = match message.kind {
             MessageKind::Ping => (MessageKind::Pong, Vec::new()),
             MessageKind::Request => {
-                // The span identifies the request in everything that is logged while it is handled.
+                // The tracing span identifies the request in every line that is logged while
+                // handling it.
                 let request =
                     tracing::info_span!("request", from = caller.name, number = message.number);
                 (
@@ -257,8 +258,9 @@ pub struct NewConnection {
 }
 
 impl NewConnection {
-    /// Returns the stream, the client's address and the slot. The slot counts as unauthenticated
-    /// until [`ConnectionSlot::mark_authenticated`] is called, and is released on drop.
+    /// Returns the stream, the client's address and the connection's slot in the connection table.
+    /// The slot counts as unauthenticated until [`ConnectionSlot::mark_authenticated`] is called,
+    /// and is released on drop.
     pub fn into_parts(self) -> (TcpStream, SocketAddr, ConnectionSlot) {
         (self.stream, self.from, self.slot)
     }

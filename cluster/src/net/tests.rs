@@ -426,7 +426,7 @@ fn witness_channel_and_unsolicited_responses_are_rejected() {
             .err()
             .unwrap()
             .to_string()
-            .contains("not for connections of that kind")
+            .contains("does not serve the requested protocol")
     );
     let (mut secure, _) = open(Channel::Control).unwrap();
     secure

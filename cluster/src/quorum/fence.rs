@@ -1,6 +1,6 @@
 //! Fencing as the arbiter of a cluster that has no quorum (ADR 64).
 //!
-//! Two rules keep a single history:
+//! Two rules prevent the nodes' data from diverging:
 //!
 //! 1. A node that needs permission to continue alone, and gets no response from its peer, powers
 //!    the peer off first.
@@ -42,8 +42,9 @@ pub fn requirement_to_run_without_peer(replica: &Replica) -> Requirement {
     }
 }
 
-/// Returns true for a secondary whose primary ended the session cleanly. Such a secondary never
-/// continues without consent, which [`may_reclaim_failover_lease`] relies on.
+/// Returns true for a secondary whose primary ended the replication session cleanly. Such a
+/// secondary never takes over without its peer's consent, which [`may_reclaim_failover_lease`]
+/// relies on.
 fn is_cleanly_disconnected_secondary(replica: &Replica) -> bool {
     replica.role != Role::Primary && replica.clean
 }
@@ -83,8 +84,9 @@ pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Durati
 /// Returns how long the peer must stay silent after an arbitration request begins before the fence
 /// agent may run.
 ///
-/// A primary begins its request after the profile's `degrade` time and then waits for `promote`. A
-/// secondary does the reverse, so without a `delay` both finish waiting at the same time.
+/// `degrade` and `promote` are timeouts of the heartbeat profile. A primary begins its request
+/// after `degrade` of silence and then waits for `promote`. A secondary begins after `promote` and
+/// waits for `degrade`. Without a fencing `delay`, both finish waiting at the same time.
 ///
 /// A primary whose connection was reset begins its request immediately, which is `degrade` earlier.
 /// A primary with a `delay` therefore also waits for `degrade`, so that a reset cannot shorten the
@@ -101,7 +103,8 @@ fn required_silence_before_fencing(
     }
 }
 
-/// A query to the fencing state that all modules of a node share.
+/// A query whether the peer has been fenced. All modules of a node share the fencing state that it
+/// is evaluated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceQuery {
     /// A lower bound of the time since the last contact with the peer. Runs of the fence agent that
@@ -111,12 +114,13 @@ pub struct FenceQuery {
     pub may_run: bool,
 }
 
-/// The fencing state of one [`super::LeadRequest`].
+/// Tracks the peer's silence and whether it has been fenced, for one request to continue without
+/// the peer ([`super::LeadRequest`]).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct FenceWait {
     delay: Duration,
     began: Moment,
-    /// The time without contact before `began`.
+    /// How long the peer had already been silent at `began`, when the request started.
     earlier_silence: Duration,
     last_seen: Option<Moment>,
     /// When this process last resumed after being paused. Time spent paused does not count as

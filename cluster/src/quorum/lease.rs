@@ -20,16 +20,17 @@ use crate::{Moment, NodeId};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// A message between the two nodes within one session. Each contains a round number.
+/// A message that transfers the failover lease between the two nodes within one replication
+/// session. Each contains a round number, by which delayed messages are recognised.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LeaseMessage {
-    /// To the secondary: record that it may not be promoted, and confirm.
+    /// From the primary: the secondary must record that it may not be promoted, and confirm.
     Give(u64),
-    /// From the secondary: `Give` has been recorded.
+    /// From the secondary: it has recorded that it may not be promoted, as `Give` requested.
     Given(u64),
-    /// To the secondary: it may claim the lease from the quorum.
+    /// From the primary: the secondary may now claim the failover lease from the quorum.
     Take(u64),
-    /// From the secondary: `Take` has been recorded.
+    /// From the secondary: it has recorded that it may claim the failover lease, as `Take` allowed.
     Taken(u64),
 }
 
@@ -73,7 +74,8 @@ enum Stage {
     Arming,
     /// The quorum holds the lease, and both nodes have recorded that.
     Armed,
-    /// The lease is returning to the primary. The secondary must release its claim first.
+    /// The lease is returning from the quorum to the primary. The secondary must first confirm that
+    /// it will not claim the lease.
     Disarming,
 }
 
@@ -88,7 +90,8 @@ pub struct FailoverLease {
     stage: Stage,
     round: u64,
     quorum_seen_at: Moment,
-    /// The time by which the witness had recorded the pair.
+    /// A time by which the witness had registered the pair. Replies to queries sent before it are
+    /// out of date.
     registered_at: Moment,
     quorum_queried_at: Option<Moment>,
     message_sent_at: Option<Moment>,
@@ -130,8 +133,8 @@ impl FailoverLease {
         }
     }
 
-    /// Returns true if the quorum holds the lease and both nodes have recorded that, so that either
-    /// node may fail.
+    /// Returns true if the quorum holds the lease and both nodes have recorded that, so that the
+    /// service can continue whichever node fails.
     pub fn allows_either_node_to_fail(&self) -> bool {
         self.stage == Stage::Armed
     }
@@ -152,8 +155,8 @@ impl FailoverLease {
         self.begin_return_to_primary(now, &mut Vec::new());
     }
 
-    /// Processes an event and returns the actions. For a response from the quorum, `now` may be as
-    /// early as the time of the request.
+    /// Processes an event and returns the actions. For a response from the quorum, the caller may
+    /// pass the time at which it sent the request as `now`.
     pub fn handle_event(&mut self, now: Moment, event: &LeaseEvent) -> Vec<LeaseAction> {
         let mut actions = Vec::new();
         match event {
@@ -295,8 +298,8 @@ impl FailoverLease {
             Stage::Armed | Stage::Arming if quorum_unreachable && self.kind != QuorumKind::None => {
                 self.begin_return_to_primary(now, actions)
             }
-            // The secondary's daemon may have restarted and forgotten the round, so start a new
-            // one.
+            // The secondary's daemon may have restarted and forgotten the round number, so restart
+            // the lease transfer with a new one.
             Stage::Arming if now.saturating_sub(self.registered_at) >= self.arming_timeout => {
                 self.arming_timeout *= 2;
                 self.begin_return_to_primary(now, actions);
@@ -375,8 +378,8 @@ impl SecondaryLease {
                 self.released_round = number;
                 Some((LeaseHolder::Peer, LeaseMessage::Given(number)))
             }
-            // Accept only the latest round. A delayed `Take` would let the secondary claim a lease
-            // that has since returned to the primary.
+            // Accept only the latest round number. A delayed `Take` would let the secondary claim a
+            // lease that has since returned to the primary.
             LeaseMessage::Take(number) if number == self.released_round => {
                 Some((LeaseHolder::Quorum, LeaseMessage::Taken(number)))
             }

@@ -27,8 +27,8 @@ pub enum QuorumKind {
     /// No quorum. Both partitioned nodes continue, and the split brain is resolved by rule when
     /// they reconnect.
     None,
-    /// A witness that records its grants: either `understudy witness`, or an etcd cluster that
-    /// stores the same records.
+    /// A witness that records which node it has allowed to continue: either `understudy witness`,
+    /// or an etcd cluster that stores the same records.
     Witness,
     /// An address that responds to pings. It is weaker than a witness because it keeps no records.
     /// If both nodes can reach it but not each other, both continue.
@@ -36,8 +36,8 @@ pub enum QuorumKind {
 }
 
 impl QuorumKind {
-    /// Returns true if the quorum records its grants, and therefore grants only one of two
-    /// competing claims.
+    /// Returns true if the quorum records which node it has allowed to continue, and therefore
+    /// allows only one of two competing nodes.
     pub fn persists_grants(self) -> bool {
         self == QuorumKind::Witness
     }

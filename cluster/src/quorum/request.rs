@@ -29,7 +29,7 @@ pub enum ArbitrationEvent {
     Pong,
     /// A heartbeat from the peer has arrived.
     PeerHeartbeat,
-    /// The response to [`ArbitrationMessage::Fence`] if the peer is fenced.
+    /// The peer has been fenced. This is the response to [`ArbitrationMessage::Fence`].
     Fenced,
     /// Time has advanced.
     Tick,
@@ -42,16 +42,16 @@ pub enum ArbitrationMessage {
     Witness(witness::WitnessRequest),
     /// A ping to the tiebreaker.
     Ping,
-    /// A query to the fencing state of this node.
+    /// A query whether this node has fenced the peer. It may start the fence agent.
     Fence(FenceQuery),
 }
 
-/// The party that granted a request.
+/// The party that allowed this node to start a new generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Granter {
     /// The peer consented and has recorded itself as outdated.
     Peer,
-    /// The witness has recorded the claim.
+    /// The witness has recorded that this node may continue.
     Witness,
     /// The tiebreaker is reachable.
     Tiebreaker,
@@ -63,12 +63,12 @@ pub enum Granter {
     LocalLease,
 }
 
-/// The outcome of a request.
+/// The outcome of a request to start a new generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeadDecision {
     /// The node may start the generation.
     Granted {
-        /// The party that granted it.
+        /// The party that gave the permission.
         by: Granter,
         /// The generations that the peer abandoned in favour of this one. They must be added to the
         /// history ([`crate::replica::Identity::begin_generation`]).
@@ -127,8 +127,8 @@ pub struct LeadRequest {
     pongs: Option<(Moment, Moment)>,
     /// True if a heartbeat from the peer has arrived since the request started.
     peer_seen: bool,
-    /// True if the peer may have been lost long ago, because this process was paused or the silence
-    /// was not measured.
+    /// True if the peer may have been lost long ago and may have taken over since, because this
+    /// process was paused or did not measure how long the peer has been silent.
     is_late: bool,
     /// `None` unless fencing takes the place of a quorum.
     fence: Option<FenceWait>,
@@ -161,9 +161,9 @@ impl LeadRequest {
         }
     }
 
-    /// Makes the grant depend on fencing the peer, for a cluster without a quorum. `delay` is this
-    /// node's fencing delay, and `since_contact` a lower bound of the time since the last contact
-    /// with the peer.
+    /// Requires an unresponsive peer to be fenced before the request is granted, for a cluster
+    /// without a quorum. `delay` is this node's fencing delay, and `since_contact` a lower bound of
+    /// the time since the last contact with the peer.
     pub fn with_fencing(mut self, delay: Duration, since_contact: Duration) -> LeadRequest {
         self.fence = Some(FenceWait::new(delay, since_contact, self.started_at));
         self
@@ -269,8 +269,8 @@ impl LeadRequest {
             witness::Reply::Refused { .. } if self.witness_response == WitnessResponse::Pending => {
                 self.witness_response = WitnessResponse::Refused(now)
             }
-            // A witness without a record cannot decide, and the reply to a query is irrelevant
-            // here.
+            // A witness without a record of this module cannot decide, and its reply to a read-only
+            // query neither grants nor refuses the request.
             _ => {}
         }
     }
@@ -283,7 +283,8 @@ impl LeadRequest {
         };
     }
 
-    /// Returns true if the tiebreaker's responses justify a grant.
+    /// Returns true if the tiebreaker has replied to pings for long enough that this node may
+    /// continue without its peer.
     ///
     /// A tiebreaker keeps no records, so a node that was cut off from it or was paused may already
     /// have been superseded. Once such a node reaches the tiebreaker it can also reach a live peer,
@@ -315,7 +316,7 @@ impl LeadRequest {
             peer_timeout + min_reachable
         };
         let is_late = self.is_late || first.saturating_sub(self.started_at) > late_after;
-        // The tiebreaker must have responded throughout the period, not just once.
+        // The tiebreaker must have replied to pings throughout the required period, not just once.
         let reachable_long_enough = last.saturating_sub(first)
             >= if is_late {
                 promote.max(PEER_CONNECT_TIME)
@@ -351,8 +352,9 @@ impl LeadRequest {
         if self.holds_valid_lease() {
             return granted(Granter::LocalLease);
         }
-        // The quorum cannot grant a lease that the peer holds. If the peer has refused consent,
-        // only a serving node follows the quorum; any other node waits while that peer is alive.
+        // Only the peer can grant the request while it holds the failover lease. If the peer has
+        // recently refused consent, a node that is not serving waits as well; only a serving node
+        // lets the quorum overrule the peer.
         if self.lease_holder() == LeaseHolder::Peer
             || self.has_peer_refused(now) && !self.consent_request.from.serving
         {
@@ -361,8 +363,8 @@ impl LeadRequest {
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
         match (self.kind, self.witness_response) {
             (QuorumKind::Witness, WitnessResponse::Granted) => granted(Granter::Witness),
-            // The witness refused. Wait before giving up, because the peer's response may show that
-            // it has abandoned the claim that the witness granted.
+            // The witness refused, because it has allowed the peer to continue. Wait before giving
+            // up: the peer may still respond that it has abandoned that generation.
             (QuorumKind::Witness, WitnessResponse::Refused(at))
                 if now.saturating_sub(at) >= self.profile.peer_timeout =>
             {
@@ -430,8 +432,9 @@ impl LeadRequest {
             .then(|| fence.build_query(now, &self.profile, from.serving))
     }
 
-    /// Returns true if the quorum may be queried. A claim cannot be withdrawn, so a node that is
-    /// not serving tries the peer first. A primary with suspended I/O queries both at once.
+    /// Returns true if the request may now be sent to the quorum. It cannot be withdrawn from
+    /// there, so a node that is not serving first waits for the peer's response. A primary with
+    /// suspended I/O contacts the peer and the quorum at once.
     fn may_query_quorum(&self, now: Moment) -> bool {
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
         self.lease_holder() != LeaseHolder::Peer
@@ -439,7 +442,8 @@ impl LeadRequest {
     }
 }
 
-/// A request for the peer's consent. It is sent on every network.
+/// A request for the peer's consent to a new generation, in which the requester continues without
+/// the peer. It is sent on every network.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsentRequest {
     /// The current state of the requesting node.
@@ -452,7 +456,7 @@ pub struct ConsentRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsentResponse {
     /// Consent is given, and the responding node is outdated from now on. It abandons its own
-    /// claims, so a later grant of one of them has no effect.
+    /// requests for a new generation, so it ignores a later grant of any of them.
     Yes {
         /// The generations that the responding node had requested and now abandons.
         abandoned: Vec<Generation>,
@@ -498,7 +502,7 @@ pub fn decide_consent_to_peer_request(
         Relation::Same if peer.serving => yes(),
         Relation::Behind | Relation::Empty => yes(),
         Relation::Unrelated => ConsentResponse::No(LeadRefusal::Parted),
-        // An inconsistent copy never blocks the peer.
+        // A node whose own data is inconsistent cannot serve, so it lets the peer continue.
         Relation::Same | Relation::Diverged { .. }
             if local.replica.data == DataState::Inconsistent =>
         {

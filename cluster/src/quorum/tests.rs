@@ -406,8 +406,8 @@ fn without_quorum_request_is_granted_when_peer_is_silent() {
     ));
 }
 
-/// Advances the time in steps of 50 ms up to `until`, with one event per step. Returns the time of
-/// the grant, if any.
+/// Advances the time in steps of 50 ms up to `until`, with one event per step. Returns the time at
+/// which the request was granted, if it was.
 fn run_until_granted(
     request: &mut LeadRequest,
     until: u64,
@@ -638,8 +638,8 @@ fn lease_is_released_before_it_is_acquired() {
     assert_eq!(witness.module_record(MODULE).unwrap().in_sync.len(), 2);
 }
 
-/// Regression test: a reply from before the registration was mistaken for a modified record, so the
-/// lease moved back and forth every second.
+/// Regression test: a witness reply from before the pair had registered was mistaken for a modified
+/// record, so the failover lease moved between the primary and the quorum every second.
 #[test]
 fn reply_from_before_registration_keeps_lease_at_quorum() {
     let mut witness = Witness::without_records(Uuid::from_u128(5));
@@ -725,8 +725,9 @@ fn lease_moves_to_quorum_immediately_without_witness() {
     }
 }
 
-/// Regression test: the secondary's daemon restarted between `Give` and `Take` and forgot the
-/// round. `Take` was repeated forever, and neither node could take over.
+/// Regression test: the secondary's daemon restarted in the middle of a lease transfer (between the
+/// `Give` and `Take` messages) and forgot the round number. `Take` was repeated forever, and
+/// neither node could take over.
 #[test]
 fn lease_protocol_restarts_after_secondary_restart() {
     let mut lease = FailoverLease::new(

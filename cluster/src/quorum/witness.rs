@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use uuid::Uuid;
 
-/// The maximum number of generations in a claim's lineage. No valid history is longer.
+/// The maximum number of generations (the current one and its predecessors) that a claim to
+/// continue degraded may list. No valid history is longer.
 pub const MAX_LINEAGE: usize = 2 * crate::replica::MAX_HISTORY;
 /// The maximum number of replica sets in one query, which keeps the reply small.
 pub const MAX_SETS_PER_QUERY: usize = 128;
@@ -24,7 +25,8 @@ pub struct Record {
     /// The most recently granted or registered generation.
     pub generation: Generation,
     pub primary: NodeId,
-    /// The nodes that are in sync with this generation and may claim the next one.
+    /// The nodes that are in sync with this generation and may therefore request to start the next
+    /// one.
     pub in_sync: Vec<NodeId>,
     /// Incremented on every change.
     pub version: u64,
@@ -35,9 +37,10 @@ pub struct Record {
 pub enum WitnessRequest {
     /// Returns the module's record. Also serves as a reachability check.
     Query,
-    /// Returns the records of several sets. The set to which the request is addressed is ignored.
+    /// Returns the records of several modules, given by their replica set IDs. The module ID that
+    /// accompanies the request is ignored.
     QueryMany {
-        /// The sets to query, at most [`MAX_SETS_PER_QUERY`].
+        /// The replica set IDs of the modules to query, at most [`MAX_SETS_PER_QUERY`].
         sets: Vec<Uuid>,
     },
     /// Claims the right to continue degraded in generation `next`.
@@ -264,9 +267,9 @@ fn granted_reply(generation: Generation) -> Reply {
     Reply::Granted { generation }
 }
 
-/// Returns true if the claim may be granted. A node at the recorded generation must be in the
-/// record's in-sync set. A node at a descendant of that generation may always claim, because it has
-/// since continued with its peer's consent.
+/// Returns true if node `by` may continue degraded in a new generation. A node at the recorded
+/// generation must be in the record's in-sync set. A node at a descendant of that generation may
+/// always claim, because it has since continued with its peer's consent.
 fn may_grant_primary_claim(record: &Record, by: NodeId, lineage: &[Generation]) -> bool {
     match lineage
         .iter()

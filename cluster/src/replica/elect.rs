@@ -14,7 +14,8 @@ pub struct Candidate {
     /// True if the node is prepared to serve: the module is started, is not stopping, and has not
     /// given up on its application.
     pub willing: bool,
-    /// True if the node is serving, or has all grants and is about to.
+    /// True if the node is serving, or already has permission to become primary and is about to
+    /// serve.
     pub serving: bool,
 }
 

@@ -7,7 +7,7 @@ const BOOT: &str = "current boot";
 const PREVIOUS_BOOT: &str = "previous boot";
 
 impl Replica {
-    /// Returns the primary of a new set.
+    /// Returns the primary of a newly created replica set.
     pub(crate) fn first_primary(generation: Generation) -> Replica {
         let mut replica = Replica::default();
         replica.begin_generation(generation, &[]);
@@ -71,7 +71,7 @@ impl Replica {
         result
     }
 
-    /// Returns an identity that has this replica as its summary.
+    /// Returns durable replica metadata (an `Identity`) from which this `Replica` would be derived.
     fn to_identity(&self) -> Identity {
         let activity = match self.role {
             _ if self.alone => Activity::Alone(Origin::Complete),

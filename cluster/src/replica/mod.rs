@@ -1,6 +1,7 @@
 //! The summary of a replica that failover decisions use and that daemons exchange.
 //!
-//! A [`Replica`] is derived from the durable [`Identity`] and never modified directly.
+//! A [`Replica`] is derived from the replica's durable metadata ([`Identity`]) and never modified
+//! directly.
 
 mod elect;
 #[cfg(test)]
@@ -56,7 +57,7 @@ pub struct Replica {
     pub alone: bool,
     /// True after a clean shutdown, when all data is on both disks.
     pub clean: bool,
-    /// True if no write that was acknowledged from memory can be missing.
+    /// True if this copy cannot have lost an acknowledged write that was only in the page cache.
     #[serde(rename = "whole")]
     pub has_all_acked_writes: bool,
     /// True if the host has rebooted since it entered the current generation, so the disk may have
@@ -122,8 +123,9 @@ impl Replica {
             .collect()
     }
 
-    /// Summarises `identity` as seen in the boot with ID `boot`. `durable` is true if acknowledged
-    /// writes are on disk (`ack = "disk"`).
+    /// Derives the summary from the replica's durable metadata, `identity`. `boot` is the current
+    /// boot ID, which reveals a reboot. `durable` is true if acknowledged writes are on disk (`ack
+    /// = "disk"`).
     pub fn from_identity(identity: &Identity, boot: &str, durable: bool) -> Replica {
         let current = Some(identity.current).filter(|generation| !generation.is_nil());
         let past = |&generation: &Generation| PastGeneration {

@@ -201,8 +201,8 @@ fn pending_promotion_intent_is_not_replaced() {
     assert_eq!(primary.record_intended_generation(generation_id(3)), first);
 }
 
-/// Regression test: a primary that had handed over took the role back before the node to which it
-/// had yielded could start.
+/// Regression test: after a handover, the old primary took the role back before the new primary
+/// could start.
 #[test]
 fn node_with_peer_consent_wins_until_it_abandons_promotion() {
     let mut primary = Replica::first_primary(Uuid::from_u128(1));
@@ -221,7 +221,8 @@ fn node_with_peer_consent_wins_until_it_abandons_promotion() {
     let (one, two) = (candidate(0, &primary), candidate(1, &secondary));
     assert_eq!(elect_primary(&one, &two, true), Election::Peer);
     assert_eq!(elect_primary(&two, &one, true), Election::Local);
-    // The generation to which the primary yielded was abandoned, so the primary is elected again.
+    // The secondary abandons the promotion that the primary consented to, so the primary is elected
+    // again.
     secondary.abandon_intended_generation();
     let two = candidate(1, &secondary);
     assert_eq!(elect_primary(&one, &two, true), Election::Local);

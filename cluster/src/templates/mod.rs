@@ -34,7 +34,8 @@ pub struct Template {
     pub proven_on: String,
     /// The keys that `--set` accepts, in display order.
     pub keys: Vec<Key>,
-    /// The base name of the distribution's units for the application, before any `@`, `-` or `.`.
+    /// The base name of the systemd units that the Linux distribution ships for the application:
+    /// the text before any `@`, `-` or `.`.
     #[serde(skip)]
     pub service: Option<String>,
     #[serde(skip)]
@@ -63,8 +64,8 @@ pub struct Key {
     pub required: bool,
     /// An example of a valid value.
     pub example: String,
-    /// File patterns used to detect the value when it is not set. The value is the directory of the
-    /// file that exists. `*` matches any name.
+    /// File patterns used to detect a directory value that was not set: the value becomes the
+    /// directory that contains a matching file. `*` matches any name.
     #[serde(default)]
     pub beside: Vec<String>,
 }
@@ -136,8 +137,8 @@ struct Description {
     service: Option<String>,
     files: Vec<String>,
     shared: Vec<String>,
-    /// Other templates to include. Their files are added as `PART-FILE`, and their keys are merged.
-    /// If two keys have the same name, the first is used.
+    /// Other templates to include. Their files are added under the name `TEMPLATE-FILE`, and their
+    /// keys are merged. If two keys have the same name, the first is used.
     #[serde(default)]
     parts: Vec<String>,
     #[serde(default, rename = "key")]
@@ -268,7 +269,7 @@ fn shell_quote(text: &str) -> String {
 
 fn parse_template(source: &TemplateSource) -> Template {
     let description: Description = toml::from_str(source.description)
-        .expect("every built-in template.toml is validated by a test");
+        .expect("every built-in template.toml should be valid");
     debug_assert_eq!(description.schema, SCHEMA);
     debug_assert_eq!(
         description.files.len() + description.shared.len() + 1,
@@ -368,9 +369,10 @@ const MAX_VALUE_BYTES: usize = 1000;
 pub enum ValueKind {
     /// A name made of letters, digits and `. _ - @ : /`.
     Name,
-    /// Comma-separated names, written as a list.
+    /// Comma-separated names, written to `module.toml` as a TOML array.
     Names,
-    /// Comma-separated patterns, written as a list. They are anchored, so each begins with a slash.
+    /// Comma-separated path patterns, such as `/cache/**`, written to `module.toml` as a TOML
+    /// array. Each begins with a slash, which stands for the replicated directory.
     Patterns,
     /// An IP address with a prefix length.
     Address,
@@ -427,7 +429,7 @@ impl ValueKind {
         match self {
             ValueKind::Name => "a name (letters, digits and . _ - @ : /)",
             ValueKind::Names => "a list of names, separated by commas",
-            ValueKind::Patterns => "a list of patterns that begin with /, separated by commas",
+            ValueKind::Patterns => "a comma-separated list of path patterns that begin with /",
             ValueKind::Address => "an address with a prefix length",
             ValueKind::Directory => {
                 "an absolute directory path (without '.', '..' or a trailing /)"
@@ -514,7 +516,8 @@ fn substitute_placeholders(text: &str, keys: &[Key], values: &Values) -> String 
     filled
 }
 
-/// Splits a line into the keys of its conditions and the remaining text.
+/// Splits a template line into the keys of its leading `{{?key}}` conditions and the remaining
+/// text.
 fn split_condition_keys_from_line(mut line: &str) -> (Vec<&str>, &str) {
     let mut names = Vec::new();
     while let Some((name, rest)) = line

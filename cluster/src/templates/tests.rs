@@ -122,8 +122,8 @@ fn every_template_renders_with_required_and_all_values() {
             template,
             &render_template(template, &example_values(template, |_| true)).unwrap(),
         );
-        // Set each optional value on its own, to detect a line that would end up in another value's
-        // table.
+        // Set each optional value on its own, to detect a line that ends up in the wrong TOML table
+        // because its own table header is commented out.
         for optional in template.keys.iter().filter(|key| !key.required) {
             assert_valid_module(
                 template,

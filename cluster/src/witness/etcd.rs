@@ -37,9 +37,11 @@ use uuid::Uuid;
 
 /// The format version. Increment it when an older program would misread the stored data.
 const SCHEMA: u32 = 1;
-/// The key of the [`StoreMetadata`], next to the keys of the sets.
+/// The etcd key of the [`StoreMetadata`]. It has the same prefix as the keys of the modules'
+/// records.
 const METADATA_KEY: &str = "memory";
-/// The file in the state directory that holds the highest counter value this node has seen.
+/// The file in the state directory that holds the highest value that this node has seen of the
+/// counter that detects a restored etcd.
 const COUNTER_FILE: &str = "etcd-count";
 /// The interval between increments of the counter that detects a restored etcd. A snapshot taken at
 /// least two intervals before a node was lost is recognised as outdated.
@@ -70,8 +72,8 @@ impl EtcdSettings {
     }
 }
 
-/// Identifies the store's current incarnation. A new one begins when etcd is found to have been
-/// restored, and only records of the current one are valid.
+/// Identifies the current incarnation of the store, that is, its lifetime since etcd was last found
+/// to have been restored from a backup. Only records of the current incarnation are valid.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct StoreMetadata {
     schema: u32,
@@ -108,7 +110,7 @@ impl EtcdValue {
         // another program.
         let unknown_format = || {
             CallError::Malformed(format!(
-                "the key {} has an unknown format: upgrade this program, or remove the key",
+                "etcd key {} has an unknown format: upgrade understudy, or remove the key",
                 self.key
             ))
         };
@@ -181,8 +183,8 @@ impl EtcdStore {
         }
     }
 
-    /// Starts a thread that periodically increments the counter and records it locally, until the
-    /// store is dropped.
+    /// Starts a thread that periodically increments the counter in etcd that reveals a restore from
+    /// a backup, and records its value on this node's disk, until the store is dropped.
     pub fn spawn_rollback_detection_thread(self: &Arc<EtcdStore>) -> io::Result<()> {
         let etcd = Arc::downgrade(self);
         let run = move || {
@@ -198,7 +200,7 @@ impl EtcdStore {
                     Ok(value) => (count, last_error) = (Some(value), None),
                     Err(err) if last_error.as_ref() == Some(&err) => {}
                     Err(err) => {
-                        tracing::warn!(%err, "etcd is currently unavailable as the quorum");
+                        tracing::warn!(%err, "cannot use etcd, which serves as the quorum");
                         last_error = Some(err);
                     }
                 }
@@ -212,8 +214,8 @@ impl EtcdStore {
             .map(drop)
     }
 
-    /// Increments the counter, unless another node has changed it from `previous`. Records the
-    /// current value on this node's disk and returns it.
+    /// Increments the rollback-detection counter in etcd, unless another node has changed it from
+    /// `previous`. Records the current value on this node's disk and returns it.
     fn increment_rollback_detection_counter(
         &self,
         previous: Option<u64>,
@@ -243,9 +245,9 @@ impl EtcdStore {
             .unwrap_or(0)
     }
 
-    /// Returns valid store metadata, beginning a new incarnation (which invalidates all earlier
-    /// records) if necessary, and the values read: first that of the metadata, then those of
-    /// `sets`.
+    /// Reads the store metadata and the records of `sets`. If the metadata is missing or shows that
+    /// etcd was restored, first begins a new incarnation, which invalidates all earlier records.
+    /// Returns the metadata and the raw values: that of the metadata, then those of `sets`.
     fn read_state_and_reinitialize_if_invalid(
         &self,
         sets: &[Uuid],
@@ -262,7 +264,7 @@ impl EtcdStore {
             match found {
                 Some(metadata) if metadata.schema != SCHEMA => {
                     return Err(CallError::Malformed(format!(
-                        "{} has unsupported schema {}: upgrade this program",
+                        "etcd key {} has unsupported format version {}: upgrade understudy",
                         stored[0].key, metadata.schema
                     )));
                 }
@@ -312,7 +314,7 @@ impl EtcdStore {
                 .run_transaction(&json!({ "success": ranges.collect::<Vec<_>>() }), deadline)?;
             if response.responses.len() != keys.len() {
                 return Err(CallError::Malformed(
-                    "the response from etcd is missing keys".into(),
+                    "etcd did not respond for every requested key".into(),
                 ));
             }
             etcd = response.header.cluster_id;
@@ -344,7 +346,7 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<bool, CallError> {
         let unchanged = |stored: &EtcdValue| json!({ "key": BASE64_STANDARD.encode(&stored.key), "target": "MOD", "mod_revision": stored.revision });
-        let value = serde_json::to_vec(value).expect("serializing plain data to JSON cannot fail");
+        let value = serde_json::to_vec(value).expect("plain data should serialize to JSON");
         let put = json!({ "request_put": { "key": BASE64_STANDARD.encode(&target.key), "value": BASE64_STANDARD.encode(value) } });
         let response = self.gateway.run_transaction(
             &json!({ "compare": compared_values.iter().map(unchanged).collect::<Vec<_>>(), "success": [put] }),
@@ -365,8 +367,8 @@ const MAX_ERROR_CHARS: usize = 200;
 /// A client for etcd's JSON gateway. It can be shared between threads.
 pub struct Gateway {
     config: config::Etcd,
-    /// The cached session. It is recreated after etcd rejects a request, so that renewed credential
-    /// files take effect.
+    /// The cached connection pool and authentication token. It is recreated after etcd rejects a
+    /// request, so that renewed credential files take effect.
     session: Mutex<Option<Arc<EtcdSession>>>,
     /// The index of the member to try first, normally the last one that responded.
     preferred_member: AtomicUsize,

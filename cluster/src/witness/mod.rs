@@ -43,7 +43,7 @@ pub struct WitnessQuery {
 
 fn encode(body: &impl Serialize) -> Vec<u8> {
     let mut bytes = VERSION.to_le_bytes().to_vec();
-    bytes.extend(rmp_serde::to_vec_named(body).expect("plain data always encodes as MessagePack"));
+    bytes.extend(rmp_serde::to_vec_named(body).expect("plain data should encode as MessagePack"));
     bytes
 }
 

@@ -60,7 +60,7 @@ impl WitnessServer {
         let mut store = ClusterStore::open(keys, state).map_err(|err| match err {
             RecordError::Newer(_) => build_startup_failure(
                 FailureKind::Refused,
-                format!("cannot use the state file {}: {err}", state.display()),
+                format!("cannot use a state file in {}: {err}", state.display()),
                 "run the newer version of understudy that wrote this file",
             ),
             err => build_startup_failure(
@@ -202,10 +202,10 @@ impl VoteHandler {
             }
         };
         let Some(auth) = self.store.read().handshake_keys() else {
-            return reject(&"no keys are configured");
+            return reject(&"the key directory contains no valid keys");
         };
-        // A port check sends nothing, and neither does a client that connected to several addresses
-        // at once and chose another one. Such connections are not logged.
+        // Do not log connections that send nothing. They come from port checks, or from a client
+        // that connected to several addresses at once and used another one.
         if stream
             .set_read_timeout(Some(limits::PREFACE_TIMEOUT))
             .is_err()
@@ -264,7 +264,7 @@ impl VoteHandler {
                 witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
             ),
             MessageKind::Response | MessageKind::Pong => {
-                return Err(SecureError::Malformed("a response without a request"));
+                return Err(SecureError::Malformed("unexpected response from a client"));
             }
         };
         secure.send(
@@ -378,13 +378,13 @@ impl ClusterStore {
                 Err(KeyFileError::Transient(err)) => {
                     complete = false;
                     tracing::error!(
-                        "{}: this cluster cannot use the witness: {err}",
+                        "cannot load the key file {}, so its cluster cannot use the witness: {err}",
                         name.display()
                     );
                 }
                 Err(KeyFileError::Invalid(err)) => {
                     tracing::error!(
-                        "{}: this cluster cannot use the witness: {err}",
+                        "cannot load the key file {}, so its cluster cannot use the witness: {err}",
                         name.display()
                     )
                 }
@@ -417,7 +417,7 @@ impl ClusterStore {
         let ring = KeyRing::load(path).map_err(|err| KeyFileError::Invalid(err.to_string()))?;
         if ring.iter().any(|key| taken.contains_key(&key.id)) {
             return Err(KeyFileError::Invalid(
-                "another file in this directory contains one of its keys".into(),
+                "one of its keys is also in another key file".into(),
             ));
         }
         let mut matching = self
@@ -439,8 +439,8 @@ impl ClusterStore {
                 ),
             )),
             (Some(one), Some(other)) => Err(KeyFileError::Invalid(format!(
-                "its keys belonged to two clusters ({} and {}): use a separate file for each \
-                 cluster",
+                "it contains keys of two different clusters (state files {} and {}): use a \
+                 separate key file for each cluster",
                 one.path().display(),
                 other.path().display()
             ))),
@@ -508,8 +508,8 @@ pub type KeyId = [u8; 16];
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RecordFile {
     schema: u32,
-    /// The IDs of the keys in the cluster's key file, as UUIDs. They identify the record across a
-    /// key rotation.
+    /// The IDs of the keys in the cluster's key file, as UUIDs. They link the record to that key
+    /// file, also during a key rotation.
     keys: Vec<Uuid>,
     memory: Witness,
 }
@@ -524,10 +524,10 @@ struct Checksum {
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     /// The file is corrupt.
-    #[error("it is corrupt: {0}")]
+    #[error("the state file is corrupt: {0}")]
     Damaged(String),
     /// The file was written by a later version.
-    #[error("its schema is {0}, but this program supports {SCHEMA}: upgrade this program")]
+    #[error("the file's schema is {0}, but this program supports only schema {SCHEMA}")]
     Newer(u32),
     /// An I/O error.
     #[error(transparent)]
@@ -651,13 +651,13 @@ fn key_ids(ring: &KeyRing) -> Vec<Uuid> {
 
 fn encode_record(content: &RecordFile) -> String {
     let mut text =
-        serde_json::to_string(content).expect("serializing plain data to JSON cannot fail");
+        serde_json::to_string(content).expect("plain data should serialize to JSON");
     text.push('\n');
     let checksum = Checksum {
         blake3: blake3::hash(text.as_bytes()).to_hex().to_string(),
     };
     text.push_str(
-        &serde_json::to_string(&checksum).expect("serializing plain data to JSON cannot fail"),
+        &serde_json::to_string(&checksum).expect("plain data should serialize to JSON"),
     );
     text.push('\n');
     text

@@ -367,7 +367,7 @@ fn claim_is_not_granted_if_write_fails() {
     let server = dirs.start_witness();
     let client = dirs.create_client(&server, "one");
     register_pair(&client);
-    // Block the temporary file of the record with a directory.
+    // Make the write fail by creating a directory at the path of the record's temporary file.
     let record = dirs.list_record_files().remove(0);
     let mut blocked = record.clone().into_os_string();
     blocked.push(".new");

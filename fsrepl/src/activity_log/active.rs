@@ -17,10 +17,12 @@ struct ActiveShard {
     hits: u64,
 }
 
-/// The active regions, each with the epoch of its last use.
+/// The regions that are durably marked dirty, each with the epoch (checkpoint interval) of its last
+/// use.
 pub struct ActiveIndex {
     shards: Vec<CachePadded<Mutex<ActiveShard>>>,
-    /// The number of active regions at each level. Lookups skip empty levels.
+    /// The number of active regions at each granularity (`Level`). Lookups skip granularities that
+    /// have none.
     levels: [AtomicUsize; 5],
 }
 
@@ -38,7 +40,8 @@ impl ActiveIndex {
         &self.shards[(mixed >> 58) as usize]
     }
 
-    /// Returns true if an active region covers `key`, and records its use in `epoch`.
+    /// Returns true if an active region is `key` or contains it, and records that the region was
+    /// used in `epoch`.
     pub fn touch_covering_region(&self, key: RegionKey, epoch: Epoch) -> bool {
         self.touch_exact_region(key, epoch)
             || Level::COARSER.iter().any(|l| {
@@ -58,7 +61,7 @@ impl ActiveIndex {
         true
     }
 
-    /// Adds a durable region to the index.
+    /// Adds a region whose dirty mark has been written to disk.
     pub fn insert_persisted_region(&self, key: RegionKey, last_used: Epoch) {
         let mut shard = self.shard_for(key).lock();
         if let Some(existing) = shard.regions.get_mut(&key) {

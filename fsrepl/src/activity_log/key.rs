@@ -4,8 +4,9 @@
 use crate::id::ObjectId;
 use crate::limits;
 
-/// The part of an object that a region covers. Aspects are tracked separately so that merging many
-/// attribute changes into one coarse region does not make a resync read file contents.
+/// What a dirty region refers to: an object's content, directory entries or attributes. They are
+/// tracked separately so that merging many attribute changes into one coarse region does not make a
+/// resync read file contents.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Aspect {
     /// The content of a file.
@@ -17,11 +18,12 @@ pub enum Aspect {
 }
 
 impl Aspect {
-    /// All aspects.
+    /// Content, directory entries and attributes.
     pub const ALL: [Aspect; 3] = [Aspect::Content, Aspect::Entries, Aspect::Attrs];
 }
 
-/// The granularity of a region. Each level is contained in the next.
+/// The granularity of a region. A region of one level lies within one region of the next coarser
+/// level.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Level {
     /// One extent of one file.
@@ -36,7 +38,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// The levels above `Extent`, from fine to coarse.
+    /// The granularities coarser than `Extent`, from fine to coarse.
     pub const COARSER: [Level; 4] = [Level::Object, Level::Group, Level::LargeGroup, Level::All];
 
     fn id_shift_bits(self) -> u32 {
@@ -127,7 +129,7 @@ impl RegionKey {
         RegionKey::from_level_and_base(self.aspect(), level, base)
     }
 
-    /// Returns the first and last object ID covered.
+    /// Returns the first and last object ID in the region.
     pub fn object_id_range(self) -> (ObjectId, ObjectId) {
         let shift = self.level().id_shift_bits();
         if self.level() == Level::All {

@@ -100,7 +100,8 @@ pub struct LogCounters {
     pub slots_used: u64,
 }
 
-/// An epoch that has ended and whose operations all have sequence numbers.
+/// An epoch (interval between two checkpoints) that has ended and whose operations have all
+/// received their sequence numbers.
 struct DrainedEpoch {
     epoch: Epoch,
     bound: Seq,
@@ -128,8 +129,8 @@ struct Core {
     drained: VecDeque<DrainedEpoch>,
     /// All operations up to and including this epoch are stable, that is, flushed on both nodes.
     stable_epoch: Option<Epoch>,
-    /// The object ID high-water mark that may be written to disk. `published_high_water` can be
-    /// higher.
+    /// The object ID high-water mark that may be written to disk. The one that operations see
+    /// (`published_high_water`) is raised first, so it can be higher.
     high_water: ObjectId,
     high_water_written: ObjectId,
 }
@@ -304,12 +305,12 @@ impl ActivityLog {
         self.core.lock().in_sync = false;
     }
 
-    /// Ends the current epoch. Call this when a checkpoint operation is issued, and periodically
-    /// while degraded.
+    /// Ends the current epoch (the interval between two checkpoints). Call this when a checkpoint
+    /// operation is issued, and periodically while degraded.
     ///
-    /// `highest_id` is the highest object ID assigned so far. Once the epoch is stable, only
-    /// objects above it are implicitly dirty. Any value is safe. The epoch does not end while
-    /// operations of the previous epoch still lack a sequence number.
+    /// `highest_id` is the highest object ID assigned so far. Once the epoch's operations are
+    /// flushed on both nodes, only objects above it are implicitly dirty. Any value is safe. The
+    /// epoch does not end while operations of the previous epoch still lack a sequence number.
     pub fn end_epoch(&self, highest_id: ObjectId) {
         let mut core = self.core.lock();
         core.set.reset_burst_detection();
@@ -376,8 +377,8 @@ impl ActivityLog {
         Ok(())
     }
 
-    /// Records the upper bound on the sequence numbers of the ended epoch, once all its operations
-    /// have finished.
+    /// Once all operations of the ended epoch have finished, records an upper bound on their
+    /// sequence numbers. Their regions can be cleared when both nodes have flushed up to it.
     fn record_drained_epoch_bound(&self, core: &mut Core) {
         let Some((epoch, high_water)) = core.draining else {
             return;
@@ -451,8 +452,8 @@ impl ActivityLog {
         self.log.lock().superblock_note().to_vec()
     }
 
-    /// Durably replaces the replica's note, an opaque value of at most
-    /// [`limits::ACTIVITY_LOG_NOTE_BYTES`] bytes.
+    /// Durably replaces the replica metadata in the superblock (the note), an opaque value of at
+    /// most [`limits::ACTIVITY_LOG_NOTE_BYTES`] bytes.
     pub fn set_superblock_note(&self, note: &[u8]) -> io::Result<()> {
         self.log.lock().set_superblock_note(note)
     }
@@ -508,8 +509,9 @@ impl ActivityLog {
         self.wait_until_durable(core, required_ticket)
     }
 
-    /// Adds a region to the index of active regions if it is already durable, such as one that was
-    /// about to be cleared and has been marked again.
+    /// Lets later operations skip the slot table for a region whose dirty mark is already on disk,
+    /// by adding it to the index of active regions. An example is a region that was about to be
+    /// cleared and has been marked again.
     fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index
@@ -517,8 +519,8 @@ impl ActivityLog {
         }
     }
 
-    /// Waits until the change `ticket` is durable. If no write is in progress, the calling thread
-    /// writes on behalf of all waiters.
+    /// Waits until the slot change with number `ticket` is durable. If no write is in progress, the
+    /// calling thread writes on behalf of all waiters.
     fn wait_until_durable(&self, mut core: MutexGuard<'_, Core>, ticket: Ticket) -> io::Result<()> {
         let failures = core.failures;
         while core.written < ticket {
@@ -606,7 +608,8 @@ impl Recovered {
     }
 }
 
-/// A guard that covers one operation from marking its regions until it has a sequence number.
+/// Keeps the regions that one operation marks dirty from being cleared until the operation has its
+/// sequence number.
 ///
 /// Dropping it without [`LoggedOp::finish`] means that nothing was modified (the system call
 /// failed). If it is dropped by a panic, the outcome is unknown, and no region is cleared for the
@@ -660,8 +663,8 @@ impl LoggedOp<'_> {
         object.0 > self.activity_log.published_high_water.load(SeqCst)
     }
 
-    /// Reports that the state of the disk is unknown. No region is cleared for the rest of this
-    /// run.
+    /// Reports that it is unknown what the operation changed on disk. No dirty region is cleared
+    /// until the activity log is reopened.
     pub fn report_unknown_outcome(&self) {
         self.activity_log.open_ops.record_unknown_outcome();
     }

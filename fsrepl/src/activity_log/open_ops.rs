@@ -41,8 +41,8 @@ impl OpenOps {
             let epoch = self.epoch.load(SeqCst);
             let open = &self.open[(epoch & 1) as usize];
             open.fetch_add(1, SeqCst);
-            // Retry if the epoch ended in the meantime, because it may already be considered
-            // drained.
+            // Retry if the epoch ended in the meantime, because its operations may already have
+            // been counted as all finished.
             if self.epoch.load(SeqCst) == epoch {
                 return epoch;
             }
@@ -81,7 +81,7 @@ impl OpenOps {
         self.epoch.load(SeqCst)
     }
 
-    /// Ends the current epoch. The previous one must have been drained.
+    /// Ends the current epoch. All operations of the previous one must have finished.
     pub fn advance_epoch(&self) {
         self.epoch.fetch_add(1, SeqCst);
     }

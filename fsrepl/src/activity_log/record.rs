@@ -112,8 +112,8 @@ fn write_and_advance(data: &mut [u8], offset: &mut usize, bytes: &[u8]) {
 
 /// The maximum number of slot changes in one record.
 pub const MAX_CHANGES: usize = 64;
-/// The maximum number of context slots in one record. Each record repeats a window of the slot
-/// table, so that the ring always contains the whole table.
+/// The maximum number of slots whose contents one record repeats (its context). Successive records
+/// repeat successive ranges of the slot table, so that the ring always contains the whole table.
 pub const MAX_CONTEXT_SLOTS: usize = 160;
 const HEADER: usize = 48;
 const _: () = assert!(HEADER + MAX_CHANGES * 20 + MAX_CONTEXT_SLOTS * 16 <= DATA);
@@ -121,8 +121,8 @@ const _: () = assert!(HEADER + MAX_CHANGES * 20 + MAX_CONTEXT_SLOTS * 16 <= DATA
 const FLAG_CLEAN: u32 = 1;
 const FLAG_RESET: u32 = 2;
 
-/// The number of low bits of a sector's stamp that hold the record number. The remaining bits count
-/// retries of a failed write.
+/// The number of low bits of the number stamped on each sector that hold the record number. The
+/// remaining bits count retries of a failed write.
 const NUMBER_BITS: u32 = 48;
 const NUMBER_MASK: u64 = (1 << NUMBER_BITS) - 1;
 
@@ -133,7 +133,7 @@ pub struct RingRecord {
     /// Distinguishes this record from one with the same number whose write failed and may be partly
     /// on disk.
     pub attempt: u16,
-    /// The number of the first record of the same write.
+    /// The number of the first record in the batch that was written together with this one.
     pub first: u64,
     /// The object ID high-water mark. Objects with higher IDs are dirty without being listed in the
     /// log.
@@ -283,12 +283,13 @@ impl Superblock {
     }
 }
 
-/// Returns the number of records needed to repeat every slot once.
+/// Returns the number of records that together contain a copy of the whole slot table.
 pub fn records_to_cover_all_slots(slots: usize) -> usize {
     slots.div_ceil(MAX_CONTEXT_SLOTS)
 }
 
-/// Returns the number of records in a ring that retains two full cycles even after a torn write.
+/// Returns the number of records in the ring. It is large enough to hold two full copies of the
+/// slot table even after a torn write.
 pub fn ring_len(slots: usize) -> usize {
     (2 * records_to_cover_all_slots(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
 }

@@ -262,8 +262,8 @@ pub struct RingLog {
     disk: Option<Box<dyn Disk>>,
     digest_key: DigestKey,
     superblock: Superblock,
-    /// The slot contents after the records written so far. The window of slots that a record
-    /// repeats must not include changes that have not been written yet.
+    /// The slot contents as of the records written so far. Each record repeats a range of slots,
+    /// which it takes from here so that it never includes unwritten changes.
     image: Vec<RegionKey>,
     high_water: ObjectId,
     next_number: u64,
@@ -300,7 +300,8 @@ impl RingLog {
     pub fn build_initial_blocks(&mut self) -> Vec<Block> {
         let ring = u64::from(self.superblock.ring);
         let mut blocks = vec![Block::default(); ring as usize + 2];
-        // Start numbering at `ring`, so that subtracting a ring length cannot underflow.
+        // Start the record numbers at `ring`, the ring length, so that subtracting it cannot
+        // underflow.
         self.next_number = ring;
         for _ in 0..ring {
             let record = self.build_next_record(self.next_number, &[], WriteKind::Append);
@@ -357,7 +358,7 @@ impl RingLog {
     ) -> io::Result<()> {
         assert!(
             changes.len() <= MAX_CHANGES * limits::ACTIVITY_LOG_BATCH,
-            "too many records in one write"
+            "too many activity log records in one write"
         );
         self.high_water = high_water;
         let (ring, first) = (u64::from(self.superblock.ring), self.next_number);
@@ -378,7 +379,7 @@ impl RingLog {
         let disk = self
             .disk
             .as_mut()
-            .expect("the log's disk is set before the first write");
+            .expect("the activity log file should be open before the first write");
         if until_end < blocks.len() {
             // The write wraps around the end of the ring. Write the later part first, so that a
             // power failure between the two leaves a gap that recovery treats as a torn write.
@@ -423,7 +424,8 @@ impl RingLog {
         &self.superblock.note
     }
 
-    /// Durably replaces the note, writing one superblock after the other.
+    /// Durably replaces the note (opaque replica metadata), writing the two superblocks one after
+    /// the other.
     pub fn set_superblock_note(&mut self, note: &[u8]) -> io::Result<()> {
         if note.len() > limits::ACTIVITY_LOG_NOTE_BYTES {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
@@ -433,12 +435,13 @@ impl RingLog {
             number: self.superblock.number + 1,
             ..self.superblock.clone()
         };
-        // Never reuse this number for another note, even if the write fails.
+        // Never reuse this superblock version number for different content, even if the write
+        // fails.
         self.superblock.number = updated.number;
         let disk = self
             .disk
             .as_mut()
-            .expect("the log's disk is set before the first write");
+            .expect("the activity log file should be open before the first write");
         disk.write(0, &[updated.encode(0)])?;
         disk.write(1 + u64::from(updated.ring), &[updated.encode(1)])?;
         self.superblock = updated;

@@ -31,7 +31,7 @@ pub struct SlotChange {
     pub key: RegionKey,
 }
 
-/// The region on which an operation relies.
+/// The dirty region that records an operation's change in the activity log.
 #[derive(Clone, Copy, Debug)]
 pub struct MarkedRegion {
     /// The region's key, which may be coarser than the requested one.
@@ -44,21 +44,23 @@ pub struct MarkedRegion {
 
 /// The index of active regions, which operations consult without locking the table.
 pub trait ActiveRegions {
-    /// Removes a region and returns the epoch of its last hit, or `None` if it was not active.
+    /// Removes a region and returns the epoch in which an operation last used it, or `None` if it
+    /// was not active.
     fn take(&mut self, key: RegionKey) -> Option<Epoch>;
-    /// Removes a region unless it was hit after `stable_epoch`. Returns false if it was.
+    /// Removes a region unless an operation used it after `stable_epoch`. Returns false if one did.
     fn take_if_idle(&mut self, key: RegionKey, stable_epoch: Epoch) -> bool;
 }
 
 #[derive(Clone, Copy)]
 struct Slot {
     key: RegionKey,
-    /// The last use recorded in the table. Hits on an active region are recorded only in the index.
+    /// The epoch of the last use that went through this table. Uses of an active region bypass the
+    /// table and are recorded only in the index of active regions.
     last_used: Epoch,
-    /// The change that stored the key in this slot.
+    /// The number of the slot change that stored the key here.
     ticket: Ticket,
-    /// True if new operations no longer rely on the region, which is freed once its past operations
-    /// are flushed on both nodes.
+    /// True if the region is waiting to be freed: new operations no longer use it, and it is freed
+    /// once the earlier ones are flushed on both nodes.
     retiring: bool,
 }
 
@@ -73,7 +75,8 @@ const EMPTY: Slot = Slot {
 pub struct SlotTable {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// The slots of the regions on which new operations may rely.
+    /// The slot index of each region that new operations may use, which excludes regions that are
+    /// waiting to be freed.
     slot_by_key: FxHashMap<RegionKey, u32>,
     retiring: FxHashMap<RegionKey, u32>,
     /// Changes that have not been submitted to the disk.
@@ -83,15 +86,15 @@ pub struct SlotTable {
     /// The stable epoch (the latest whose operations are flushed on both nodes) for which a full
     /// scan found no idle slot. The scan is skipped until the stable epoch advances.
     no_idle_slots_at: Option<Epoch>,
-    /// The number of regions added in this epoch, for burst detection. `recent` counts them per
-    /// range of object IDs.
+    /// The number of regions added in this epoch, used to detect a burst of new regions. `recent`
+    /// counts them per range of object IDs.
     new_regions: u32,
     recent: FxHashMap<RegionKey, u32>,
-    /// The last file whose first extent was marked dirty, and the length of the current run of such
-    /// files with closely ascending object IDs.
+    /// Detects files that are written in creation order. Holds the last file whose first extent was
+    /// marked dirty, and the number of consecutive such files with closely ascending object IDs.
     sequential_run: (ObjectId, u32),
-    /// The number of first extents marked in this epoch for each range of neighbouring IDs, keyed
-    /// by the range's first ID.
+    /// The number of files whose first extent was marked dirty in this epoch, for each range of
+    /// neighbouring object IDs. The key is the range's first ID.
     neighbour_counts: FxHashMap<u64, u32>,
     /// The number of times that regions were replaced by coarser ones.
     pub coarsenings: u64,
@@ -119,7 +122,7 @@ impl SlotTable {
     }
 
     /// Finds or adds the region that covers `key` for an operation of `epoch`. The operation may
-    /// proceed once the returned ticket is durable.
+    /// proceed once the slot change that the returned ticket numbers is on disk.
     ///
     /// Slots not used after `stable_epoch` may be evicted. `None` forbids eviction.
     pub fn mark_region_dirty(
@@ -267,9 +270,9 @@ impl SlotTable {
         wide
     }
 
-    /// Marks the next files in advance when files are written in creation order, so that one flush
-    /// covers several. Only first extents are marked, which limits needless resync reads, and only
-    /// while enough slots are free.
+    /// Marks the next files dirty in advance when files are written in creation order, so that one
+    /// flush covers several. Only first extents are marked, which limits needless resync reads, and
+    /// only while enough slots are free.
     fn premark_following_files(&mut self, key: RegionKey, epoch: Epoch) {
         let Some(object) = key.object_if_first_extent() else {
             return;
@@ -298,8 +301,9 @@ impl SlotTable {
         }
     }
 
-    /// Marks the first extents of a whole range of neighbouring IDs once enough of them have been
-    /// written in any order, because the others are likely to follow.
+    /// Marks the first extent of every file in a range of neighbouring object IDs as dirty once
+    /// enough files in that range have been written, in any order, because the others are likely to
+    /// follow.
     fn premark_neighbouring_files(&mut self, object: ObjectId, epoch: Epoch) {
         let first = object.0 - object.0 % limits::ACTIVITY_LOG_NEIGHBOURS;
         let count = self.neighbour_counts.entry(first).or_default();
@@ -347,12 +351,12 @@ impl SlotTable {
         }
     }
 
-    /// Groups the occupied slots by their covering region at `level`.
+    /// Groups the occupied slots by the coarser region at `level` that contains them.
     fn group_by_parent(&self, level: Level) -> FxHashMap<RegionKey, Vec<u32>> {
         let mut groups: FxHashMap<RegionKey, Vec<u32>> = FxHashMap::default();
         for (i, slot) in self.slots.iter().enumerate() {
-            // Include `level` itself, so that a retiring region with the parent's key is merged
-            // too.
+            // Include regions at `level` itself, so that a slot that already holds the coarser
+            // region, but is waiting to be freed, is merged too.
             if !slot.key.is_empty_slot() && slot.key.level() <= level {
                 groups
                     .entry(slot.key.at_level(level))
@@ -377,8 +381,8 @@ impl SlotTable {
                 .max(member.last_used)
                 .max(active.take(member.key).unwrap_or(0));
         }
-        // Store the covering region before freeing its members. The disk sees the changes in this
-        // order.
+        // Store the coarser region before freeing the regions that it contains. The changes reach
+        // the disk in this order, so a crash between them loses no dirty region.
         let parent_slot = self
             .slot_by_key
             .get(&parent)
@@ -436,8 +440,8 @@ impl SlotTable {
         self.neighbour_counts.clear();
     }
 
-    /// Frees regions whose operations are all flushed on both nodes, if they are retiring or have
-    /// been unused since `idle_epoch`.
+    /// Frees regions whose operations are all flushed on both nodes, if they are waiting to be
+    /// freed (retiring) or have been unused since `idle_epoch`.
     pub fn clear_stable_regions(
         &mut self,
         stable_epoch: Epoch,
@@ -474,13 +478,13 @@ impl SlotTable {
         changes.iter().rev().for_each(|c| self.queue.push_front(*c));
     }
 
-    /// Returns the ticket of the newest change.
+    /// Returns the number (ticket) of the newest slot change.
     pub fn last_ticket(&self) -> Ticket {
         self.last_ticket
     }
 
-    /// Returns the last use of the region that `ticket` stored, or `None` if it has since been
-    /// freed, replaced or retired.
+    /// Returns the epoch in which the region stored by slot change number `ticket` was last used,
+    /// or `None` if the region has since been freed or replaced, or is waiting to be freed.
     pub fn last_use_if_current(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
         let slot = self.slots[change.slot as usize];
         let is_current =
@@ -504,7 +508,7 @@ impl SlotTable {
         self.slots.iter().map(|s| s.key).collect()
     }
 
-    /// Returns the regions on which new operations may rely, each with its last use.
+    /// Returns the regions that new operations may use, each with the epoch of its last use.
     pub fn active_regions(&self) -> impl Iterator<Item = (RegionKey, Epoch)> + '_ {
         self.slot_by_key
             .iter()
@@ -551,8 +555,8 @@ impl DirtySet {
         )
     }
 
-    /// Lowers the high-water mark to `high_water` if it is higher, so that all objects above that
-    /// ID are dirty.
+    /// Makes all objects with an ID above `high_water` dirty, by lowering the ID high-water mark if
+    /// necessary.
     pub fn with_dirty_above(mut self, high_water: ObjectId) -> DirtySet {
         self.id_high_water = self.id_high_water.min(high_water);
         self

@@ -132,8 +132,8 @@ impl ReplicatedDir {
     }
 
     /// Returns true if a change to the file's layout (size, holes) must be replicated. If the file
-    /// is currently being resynced, the change is replicated and the secondary's digests beyond the
-    /// resync cursor are invalidated.
+    /// is currently being resynced, the change is replicated and the resync stops trusting the
+    /// secondary's block checksums for the rest of the file.
     pub(super) fn should_replicate_size_or_hole_change(
         &self,
         resync_epoch: Option<u32>,
@@ -391,7 +391,8 @@ impl ReplicatedDir {
         }
     }
 
-    /// Returns false if the range holds more data than may be sent under the object's lock.
+    /// Replicates the current content of `range`. Returns false if it holds more data than may be
+    /// sent under the object's lock.
     fn try_resend_range(&self, id: ObjectId, range: Range<u64>) -> Sys<bool> {
         let file = self.objects.get_or_open(id)?;
         let end = range.end.min(rustix::fs::fstat(&*file)?.st_size as u64);

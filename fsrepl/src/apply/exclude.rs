@@ -142,8 +142,8 @@ impl Exclude {
 
 /// Matches the patterns against the components of `path`, and returns the state for its subtree.
 fn match_subtree(patterns: &[Vec<Segment>], path: &Path) -> SubtreeMatch {
-    // `**` can match zero components, so the next segment is also active. A trailing `**` requires
-    // at least one more component.
+    // `**` can match zero components, so the pattern segment after it can match at the same
+    // position. A trailing `**` requires at least one more component.
     let active_positions = |(pattern_index, mut segment_index): (usize, usize)| {
         let parts = &patterns[pattern_index];
         let mut all = vec![(pattern_index, segment_index)];
@@ -213,7 +213,8 @@ mod tests {
         }
     }
 
-    /// Segment matching and glob matching must agree.
+    /// `has_same_exclusions`, which matches patterns segment by segment, must agree with matching
+    /// whole paths against the globs.
     #[test]
     fn equivalent_directories_have_same_exclusions() {
         let patterns = [

@@ -122,8 +122,8 @@ impl ReplicatedDir {
 
     /// Records that a resync found these previously excluded objects under replicated names.
     ///
-    /// They are marked dirty before their `local` flag is cleared, because the session may end
-    /// before they are transferred and the secondary's copies may be stale.
+    /// They are marked dirty before they stop counting as excluded, because the replication session
+    /// may end before they are transferred and the secondary's copies may be stale.
     pub(crate) fn record_newly_replicated(&self, found: &[(ObjectId, Kind)]) -> Sys<()> {
         let keys = found.iter().flat_map(|(id, kind)| {
             let aspect = if *kind == Kind::Directory {
@@ -177,8 +177,8 @@ impl ReplicatedDir {
         if !self.has_exclusions() {
             return Ok(None);
         }
-        // Objects in a directory that entered the replicated set count as excluded until a resync
-        // reaches them.
+        // If a directory has moved from an excluded to a replicated path, the objects in it still
+        // count as excluded until a resync reaches them.
         let is_local = |found: &ObjectStat| self.objects.table.is_excluded(found.0);
         let excluded = (
             self.is_excluded_entry(from)? || is_local(moved),
@@ -374,13 +374,15 @@ impl ReplicatedDir {
                 continue;
             };
             let entries = {
-                // With the lock held, a concurrently created entry either has its ID already or
-                // will be classified by the new path.
+                // While the directory is locked, an entry that is created concurrently either has
+                // its ID already, so it is updated here, or is checked against the exclude patterns
+                // under its new path.
                 let _guard = self.objects.locks.lock_one(dir);
                 read_directory(&open_dir).unwrap_or_default()
             };
             for entry in entries {
-                // An object that is not cached is classified by its new path on its first lookup.
+                // An object that is not cached is checked against the exclude patterns under its
+                // new path on its first lookup.
                 let Some(id) = self.objects.table.find_cached_by_inode(entry.inode) else {
                     continue;
                 };

@@ -176,8 +176,8 @@ impl ReplicatedDir {
         } else {
             tracked.mark_attrs_dirty(id)?;
         }
-        // An empty request is either chown(-1, -1) or the kernel clearing the set-ID bits. Both
-        // have the same effect.
+        // A request that sets no attribute is either chown(-1, -1) or the kernel clearing the
+        // set-ID bits. Both have the same effect.
         let is_empty_request =
             request.mode.is_none() && request.size.is_none() && request.times.is_none();
         if is_empty_request || request.uid.is_some() || request.gid.is_some() {

@@ -160,7 +160,7 @@ impl ReplicatedDir {
         seq.max(time_seq)
     }
 
-    /// Marks an object that is created during resync `epoch` as in sync.
+    /// Marks an object that is created during the resync of replication session `epoch` as in sync.
     ///
     /// The secondary's copy inherits the same default ACLs and flags only if the directory's
     /// attributes are in sync. Otherwise the object is queued for the resync.
@@ -423,8 +423,8 @@ impl ReplicatedDir {
             (Ok(moved), Err(Errno::NOENT)) => (moved, None),
             (Err(err), _) | (_, Err(err)) => return done(Err(err)),
         };
-        // Both names are links to the same file, so both remain. Replicate nothing, or a resync
-        // would treat the source name as removed.
+        // Both names are hard links to the same file, so rename(2) does nothing and both remain.
+        // Replicate nothing, or a resync would treat the source name as removed.
         if replaced.is_some_and(|(id, _)| id == moved.0) {
             return done(if flags & libc::RENAME_NOREPLACE != 0 {
                 Err(Errno::EXIST)
@@ -628,7 +628,8 @@ impl ReplicatedDir {
     }
 
     /// Replicates a rename. During a resync, a rename between an in-sync directory and a dirty one
-    /// is sent as PARK (leaving the in-sync directory) or PLACE (entering it).
+    /// is sent as PARK if the object leaves the in-sync directory (the secondary keeps it outside
+    /// the tree), or as PLACE if it enters it (the secondary links it in by ID).
     ///
     /// This is correct even if most directories are in sync from the start. For an in-sync
     /// directory, the secondary has every entry and each entry refers to the right object, wherever
@@ -733,8 +734,8 @@ impl ReplicatedDir {
         })
     }
 
-    /// Replicates the modification time of `dir` after a change to an excluded entry, which is not
-    /// replicated itself. The caller holds the directory's lock.
+    /// Replicates the modification time of `dir` after an excluded entry in it has changed. The
+    /// change itself is not replicated. The caller holds the directory's lock.
     pub(super) fn send_dir_mtime(
         &self,
         is_excluded: bool,
@@ -752,8 +753,9 @@ impl ReplicatedDir {
         })
     }
 
-    /// Replicates the modification time of an exchanged directory. XFS updates it when the
-    /// directory gets a new parent, and the secondary's kernel would use a different time.
+    /// Replicates the modification time of a directory that was moved by `RENAME_EXCHANGE`. XFS
+    /// updates it when the directory gets a new parent, and the secondary's kernel would use a
+    /// different time.
     fn send_exchanged_dir_mtime(&self, (id, before): ObjectStat) -> Seq {
         let stat = self
             .objects
@@ -768,9 +770,9 @@ impl ReplicatedDir {
         })
     }
 
-    /// Builds the PLACE operation that gives an object a name in `parent` during resync `epoch`,
-    /// and queues the object for the resync. Returns `None` if the entries of `parent` are not in
-    /// sync.
+    /// Builds the PLACE operation that gives an object a name in `parent` during the resync of
+    /// replication session `epoch`, and queues the object for the resync. Returns `None` if the
+    /// entries of `parent` are not in sync.
     pub(super) fn build_resync_link_op(
         &self,
         epoch: u32,

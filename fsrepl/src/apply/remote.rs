@@ -51,8 +51,9 @@ pub enum ApplyError {
     /// The operation is invalid.
     #[error("invalid operation: {0}")]
     ProtocolError(String),
-    /// The operation was refused because out-of-band modifications must be preserved first.
-    #[error("its directory was modified while replication was stopped")]
+    /// The operation was refused because it would overwrite changes that were made while
+    /// replication was stopped. They must be saved in a conflict copy first.
+    #[error("the affected directory was modified on this node while replication was stopped")]
     ModifiedOutOfBand,
 }
 
@@ -575,8 +576,8 @@ mod tests {
     use crate::resync::target::ResyncTarget;
     use rustix::fs::{Mode, OFlags};
 
-    /// Regression test: a peer could remove or replace the metadata directory, and with it the
-    /// replica's identity.
+    /// Regression test: a peer could remove or replace the metadata directory, and with it the file
+    /// that records the replica's generation and sync state.
     #[test]
     fn peer_cannot_modify_the_metadata_directory() {
         testbed::require_root();

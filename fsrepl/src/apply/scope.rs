@@ -30,7 +30,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Returns a plan that compares all names and attributes, and the content of all files.
+    /// Returns a resync plan that compares all names and attributes, and the content of all files.
     pub fn compare_everything() -> Plan {
         Plan {
             dirty: DirtySet::everything(),
@@ -38,8 +38,8 @@ impl Plan {
         }
     }
 
-    /// Returns a plan that compares the regions that either node has marked dirty since they were
-    /// last in sync.
+    /// Returns a resync plan that compares the regions that either node has marked dirty since they
+    /// were last in sync.
     pub fn from_dirty_regions(local: &DirtySet, peer: &DirtySet) -> Plan {
         Plan {
             dirty: local.union(peer),
@@ -48,13 +48,13 @@ impl Plan {
     }
 }
 
-/// The objects covered by the dirty regions of one aspect (content, attributes or directory
-/// entries).
+/// The objects whose dirty regions are of one kind: content, attributes or directory entries.
 #[derive(Debug, Default)]
 struct DirtyObjects {
     all: bool,
     objects: FxHashSet<u64>,
-    /// Coarse regions, grouped by the number of low ID bits that they ignore.
+    /// The dirty groups of consecutive object IDs, by group size. Each entry holds the number of
+    /// low ID bits that vary within a group, and the numbers of the dirty groups.
     spans: Vec<(u32, FxHashSet<u64>)>,
 }
 
@@ -109,7 +109,8 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Creates the scope of `plan` for session `epoch`.
+    /// Creates the set of objects that may differ according to `plan`, for the replication session
+    /// with number `epoch`.
     pub fn new(epoch: u32, plan: &Plan) -> Scope {
         let mut scope = Scope {
             epoch,
@@ -150,7 +151,7 @@ impl Scope {
         self.any_extra.load(SeqCst) && self.extra.read().contains(id)
     }
 
-    /// Treats the object as fully dirty from now on, regardless of the plan.
+    /// Treats the object as fully dirty from now on, even if the resync plan does not include it.
     pub fn mark_fully_dirty(&self, id: ObjectId) {
         self.extra.write().insert(id);
         self.any_extra.store(true, SeqCst);
@@ -183,7 +184,7 @@ impl Scope {
     }
 }
 
-/// The state that live operations share with a running resync.
+/// The state that the application's operations share with a running resync.
 #[derive(Default)]
 pub struct ResyncState {
     pub(super) scope: RwLock<Option<Arc<Scope>>>,
@@ -196,8 +197,8 @@ pub struct ResyncState {
 }
 
 impl ResyncState {
-    /// Installs or replaces the scope of a resync. Until the first call in a session, everything is
-    /// considered dirty.
+    /// Installs or replaces the scope of a resync (the set of objects that may differ). Until the
+    /// first call in a replication session, everything is considered dirty.
     pub fn install_scope(&self, scope: Scope) -> Arc<Scope> {
         let scope = Arc::new(scope);
         *self.scope.write() = Some(scope.clone());
@@ -209,7 +210,8 @@ impl ResyncState {
         *self.scope.write() = None;
     }
 
-    /// Calls `query` with the scope of session `epoch`. Returns `None` if that session has none.
+    /// Calls `query` with the resync scope of replication session `epoch`. Returns `None` if that
+    /// session has no scope.
     pub(super) fn with_scope<T>(&self, epoch: u32, query: impl FnOnce(&Scope) -> T) -> Option<T> {
         self.scope
             .read()
@@ -237,8 +239,8 @@ pub struct Cursors {
 pub struct FileCursor {
     /// All data before this offset has been sent.
     pub offset: u64,
-    /// True if the file's layout has changed, which invalidates the secondary's digests for the
-    /// rest of the file.
+    /// True if the file's size or holes have changed, which invalidates the checksums that the
+    /// secondary has sent for the rest of the file.
     pub layout_changed: bool,
 }
 
@@ -328,7 +330,8 @@ mod tests {
                 && scope.has_dirty_entries(neighbour)
                 && !scope.has_dirty_entries(ObjectId(neighbour.0 - 1))
         );
-        // A region of directory entries does not cover a file whose ID is in the same group.
+        // Marking the directory entries of a group of IDs dirty does not make a regular file in
+        // that group dirty.
         assert!(
             scope.has_dirty_content(neighbour, Kind::Directory)
                 && !scope.has_dirty_content(neighbour, Kind::File)

@@ -219,8 +219,9 @@ impl ReplicatedDir {
         })
     }
 
-    /// Returns the PLACE operation that announces the name during resync `epoch`, if one is needed.
-    /// No temporary copy is sent to the secondary then, because the resync sends its content.
+    /// Returns the PLACE operation, if one is needed, that gives the file its name on the secondary
+    /// during the resync of session `epoch`. During a resync, no temporary copy is sent, because
+    /// the resync transfers the content.
     pub(super) fn build_resync_link_op_for_staged(
         &self,
         epoch: u32,

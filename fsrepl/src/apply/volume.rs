@@ -83,14 +83,16 @@ pub struct ReplicatedDir {
     pub cursors: Cursors,
     /// The scope of the running resync and related state.
     pub resync_state: ResyncState,
-    /// The first failed writeback of a mapping that `understudy sync` has not reported yet.
+    /// The first failed writeback of a memory-mapped file that `understudy sync` has not reported
+    /// yet.
     pub writeback_error: Mutex<Option<(ObjectId, Errno)>>,
 }
 
-/// The activity log guard of one operation. Regions are marked before the system call and stay
-/// protected until the operation has its sequence number.
+/// One operation's entry in the activity log. Regions are marked dirty before the system call and
+/// cannot be cleared until the operation has its sequence number.
 ///
-/// Marking an object also checks it for an out-of-band modification that the change would hide.
+/// Marking an object also checks whether it was modified while replication was stopped, because the
+/// new change would hide that.
 pub(super) struct TrackedOp<'a> {
     logged: Option<activity_log::LoggedOp<'a>>,
     objects: &'a Objects,
@@ -137,7 +139,7 @@ impl TrackedOp<'_> {
     }
 
     /// Reports that the system call failed. Most errors mean that nothing changed. After `EIO` the
-    /// state is unknown, so all dirty regions stay dirty for the rest of this run.
+    /// state is unknown, so all dirty regions stay dirty until the engine restarts.
     pub(super) fn report_failure(&self, err: Errno) {
         if err == Errno::IO
             && let Some(op) = &self.logged
@@ -179,8 +181,8 @@ impl ReplicatedDir {
         }
     }
 
-    /// Reports that the disk failed to persist data. All dirty regions stay dirty for the rest of
-    /// this run.
+    /// Reports that the disk failed to persist data. All dirty regions stay dirty until the engine
+    /// restarts.
     pub(super) fn report_disk_error(&self) {
         self.begin_op().report_failure(Errno::IO);
     }
@@ -229,7 +231,8 @@ impl ReplicatedDir {
         self.objects.table.is_excluded(parent) || self.exclude.is_entry_excluded(dir, name)
     }
 
-    /// Returns true if the entries of `dir` are in sync in session `epoch`.
+    /// Returns true if the entries of `dir` are in sync in the replication session with number
+    /// `epoch`.
     pub(crate) fn are_entries_in_sync(&self, dir: ObjectId, epoch: u32) -> bool {
         match self
             .objects
@@ -245,7 +248,8 @@ impl ReplicatedDir {
         }
     }
 
-    /// Returns true if the content and attributes of `id` are in sync in session `epoch`.
+    /// Returns true if the content and attributes of `id` are in sync in the replication session
+    /// with number `epoch`.
     pub(crate) fn is_content_in_sync(&self, id: ObjectId, epoch: u32) -> bool {
         match self
             .objects
@@ -363,8 +367,8 @@ impl ReplicatedDir {
     }
 
     /// Returns the nearest directory, from `dir` upwards, whose parent is dirty in the running
-    /// resync. On the secondary it may be located anywhere, even below the directory that is about
-    /// to be moved into `dir`.
+    /// resync. That parent has not been resynced yet, so on the secondary the returned directory
+    /// may be located anywhere, even below the directory that is about to be moved into `dir`.
     pub(super) fn find_nearest_dir_with_dirty_parent(&self, dir: ObjectId) -> Option<ObjectId> {
         let scope = self
             .resync_state

@@ -263,8 +263,8 @@ pub fn copy_attributes(source: BorrowedFd<'_>, target: BorrowedFd<'_>) -> Sys<()
     update_owner_and_mode(target, &fresh, stat.st_uid, stat.st_gid, stat.st_mode)?;
     for (name, value) in read_xattrs(source)? {
         if let Ok(name) = CString::new(name.into_vec()) {
-            // An attribute that cannot be set twice, or not on this file, must not prevent the
-            // copy.
+            // Ignore errors: an extended attribute that is already set and cannot be replaced, or
+            // that this file does not support, must not prevent the copy.
             let _ = sys::set_xattr(target, &name, &value, 0);
         }
     }

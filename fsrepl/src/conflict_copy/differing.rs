@@ -4,7 +4,7 @@
 //! their paths are only labels. A file that is being written is not copied at one point in time,
 //! but every byte that the application has not overwritten is in the copy.
 //!
-//! The copy authorises a repair to overwrite the originals, so every error fails it.
+//! A repair overwrites the originals once the copy exists, so any error makes the whole copy fail.
 
 use super::copy::{self, CopyError};
 use super::{Budget, CopyBuilder, Provenance};
@@ -49,8 +49,8 @@ pub fn save_selection_as_conflict_copy(
     selection: &Selection,
 ) -> Result<Option<Preserved>, PreserveError> {
     credentials::switch_to_root();
-    // The random UUID is not a generation. It only makes the conflict copy's ID unique among the
-    // nodes and directories of a module.
+    // `CopyBuilder::begin` derives the conflict copy's ID from a generation. Pass a random UUID
+    // instead, which makes the ID unique among the nodes and directories of a module.
     let mut builder = Budget::from_free_space(objects.root())
         .and_then(|budget| CopyBuilder::begin(meta_dir, Uuid::new_v4(), budget))
         .map_err(|err| build_conflict_copy_error("creating the conflict copy", err.into()))?;
@@ -110,7 +110,7 @@ fn build_conflict_copy_error(subject: &str, err: CopyError) -> PreserveError {
         }
         CopyError::System(Errno::NOENT | Errno::STALE) => (
             PreserveFailure::Changed,
-            "it was moved or removed after the comparison".to_owned(),
+            "the file was moved or removed after the replicas were compared".to_owned(),
         ),
         CopyError::System(err) => (PreserveFailure::Other, err.to_string()),
     };

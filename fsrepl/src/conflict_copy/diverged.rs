@@ -27,7 +27,7 @@ struct DirtyInodes {
     directories: FxHashSet<u64>,
 }
 
-/// Returns true if `dirty` covers everything or at least one existing object.
+/// Returns true if `dirty` marks everything, or at least one existing object, as dirty.
 pub fn has_dirty_objects(objects: &Objects, dirty: &DirtySet) -> bool {
     let inodes = resolve_dirty_inodes(objects, dirty);
     dirty.is_everything() || !inodes.objects.is_empty() || !inodes.directories.is_empty()
@@ -49,8 +49,8 @@ pub fn can_copy_everything(
     Ok(measure_tree(objects.root(), Budget::with_limit(limit))?.is_some())
 }
 
-/// Copies the objects that `dirty` covers, except excluded ones, into a new conflict copy. Returns
-/// `None` if there is nothing to copy. If copying fails, the partial copy is removed.
+/// Copies the objects that are marked in `dirty`, except excluded ones, into a new conflict copy.
+/// Returns `None` if there is nothing to copy. If copying fails, the partial copy is removed.
 pub fn save_changes_as_conflict_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
@@ -62,8 +62,8 @@ pub fn save_changes_as_conflict_copy(
     build_copy(objects, meta_dir, (inodes, exclude), provenance, budget)
 }
 
-/// Like [`save_changes_as_conflict_copy`], for objects that are given by inode number. The new entries of a
-/// directory are copied with it.
+/// Like [`save_changes_as_conflict_copy`], for objects that are given by inode number. Entries that
+/// were newly created in a listed directory are copied too.
 pub fn preserve_inodes(
     objects: &Objects,
     meta_dir: &OwnedFd,
@@ -259,7 +259,7 @@ fn create_parent_copies(
 ) -> Result<OwnedFd, CopyError> {
     let mut from = rustix::io::dup(root)?;
     let mut to = rustix::io::dup(builder.destination_dir())?;
-    // Ancestor directories are not counted as changed.
+    // Use a separate budget, so that ancestor directories are not included in the copy's totals.
     let mut budget = Budget::with_limit(u64::MAX);
     for name in path {
         let name: &CStr = name;

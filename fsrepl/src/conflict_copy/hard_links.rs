@@ -10,7 +10,8 @@ use std::ffi::CStr;
 /// changed, or that has reused the inode number, while the copy was made.
 type Version = (u64, u64, i64, u64);
 
-/// The originals with several links that have been seen, each with the handle of its copy, if any.
+/// The hard-linked source files seen so far, each with the file handle of its copy if it has been
+/// copied.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HardLinks(FxHashMap<Version, Option<Handle>>);
 

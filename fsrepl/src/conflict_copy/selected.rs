@@ -32,7 +32,8 @@ pub fn save_matching_as_conflict_copy(
         let is_reusable = open_copy_root(&copies_dir, earlier)
             .and_then(|tree| check_contains_selection(&tree, root, exclude, &is_selected));
         if is_reusable.is_ok() {
-            // The manifest is visible, but the flush of its directory may have failed.
+            // The existing copy's manifest is visible but may not be durable, because an earlier
+            // flush of its directory may have failed.
             crate::sys::syncfs(meta_dir)?;
             return Ok(None);
         }
@@ -101,8 +102,9 @@ fn check_contains_selection(
             return Ok(is_directory);
         }
         let copy = statat(tree, path, AtFlags::SYMLINK_NOFOLLOW)?;
-        // An original with a later ctime has changed since it was copied. A hard link to the
-        // original would be overwritten with it.
+        // A source file whose ctime is later than its copy's has changed since it was copied. A
+        // hard link to the source is no copy either, because overwriting the source would change it
+        // too.
         let is_current = attributes(&copy) == attributes(&stat) && ctime(&stat) <= ctime(&copy);
         if is_current && copy.st_ino != stat.st_ino {
             Ok(false)
@@ -118,7 +120,8 @@ mod tests {
     use rustix::fs::{Mode, OFlags};
     use std::fs;
 
-    /// Regression test: each restart of an emptied primary caused another copy of the same files.
+    /// Regression test: after the primary's directory had been emptied, each restart of the primary
+    /// created another conflict copy of the same files.
     #[test]
     fn files_are_copied_again_only_if_one_has_changed() {
         let temp = tempfile::tempdir().unwrap();

@@ -101,7 +101,7 @@ pub fn move_into_conflict_copy(
         tree.store(&copies_dir)?;
     }
     Err(io::Error::other(
-        "another process keeps writing to the directory",
+        "cannot move all files into the conflict copy: another process keeps creating new ones",
     ))
 }
 

@@ -570,7 +570,8 @@ impl Filesystem for Device {
         let (invalidator, requested) = (self.invalidator.clone(), data.len() as u32);
         let done = move |result| {
             if let Some(bridge) = writeback {
-                // The pages are not dropped: after a failure, they are the only copy of the data.
+                // Do not invalidate the cached pages: after a failed writeback, they are the only
+                // copy of the data.
                 return write_reply_callback(reply)(
                     bridge.complete_writeback(target.id, requested, result),
                 );
@@ -883,8 +884,8 @@ struct BlockingPool {
 }
 
 impl BlockingPool {
-    /// Starts `threads` threads, which take new jobs while `max_inline_jobs` request threads are
-    /// already running one.
+    /// Starts `threads` worker threads. A job goes to them only if `max_inline_jobs` FUSE request
+    /// threads are already running a job inline.
     fn new(name: &str, threads: usize, max_inline_jobs: usize) -> BlockingPool {
         let (pool, jobs) = bounded::<Job>(FLUSH_QUEUE);
         for number in 0..threads {

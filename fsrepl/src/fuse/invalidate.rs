@@ -80,6 +80,6 @@ impl Invalidator {
     fn submit(&self, job: Job) {
         self.jobs
             .send(job)
-            .expect("the threads run until the sender is dropped");
+            .expect("the invalidation threads should still be running");
     }
 }

@@ -46,8 +46,8 @@ impl Bridge {
     /// are created only through this mount.
     fn lookup(&self, parent: ObjectId, name: &OsStr) -> Sys<Option<ObjectStat>> {
         let found = match name.as_bytes() {
-            // A file server is resolving a handle of an inode that the kernel has forgotten.
-            // `parent` is the object itself.
+            // A file server (such as NFS) is resolving the file handle of an inode that the kernel
+            // no longer caches. `parent` is the object itself.
             b"." => self.replicated_dir.lookup_by_id(parent),
             b".." => self.replicated_dir.lookup_parent(parent),
             _ => self.replicated_dir.lookup(parent, name),

@@ -7,7 +7,8 @@
 //!
 //! The marker outlives the engine and disappears when the file system is unmounted. It also
 //! disappears if the inode is evicted, which requires that no process has the directory open and
-//! nothing is mounted on it. That error is safe: the copy is treated as after a power cut.
+//! nothing is mounted on it. Such a false alarm is safe: the replica is treated as if the host had
+//! lost power.
 
 use crate::sys;
 use std::os::fd::BorrowedFd;

@@ -18,7 +18,7 @@ pub struct Member {
     pub state: MemberState,
 }
 
-/// The relation of a directory's content to the history of its replica.
+/// Whether a directory's content is as recent as the rest of its replica, and if not, why.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MemberState {

@@ -17,29 +17,31 @@ const SPARE_FILE: &str = "identity.new";
 const SCHEMA: u64 = 3;
 /// The first schema, which stores the state as [`flags`]. It and schema 2 have no [`Placement`].
 const FLAGS_SCHEMA: u64 = 1;
-/// The file is padded to a multiple of this size. It fits the longest history, so rewriting the
-/// identity never needs more space.
+/// The file is padded to a multiple of this size. It fits the longest generation history, so
+/// rewriting the identity never needs more space.
 const BLOCK: usize = 16 * 1024;
 
-/// One directory's copy of the identity.
+/// One directory's copy of the replica's identity (its generation and sync state).
 #[derive(Clone, Debug)]
 pub struct Record {
     /// The identity. Its state accounts for a reboot since the file was written.
     pub identity: Identity,
-    /// `None` in files from before all directories shared one identity.
+    /// The directory ID and revision of this copy. `None` in files of schemas 1 and 2, in which
+    /// each directory had its own identity.
     pub(super) placement: Option<Placement>,
     /// True if the directory's file system may have been remounted since the file was written.
     pub(super) has_lost_cache_marker: bool,
 }
 
-/// Relates one copy of the identity to those in the other directories.
+/// The directory ID and revision numbers of one copy of the identity file. They show which
+/// directory has the newest copy, and whether one was rolled back.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Placement {
     /// The [`super::Member::id`] of the directory that holds this copy.
     pub directory: Uuid,
     /// Increases with every change of the identity.
     pub revision: u64,
-    /// For each directory, the last earlier revision that was durable there.
+    /// For each directory, the latest revision known to be on its disk when this copy was written.
     pub durable: BTreeMap<Uuid, u64>,
 }
 
@@ -69,7 +71,8 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
     Ok(Some(Record {
         identity,
         placement: header.placement,
-        // The versions that wrote the first schema did not set the marker.
+        // The versions that wrote the first schema did not set the page cache marker, so its
+        // absence proves nothing.
         has_lost_cache_marker: header.schema != FLAGS_SCHEMA && cache_marker::is_missing(root),
     }))
 }
@@ -196,12 +199,12 @@ fn encode(identity: &Identity, placement: &Placement) -> Vec<u8> {
         placement,
         identity,
     })
-    .expect("plain data serializes to JSON");
+    .expect("plain data should serialize to JSON");
     line.push(b'\n');
     let checksum = Checksum {
         blake3: blake3::hash(&line).to_hex().to_string(),
     };
-    line.extend(serde_json::to_vec(&checksum).expect("plain data serializes to JSON"));
+    line.extend(serde_json::to_vec(&checksum).expect("plain data should serialize to JSON"));
     line.push(b'\n');
     line
 }

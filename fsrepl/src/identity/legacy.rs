@@ -17,8 +17,9 @@ pub(super) fn merge_identities(locations: &[Location]) -> Option<Identity> {
                 .iter()
                 .any(|other| other.history.contains(&identity.current))
     };
-    // Of the directories at the newest generation, choose the one whose state makes the most
-    // cautious claims. `max_by_key` returns the last maximum, so reverse to prefer the first.
+    // Of the directories at the newest generation, choose the one whose state is the most
+    // pessimistic (unreplicated writes, lost page cache, unclean stop). `max_by_key` returns the
+    // last maximum, so reverse to prefer the first.
     let newest = *found.iter().rev().max_by_key(|identity| {
         (
             !is_superseded(identity),
@@ -36,7 +37,7 @@ pub(super) fn merge_identities(locations: &[Location]) -> Option<Identity> {
             state: classify_directory(&record.identity, newest),
         },
     };
-    // The first directory identified the module to the quorum and to the peer.
+    // Keep the IDs of the first directory, because the quorum and the peer know the module by them.
     let mut merged = Identity {
         set: first.set,
         name: first.name.clone(),

@@ -18,7 +18,8 @@ pub enum ReplicaState {
     Outdated(Activity),
 }
 
-/// The most recent use of a complete copy.
+/// What a replica with complete data was last doing: serving alone, resynchronising its peer,
+/// mirroring, or stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Activity {
@@ -231,8 +232,8 @@ impl ReplicaState {
         self.map_activity(|_| Activity::Mirrored(side, Cache::Intact))
     }
 
-    /// Transition: the primary did not notify the secondary of the completed resync after all.
-    /// `previous` is the state before [`ReplicaState::begin_mirroring`].
+    /// Transition: undoes the start of mirroring, because the secondary was never notified that the
+    /// resync is complete. `previous` is the state before [`ReplicaState::begin_mirroring`].
     #[must_use]
     pub fn abort_mirroring(self, previous: ReplicaState) -> ReplicaState {
         self.map_activity(|activity| previous.last_activity().unwrap_or(activity))
@@ -324,12 +325,12 @@ pub enum ConflictCopy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConflictScope {
-    /// The objects that the local activity log names.
+    /// The objects that are dirty in the local activity log.
     Changes,
-    /// Also the objects that the sender's activity log names, because the sender has lost
+    /// Also the objects that are dirty in the sender's activity log, because the sender has lost
     /// unflushed writes to them.
     ChangesOfBoth,
-    /// The whole directory, because the local activity log does not name every difference.
+    /// The whole directory, because the local activity log does not record every difference.
     Everything,
 }
 

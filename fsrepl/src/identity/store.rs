@@ -121,7 +121,8 @@ impl IdentityStore {
             None => location.root.is_none(),
         };
         if let Some(identity) = &mut identity {
-            // The marker of a directory that is not part of the replica yet means nothing.
+            // Ignore a missing page cache marker on a newly added directory, which holds no
+            // replicated data yet.
             let is_lost =
                 (locations.iter().zip(&identity.directories)).any(|(location, member)| {
                     member.state != MemberState::Added && has_lost_cache(location)
@@ -131,7 +132,8 @@ impl IdentityStore {
             }
         }
         if locations.iter().any(|location| location.root.is_none()) {
-            // An unavailable directory may hold later revisions, which the next one must exceed.
+            // An unavailable directory may hold a higher revision of the identity. Skip ahead, so
+            // that the next revision written is certain to exceed it.
             revisions.latest = revisions.latest.saturating_add(IDENTITY_UNSEEN_REVISIONS);
         }
         let directories: Vec<StoredDirectory> = (locations.into_iter().enumerate())
@@ -186,23 +188,26 @@ impl IdentityStore {
     /// A directory is unavailable or cannot be written. A later load may then return either the
     /// previous or the new identity.
     pub fn store(&self, identity: &Identity) -> Result<(), Failure> {
-        // Write nothing if the failure is certain.
+        // Fail before writing anything if a directory is already known to be unavailable.
         (self.directories.iter()).try_for_each(|directory| directory.root().map(drop))?;
         self.write_all(identity).into_iter().collect()
     }
 
     /// Like [`IdentityStore::store`], but succeeds if at least one directory was written.
     ///
-    /// Use it only for a change by which this node gives up its claim to current data, so that a
-    /// node with a failed disk can still let its peer take over. The node cannot start without the
-    /// directory that has the change.
+    /// Use it only for a change that marks this node's data as outdated, so that a node with a
+    /// failed disk can still let its peer take over. The node cannot start without the directory
+    /// that has the change.
     pub fn store_on_any_disk(&self, identity: &Identity) -> Result<(), Failure> {
         let results = self.write_all(identity);
         if results.iter().all(Result::is_err) {
             return results.into_iter().collect();
         }
         for failure in results.into_iter().filter_map(Result::err) {
-            tracing::warn!(%failure, "the replica's state was recorded on its other disks only");
+            tracing::warn!(
+                %failure,
+                "failed to write the replica's metadata to one disk; another disk has the update"
+            );
         }
         Ok(())
     }
@@ -294,7 +299,7 @@ fn match_directories(
     let record = newest
         .record
         .as_ref()
-        .expect("a placement is part of a record");
+        .expect("a directory with a revision should have an identity file");
     let members = &record.identity.directories;
     let member_of = |location: &Location| {
         let id = location.record.as_ref()?.directory_id();
@@ -313,7 +318,8 @@ fn match_directories(
                 check_not_swapped(location, member, locations, &directories)?;
                 let revision = location.placement().map_or(0, |own| own.revision);
                 let is_behind = durable_revision(member).is_some_and(|known| revision < known);
-                // A directory without a complete copy cannot get worse.
+                // Only an up-to-date directory is marked as rolled back. Any other one is already
+                // known to be incomplete.
                 let is_rolled_back = is_behind && member.state == MemberState::Current;
                 (member, is_rolled_back.then_some(MemberState::RolledBack))
             }
@@ -341,8 +347,8 @@ fn match_directories(
     })
 }
 
-/// Refuses a directory that has never been in one replica with any of `members`. A directory that
-/// was removed from the module and added again has been.
+/// Refuses a directory that has never belonged to the same replica as any of `members`. A directory
+/// that was removed from the module and added again is accepted.
 fn check_related(
     location: &Location,
     newest: &Location,

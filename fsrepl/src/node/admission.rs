@@ -255,7 +255,7 @@ fn append_comparison_note(reason: &str, compare: Compare) -> String {
 }
 
 /// Returns true if the receiver has completed a session or checkpoints that the sender has no
-/// record of. The sender's disk is then an older image, whatever its generation claims.
+/// record of. The sender's disk is then an older image, regardless of its generation.
 fn is_sender_restored_from_image(sender: &Identity, receiver: &Identity) -> bool {
     // The receiver records the session and checkpoint numbers before the sender does, so a crash
     // can leave it one checkpoint ahead. It can also have a higher session number from sessions
@@ -303,7 +303,7 @@ fn required_conflict_copy_scope(
     }
     Some(match (compare, local_identity.state.role()) {
         (Compare::Changed, Role::Primary) => ConflictScope::Changes,
-        // A secondary's activity log does not name the writes that it received.
+        // A secondary's activity log does not record the writes that it received.
         (Compare::Changed, _) if !may_differ_anywhere => ConflictScope::ChangesOfBoth,
         _ => ConflictScope::Everything,
     })

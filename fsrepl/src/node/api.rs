@@ -48,7 +48,8 @@ pub enum Request {
         #[serde(default)]
         wait_ms: u64,
     },
-    /// Changes the replica's identity. The change is durable when the response is sent.
+    /// Changes the replica's identity (its generation and sync state). The change is durable when
+    /// the response is sent.
     Record {
         change: IdentityChange,
     },
@@ -64,7 +65,7 @@ pub enum Request {
     Sync {},
     /// Returns an [`Estimate`](super::estimate::Estimate) of the work of a resync.
     Estimate {},
-    /// Starts a new session. With `full`, its resync compares everything.
+    /// Starts a new replication session. With `full`, its resync compares everything.
     Resync {
         #[serde(default)]
         full: bool,
@@ -238,8 +239,8 @@ pub struct EngineView {
 /// The reason code of a secondary that cannot preserve its data, and therefore declines the resync.
 pub const RESYNC_BLOCKED: &str = "resync_blocked";
 
-/// The key in [`Status::counters`] that counts the sessions which the secondary ended with an
-/// error.
+/// The key in [`Status::counters`] that counts the replication sessions which the secondary ended
+/// with an error.
 pub const SECONDARY_FAILURES: &str = "secondary_failures";
 
 impl EngineView {
@@ -546,7 +547,7 @@ pub struct VerifyStatus {
     pub left_count: Option<u64>,
     pub conflict_copies: Vec<ConflictCopy>,
     pub seconds: f64,
-    /// The first differences found. They are omitted from [`Status`].
+    /// The differences found, up to a limit. They are omitted from [`Status`].
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub differences: Vec<DirectoryDifference>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,5 +1,5 @@
-//! Changes to a replica's identity that the cluster requests. Each is durable before the response
-//! is sent.
+//! Changes to a replica's identity (its metadata file with the generation and sync state) that the
+//! cluster daemon requests. Each is durable before the response is sent.
 
 use super::identity::{Identity, IdentityStore, LeaseHolder};
 use crate::report::Failure;
@@ -9,7 +9,8 @@ use uuid::Uuid;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IdentityChange {
-    /// Moves the failover lease. It applies only in the given session of the given generation.
+    /// Moves the failover lease. The change is refused unless the generation and the replication
+    /// session number still match.
     #[serde(rename = "right")]
     MoveLease {
         /// The new holder.

@@ -153,7 +153,7 @@ pub(super) fn measure_data_at_risk(dir: &Path) -> Option<DataAtRisk> {
         .and_then(|root| {
             conflict_copy::measure_tree(root.as_fd(), conflict_copy::Budget::with_limit(u64::MAX))
         })
-        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that `waive` would discard"))
+        .inspect_err(|err| tracing::warn!(%err, "cannot list the data that a resync may discard"))
         .ok()??;
     Some(DataAtRisk {
         path: dir.to_owned(),

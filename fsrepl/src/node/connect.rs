@@ -1,4 +1,5 @@
-//! Connects a primary to its secondary. A session has two connections, each with its own handshake.
+//! Connects a primary to its secondary. A replication session has two connections, each with its
+//! own handshake.
 
 use super::faults;
 use super::identity::Identity;
@@ -127,7 +128,7 @@ pub fn connect_to_secondary(
     };
     let welcome: Welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
     if welcome.directories.len() != options.directories.len() {
-        return Err(invalid_hello("wrong number of directories".into()));
+        return Err(invalid_hello("it lists a different number of directories".into()));
     }
     // Record the session number before anything else can fail. A session number that is on only one
     // disk makes the other look rolled back.
@@ -241,7 +242,8 @@ impl BulkClient {
             .is_none_or(|(primary, epoch)| primary.connected_session_epoch() == Some(*epoch))
     }
 
-    /// Returns the epoch of the session that the connection is tied to.
+    /// Returns the epoch (the primary's counter of replication sessions) of the session that the
+    /// connection is tied to.
     pub fn epoch(&self) -> Option<u32> {
         self.primary.as_ref().map(|(_, epoch)| *epoch)
     }

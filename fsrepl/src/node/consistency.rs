@@ -1,5 +1,5 @@
 //! Decides whether a replica's data is fully consistent or only crash-consistent, and which
-//! pre-resync snapshot a session takes (ADR 63).
+//! pre-resync snapshot a replication session takes (ADR 63).
 //!
 //! A new boot ID alone does not distinguish a clean reboot from a power cut. An engine that stops
 //! cleanly therefore flushes the tree and writes a [`FlushRecord`]. Without a matching record, data
@@ -117,7 +117,8 @@ pub(super) fn plan_snapshot(
         return SnapshotPlan::Continue;
     }
     let recorded = record.and_then(|record| record.consistency_for(local));
-    // `lost_power` alone would miss a primary that crashed while it was degraded.
+    // Compare the boot IDs too, because `lost_power` alone would miss a primary that crashed while
+    // it was degraded.
     let assumed = if lost_power || local.boot_id != boot {
         Consistency::Crash
     } else {

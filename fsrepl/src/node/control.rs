@@ -374,8 +374,8 @@ pub fn decode_response<A: DeserializeOwned>(
     response_value: Value,
 ) -> Result<A, Failure> {
     serde_json::from_value(response_value).map_err(|err| {
-        let hint = "it runs another version; use the `understudy` command of that version, or \
-            restart it when convenient";
+        let hint = "the engine runs another version; use the `understudy` command of that \
+                    version, or restart the engine when convenient";
         Failure::new(
             FailureKind::Failed,
             format!("cannot decode the response of `{name}`"),

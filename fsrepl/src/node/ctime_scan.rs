@@ -7,8 +7,8 @@
 //! if the clock was set back or after a crash, where the activity log and the resync's comparison
 //! apply instead.
 //!
-//! The tree is in use during the scan. Until it ends, [`Objects::start_ctime_checks`] keeps changes
-//! from hiding a modification.
+//! The tree is in use during the scan. Until it ends, [`Objects::start_ctime_checks`] checks each
+//! object's `ctime` before the engine changes it, because the change would erase the evidence.
 
 use super::markers::Marker;
 pub use super::markers::Span;
@@ -152,7 +152,7 @@ impl StartupScan {
         *self.spans.lock() = spans.to_vec();
     }
 
-    /// Records that the scan has ended and its findings have been handled.
+    /// Records that the scan has ended and the modifications that it found have been handled.
     pub(super) fn finish(&self) {
         self.spans.lock().clear();
     }

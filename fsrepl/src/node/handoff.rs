@@ -23,8 +23,8 @@ fn socket_path(run: &Path, name: &str) -> PathBuf {
     run.join(format!("{}.links", control::encode_file_stem(name)))
 }
 
-/// The receiving side, used by an engine or an invitation. [`Receiver::close`] removes the socket
-/// file.
+/// A Unix socket that receives TCP connections from the daemon, for an engine or for a pending
+/// invitation to join the cluster. [`Receiver::close`] removes the socket file.
 #[derive(Debug)]
 pub struct Receiver {
     socket: UnixDatagram,
@@ -74,7 +74,7 @@ impl Receiver {
             Some(descriptor) if byte == PROTOCOL_VERSION => Ok(TcpStream::from(descriptor)),
             _ => Err(io::Error::new(
                 io::ErrorKind::InvalidData,
-                "the message contained no connection",
+                "the daemon's handoff message contained no socket descriptor",
             )),
         }
     }

@@ -1,5 +1,5 @@
-//! Takes control of a directory, including one left by a killed engine, and unmounts it again, even
-//! while it is in use.
+//! Prepares a directory for replication, which includes removing the mounts that a killed engine
+//! left on it, and unmounts it at shutdown, by force if necessary.
 
 use super::identity::{Identity, IdentityStore, Location, create_meta_dir};
 use super::mounts::{self, FUSE_FS_TYPE, Mount};
@@ -50,8 +50,8 @@ pub(super) fn open_backing_dirs(
     Ok(trees)
 }
 
-/// Reads the replica's identity from all directories. Nothing is written, so a missing disk leaves
-/// the others as they are.
+/// Reads the replica's identity file from all directories. Nothing is written, so a missing disk
+/// leaves the others as they are.
 ///
 /// # Errors
 /// See [`read_location`] and [`IdentityStore::open`].

@@ -138,7 +138,7 @@ impl MountGuard {
                 .map(|top| top.id);
             let mount = top.map_or(Ok(None), |top| mounts::open_if_on_top(&self.dir, top))?;
             replica.refill_spare_mount_clones(
-                &mount.ok_or_else(|| io::Error::other("it was unmounted immediately"))?,
+                &mount.ok_or_else(|| io::Error::other("it was unmounted right after mounting"))?,
             )?;
             let mut state = GuardState {
                 replica: Some(replica),
@@ -197,8 +197,8 @@ impl MountGuard {
             let failure = {
                 let mut state = self.state.lock();
                 let state = state.as_mut()?;
-                // Take a fast path, because every mount on this host wakes all of its engines,
-                // possibly hundreds.
+                // Skip reading the mount table if the directory still resolves as before. Every
+                // mount change on this host wakes all of its engines, possibly hundreds.
                 if self
                     .look_up_directory()
                     .is_ok_and(|lookup_result| state.last_good == Some(lookup_result))
@@ -461,12 +461,12 @@ impl MountRepair {
                  located and overwritten from the other node."
                 .into(),
             _ if self.other_dir_exposed || !self.relocated.is_empty() => {
-                "No earlier data was lost.".into()
+                "Data written before that is intact.".into()
             }
             _ if primary => {
                 "No data was lost: attempts to write in the meantime failed with an error.".into()
             }
-            _ => "Nothing was changed.".into(),
+            _ => "No files were changed.".into(),
         });
         sentences.join(" ")
     }
@@ -495,8 +495,8 @@ pub struct ReadOnlyCover {
 }
 
 impl ReadOnlyCover {
-    /// Covers `dir`. The cover is never writable, because it is made read-only before it is
-    /// attached.
+    /// Bind-mounts `dir` read-only over itself. The mount is never writable, because it is made
+    /// read-only before it is attached.
     ///
     /// # Errors
     /// Fails if `dir` is missing, the kernel is older than 5.12, or the process lacks
@@ -529,8 +529,8 @@ impl ReadOnlyCover {
         })
     }
 
-    /// Removes all covers from `dir`, and no other mounts. Returns the processes that still read
-    /// through them.
+    /// Removes all read-only covers (bind mounts of `dir` over itself) from `dir`, and no other
+    /// mounts. Returns the processes that still read through them.
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
         while let Some(id) = mount::find_write_guard_mount_id(dir)? {
@@ -557,7 +557,8 @@ impl ReadOnlyCover {
             Ok(()) => Ok(Vec::new()),
             Err(rustix::io::Errno::BUSY) => {
                 let readers = find_processes_using_dir(&self.dir);
-                // Finding the readers takes time, so the cover may be gone by now.
+                // Finding the readers takes time, so another process may have removed the read-only
+                // mount by now.
                 mounts::detach_if_on_top(&self.dir, self.id)
                     .map_err(|error| self.removal_failure(&error.to_string()))?;
                 Ok(readers)
@@ -601,7 +602,8 @@ mod tests {
             .is_err_and(|err| err.kind() == io::ErrorKind::ReadOnlyFilesystem)
     }
 
-    /// Runs `test` in a private mount namespace, on a covered directory that contains one file.
+    /// Runs `test` in a private mount namespace, on a directory that contains one file and is
+    /// protected by read-only mounts.
     fn with_write_guarded_dir(test: impl Fn(&Path, &MountGuard) + Send + Sync) {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
@@ -614,7 +616,8 @@ mod tests {
         });
     }
 
-    /// Regression test: the removal of the cover went unnoticed, which left the secondary writable.
+    /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
+    /// writable.
     #[test]
     fn one_unmount_exposes_nothing_and_write_guards_are_restored() {
         with_write_guarded_dir(|dir, guard| {
@@ -665,7 +668,7 @@ mod tests {
                 );
                 assert_eq!(mounts::engine_device_on(dir).as_ref(), Some(&device));
             }
-            // The guard no longer keeps the engine's last mount busy.
+            // Once stopped, the `MountGuard` no longer keeps the engine's last mount busy.
             assert_eq!(guard.stop_guarding().len(), 5);
             unmount(dir, UnmountFlags::empty()).unwrap();
             drop(engine);
@@ -776,8 +779,8 @@ mod tests {
         });
     }
 
-    /// Regression test: two processes removed the same cover, so the second unmounted the data disk
-    /// and the replica went missing.
+    /// Regression test: two processes removed the same read-only mount, so the second unmounted the
+    /// data disk and the replica went missing.
     #[test]
     fn second_detach_does_not_unmount_the_disk() {
         let temp = tempfile::tempdir().unwrap();

@@ -1,5 +1,5 @@
-//! Access to a replica while no engine is running, which lets the cluster read and change its
-//! identity.
+//! Opens a replica while its replication engine is not running, so that the cluster daemon can read
+//! and update the replica's identity file, which holds the data generation and the sync state.
 
 use super::change::IdentityChange;
 use super::mount;
@@ -218,10 +218,10 @@ impl ReleasableDirectory {
     /// Permanently turns the replica back into a plain directory, by removing its metadata and its
     /// record in the node's state directory.
     ///
-    /// The identity is revoked first. If it outlived an interrupted conversion, anything written to
-    /// the plain directory afterwards would pass for an outdated copy and be overwritten. The
-    /// record in the state directory is removed late, so that an interrupted conversion can be
-    /// repeated.
+    /// The identity file is invalidated first, by renaming it. If it outlived an interrupted
+    /// conversion, anything written to the plain directory afterwards would pass for an outdated
+    /// copy and be overwritten. The record in the state directory is removed late, so that an
+    /// interrupted conversion can be repeated.
     ///
     /// # Errors
     /// Fails if the metadata cannot be removed. The application's files are untouched.
@@ -243,7 +243,7 @@ impl ReleasableDirectory {
             .tree
             .duplicate_root_fd()
             .map_err(|error| failed(Errno::from_io_error(&error).unwrap_or(Errno::IO)))?;
-        let name = CString::new(META_DIR).expect("the constant contains no NUL");
+        let name = CString::new(META_DIR).expect("META_DIR should contain no NUL byte");
         let never_cancel = AtomicBool::new(false);
         let meta_dir = copy::open_directory(root.as_fd(), &name).map_err(failed)?;
         inject_at_disk_step("release-revoke").map_err(failed)?;

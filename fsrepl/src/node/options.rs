@@ -100,7 +100,7 @@ pub trait Dial: Send + Sync + std::fmt::Debug {
 pub struct Promotion {
     /// The data generation that the arbiter (the peer or the quorum) granted to this node.
     pub generation: Uuid,
-    /// Generations that were claimed and then abandoned in favour of this one.
+    /// Generations that a node requested and then abandoned in favour of this one.
     pub superseded: Vec<Uuid>,
     /// True if an operator has accepted that the data may be outdated or inconsistent.
     pub accepted: bool,

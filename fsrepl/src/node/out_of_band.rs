@@ -28,9 +28,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
-/// Treats an empty replica as modified out of band. Call it at a start at which the period without
-/// a running engine is unknown and cannot be scanned for modifications, as after a crash, and only
-/// for a replica that has had a replication session.
+/// Treats an empty replica as modified out of band. Call it at startup if no clean stop was
+/// recorded, as after a crash, because a ctime scan is then impossible. Call it only for a replica
+/// that has had a replication session.
 ///
 /// If the peer is empty too, this has no effect.
 pub(super) fn mark_modified_if_empty(
@@ -58,8 +58,8 @@ pub(super) struct OutOfBand {
     activity_log: Arc<ActivityLog>,
     sink: Arc<dyn ReplicationSink>,
     scan: StartupScan,
-    /// True once the findings of this run have a [`Marker::Modified`]. The lock is held while it is
-    /// written.
+    /// True once a [`Marker::Modified`] file records the modifications that this process has found.
+    /// The lock is held while that file is written.
     has_marker: Mutex<bool>,
     /// Periods with modifications for which the secondary has not made a conflict copy yet.
     modified: Mutex<Vec<Span>>,
@@ -68,8 +68,8 @@ pub(super) struct OutOfBand {
 impl OutOfBand {
     /// Loads the periods with out-of-band modifications that earlier runs have recorded.
     ///
-    /// If `unscanned` is not empty, `objects` are checked before each change from now on, and the
-    /// caller must call [`OutOfBand::scan_and_mark_dirty`].
+    /// If `unscanned` is not empty, the ctime of each object is checked before each change from now
+    /// on, and the caller must call [`OutOfBand::scan_and_mark_dirty`].
     pub(super) fn open(
         meta_dir: &OwnedFd,
         unscanned: &[Span],
@@ -108,15 +108,15 @@ impl OutOfBand {
             .map_err(|err| {
                 tracing::error!(
                     %err,
-                    "failed to record an out-of-band modification: the change is refused"
+                    "failed to record an out-of-band modification: writing to that file is refused"
                 );
                 Errno::IO
             })
     }
 
-    /// Requires a conflict copy, and closes the session if this is the first finding. No further
-    /// resync starts before the scan has ended, so regions that are marked dirty from now on stay
-    /// dirty until then.
+    /// Requires a conflict copy, and closes the replication session if this is the first
+    /// modification found. No further resync starts before the scan has ended, so regions that are
+    /// marked dirty from now on stay dirty until then.
     fn record_finding(&self, spans: &[Span]) -> io::Result<()> {
         let mut has_marker = self.has_marker.lock();
         if !self.scan.has_findings() {
@@ -188,7 +188,8 @@ impl OutOfBand {
                 self.disconnect();
             }
         }
-        // After an interruption, the checks protect the unscanned objects until the engine exits.
+        // If the scan was interrupted, keep checking each object's ctime before a change until the
+        // engine exits, so that no evidence is erased on objects that were not scanned.
         if !is_interrupted {
             objects.stop_ctime_checks();
             self.scan.finish();

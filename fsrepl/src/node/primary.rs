@@ -205,7 +205,8 @@ fn run_replicated(
             let recorded = ctime_scan::record_clean_stop(&directory.meta_dir);
             outcome = outcome.and(recorded.map_err(|err| replication_failure(tree.path(), err)));
         }
-        // Changes made from here on are detected at the next start.
+        // This makes the directory writable without replication. The next start scans for such
+        // changes.
         if let Err(error) = ReadOnlyCover::remove_all(tree.path()) {
             tracing::warn!(
                 %error,
@@ -324,8 +325,8 @@ fn rescan_after_unguarded_period(
                 tracing::error!(
                     %err,
                     %id,
-                    "failed to mark a file for resync that was modified while replication was \
-                     stopped"
+                    "a file was modified while replication was stopped, but marking it for resync \
+                     failed"
                 );
             }
         },
@@ -471,7 +472,7 @@ fn serve_until_stopped(
     if !fenced && !drained {
         tracing::error!(
             "the secondary was lost during shutdown and may lack the last changes that were \
-             acknowledged before it received them"
+             acknowledged to the application"
         );
     }
     // Unmount every directory even if one fails, and report the first problem.
@@ -508,8 +509,9 @@ fn serve_until_stopped(
     }
 }
 
-/// Waits for a termination signal, or without a cluster for a fatal error. Returns the error, if
-/// there was one.
+/// Waits until the engine must stop, and returns the fatal error if one occurred. A termination
+/// signal always ends the wait. A fatal error ends it only in standalone mode; in a cluster, the
+/// engine fences itself and keeps waiting for the signal.
 fn wait_for_stop(
     shared: &PrimaryShared,
     mounts: &[ReplicaMount],
@@ -547,8 +549,8 @@ struct ReplicaMount {
     guard: Arc<MountGuard>,
 }
 
-/// Makes directory `index` read-only, mounts the replica on top, and starts the guard that restores
-/// these mounts.
+/// Makes directory `index` read-only, mounts the replica on top, and starts the thread that
+/// restores these mounts.
 fn mount_replica(
     shared: &Arc<PrimaryShared>,
     index: usize,
@@ -606,7 +608,8 @@ fn mount_replica(
 
 /// Ends the session cleanly: flushes both nodes and clears the activity logs.
 fn shut_down_cleanly(shared: &Arc<PrimaryShared>, drained: bool) -> EngineResult {
-    // LEAVE tells the secondary that this copy is clean, so it must follow a successful flush.
+    // The LEAVE message tells the secondary that this copy is clean, so it must follow a successful
+    // flush.
     shared.flush_backing_fs()?;
     let (sender, reply) = bounded(1);
     let mirrored = shared.primary.mode() == Mode::Mirror;

@@ -91,7 +91,7 @@ pub fn run(options: ReceiveOptions, report: Reporter) -> EngineResult {
     released.into_iter().collect::<EngineResult>().and(outcome)
 }
 
-/// Starts the guard that restores the read-only mounts over the replica's directory whenever they
+/// Starts the thread that restores the read-only mounts over the replica's directory whenever they
 /// are removed.
 fn start_mount_guard(
     guard: &Arc<MountGuard>,
@@ -266,7 +266,7 @@ fn handle_request(
         ),
         Request::Fence {} | Request::ConnectNow {} => primary_only(
             "this operation applies only to a primary",
-            "run it on the primary",
+            "run the command on the primary",
         ),
     }
 }

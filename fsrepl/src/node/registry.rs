@@ -58,7 +58,7 @@ impl Registry {
         if matches!(self.lookup(dir), Ok(Some(known)) if known == record) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&record).expect("plain data always encodes as JSON");
+        let bytes = serde_json::to_vec(&record).expect("plain data should serialize to JSON");
         self.write_record_atomically(&self.record_file_path(dir), &bytes)
             .map_err(|error| self.build_io_failure("write", &error))
     }
@@ -116,8 +116,8 @@ impl Registry {
         }
     }
 
-    /// Refuses `dir` if it is registered but has no identity. `found` is the set named in its
-    /// identity.
+    /// Refuses `dir` if it is registered but has no identity file, as when its disk is not mounted.
+    /// `found` is the replica set ID from that file, if it exists.
     pub fn check_identity_present(&self, dir: &Path, found: Option<Uuid>) -> Result<(), Failure> {
         let Some(record) = self.lookup(dir)? else {
             return Ok(());

@@ -39,7 +39,7 @@ pub(super) fn prepare_snapshots(
 ) -> io::Result<()> {
     let boot = boot_id().unwrap_or_default();
     let lost_power = local.is_some_and(|local| local.has_lost_page_cache(&boot));
-    // The common time shows that the snapshots belong together.
+    // Give all snapshots the same timestamp, by which a restore checks that they belong together.
     let since = super::handlers::format_rfc3339(std::time::SystemTime::now());
     let devices = (meta_dirs.iter().map(|meta_dir| Ok(fstat(meta_dir)?.st_dev)))
         .collect::<io::Result<Vec<_>>>()?;
@@ -276,7 +276,7 @@ pub(super) fn restore_snapshot(
             },
         });
     }
-    let report = total.expect("there is at least one directory");
+    let report = total.expect("a replica should have at least one directory");
     store(&|identity| identity.record_rollback(report.source_generation))?;
     tracing::warn!(
         names = report.names,

@@ -54,7 +54,7 @@ struct AdmittedPrimary {
     timeout: Duration,
     incarnation: Uuid,
     directories: Vec<AdmittedDirectory>,
-    /// The session. `None` until the ordered connection is established.
+    /// The replication session. `None` until the ordered connection is established.
     active_session: Option<Arc<Session>>,
     /// The bulk connection, which carries the primary's queries. It is closed with the session,
     /// even if the primary disappeared without closing it.
@@ -66,7 +66,7 @@ struct AdmittedPrimary {
 struct AdmittedDirectory {
     exclude: Exclude,
     id_high_water: ObjectId,
-    /// The objects that the primary's activity log named when it connected.
+    /// The objects that were dirty in the primary's activity log when it connected.
     dirty: DirtySet,
     compare: Compare,
 }
@@ -76,13 +76,14 @@ pub(super) struct Secondary {
     pub options: ReceiveOptions,
     /// The directories, in the order of `options.directories`.
     pub directories: Vec<Arc<SecondaryDirectory>>,
-    /// Change it only through `identity_store`, with this lock held.
+    /// The replica's generation and sync state. Change it only through `identity_store`, with this
+    /// lock held.
     identity: Mutex<Option<Identity>>,
     identity_store: IdentityStore,
     registry: Registry,
     pub status: StatusCell,
-    /// Held from a primary's greeting until it is stored in `current` or refused. It is taken
-    /// before any other lock.
+    /// Held from the arrival of a primary's handshake message until that primary is stored in
+    /// `current` or refused. It is taken before any other lock.
     admission_lock: Mutex<()>,
     current: Mutex<Option<AdmittedPrimary>>,
     /// The status text for the running resync.
@@ -161,7 +162,7 @@ impl Secondary {
     /// session still sends is dropped.
     fn close_session_permanently(&self) -> Result<(), String> {
         self.quiesced.store(true, SeqCst);
-        // After this, a primary whose admission was in progress is visible in `current`.
+        // Wait for any admission in progress, so that its primary is visible in `current` below.
         drop(self.admission_lock.lock());
         let deadline = Instant::now() + SESSION_CLOSE_TIMEOUT;
         loop {
@@ -233,12 +234,13 @@ impl Secondary {
         }
     }
 
-    /// Changes the identity at the cluster's request. A change that was meant for another session
-    /// or generation is refused.
+    /// Changes the replica's identity (generation and sync state) at the cluster's request. A
+    /// change that was meant for another session or generation is refused.
     pub fn apply_identity_change(&self, change: &IdentityChange) -> Result<Identity, String> {
         if change.ends_session() {
             self.close_session_permanently()?;
-            // The failure is recorded. It must not keep the peer from continuing without this node.
+            // Only log a failed flush, which is already recorded in the replica's metadata. It must
+            // not keep the peer from continuing without this node.
             if let Err(err) = self.flush_after_last_session() {
                 tracing::error!(%err, "cannot close the replica cleanly");
             }
@@ -340,7 +342,8 @@ impl Secondary {
         Ok(())
     }
 
-    /// See [`IdentityStore::advance_revision`].
+    /// Rewrites the identity files, so that a disk that is later restored from an older image is
+    /// detected (see [`IdentityStore::advance_revision`]).
     fn advance_identity_revision(&self) {
         if let Some(identity) = &*self.identity.lock() {
             self.identity_store.advance_revision(identity);

@@ -60,7 +60,8 @@ pub(super) struct PrimaryDirectory {
     pub writeback: Writeback,
     /// Modifications to the tree that did not go through the mount.
     pub out_of_band: Arc<OutOfBand>,
-    /// The next session compares everything. Set by a verify, after it has preserved what differs.
+    /// True if the next resync must compare everything. A verify sets it after saving the differing
+    /// files as a conflict copy.
     pub full_resync_requested: AtomicBool,
     /// The regions that the next session overwrites on the secondary to repair it.
     ///
@@ -143,7 +144,8 @@ pub(super) struct PrimaryShared {
     /// The directories, in the order of `options.directories`.
     pub directories: Vec<PrimaryDirectory>,
     pub primary: Arc<Primary>,
-    /// Change it only through `identity_store`, with this lock held.
+    /// The replica's generation and sync state. Change it only through `identity_store`, with this
+    /// lock held.
     pub identity: Mutex<Identity>,
     pub identity_store: IdentityStore,
     pub arbiter: Arc<dyn Arbiter>,
@@ -175,8 +177,8 @@ pub(super) struct PrimaryShared {
     pub serving: AtomicBool,
     /// Set to retry the connection immediately, and when this node stops.
     pub retry: EventFlag,
-    /// The bulk connection, from the end of the resync until the end of the session. It is `None`
-    /// while in use.
+    /// The idle bulk (query) connection, kept for `verify` from the end of the resync until the end
+    /// of the session. It is `None` while in use.
     pub bulk: Mutex<Option<BulkClient>>,
     /// The running or most recent `verify` job.
     pub verify: super::verify_job::VerifySlot,
@@ -189,7 +191,8 @@ pub(super) enum FirstContact {
 }
 
 impl PrimaryShared {
-    /// Changes the identity. The change is durable before it becomes visible in memory.
+    /// Changes the replica's identity (generation and sync state). The change is durable before it
+    /// becomes visible in memory.
     pub fn store_identity(&self, change: impl FnOnce(&mut Identity)) -> Result<(), Failure> {
         let mut identity = self.identity.lock();
         let mut next = identity.clone();
@@ -211,8 +214,8 @@ impl PrimaryShared {
     /// therefore records that unflushed writes were lost, even after a resync, and the activity log
     /// keeps its entries.
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
-        // Check for degraded mode before the flush. One that began while the pair was still in sync
-        // may miss the last mirrored writes, so it must not be recorded as covering them.
+        // Check for degraded mode before the flush. A flush that began while the pair was still in
+        // sync may miss the last mirrored writes, so it must not be recorded as covering them.
         let completes_origin = self.unflushed_generation();
         if completes_origin.is_some() {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
@@ -248,7 +251,8 @@ impl PrimaryShared {
         Ok(())
     }
 
-    /// See [`IdentityStore::advance_revision`].
+    /// Rewrites the identity files, so that a disk that is later restored from an older image is
+    /// detected (see [`IdentityStore::advance_revision`]).
     pub fn advance_identity_revision(&self) {
         self.identity_store.advance_revision(&self.identity.lock());
     }
@@ -499,7 +503,8 @@ impl Supervisor {
     /// Afterwards it is only reported.
     fn handle_refusal(&self, refusal: Refusal) -> Result<(), Failure> {
         if refusal.code == "session" {
-            // The session ended between its two connections. The next attempt starts a new one.
+            // The replication session ended before its second (bulk) connection was established.
+            // The next attempt starts a new session.
             self.report_secondary_unavailable(&refusal.reason, &refusal.code);
             return Ok(());
         }

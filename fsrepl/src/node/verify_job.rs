@@ -29,7 +29,7 @@ pub(super) struct VerifyState {
     pub(super) seconds: Option<f64>,
 }
 
-/// The verify of one directory. It is kept until the next verify starts.
+/// The verify job of one directory. It is kept until the next job starts.
 pub(super) struct VerifyJob {
     /// The index of the directory.
     pub(super) directory: usize,

@@ -70,7 +70,8 @@ impl Writeback {
     /// Releases the mount and lets the periodic helper exit. Does not wait for it.
     pub(super) fn stop(&self) {
         let active = self.0.lock().take();
-        // Not under the lock: closing the last mount shuts the file system down.
+        // Close the mount after releasing the lock, because closing the last mount shuts the file
+        // system down.
         drop(active);
     }
 
@@ -188,7 +189,8 @@ impl Writeback {
 
 /// Starts a writeback helper process. The kernel kills it when the calling thread exits.
 fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
-    // This link leads to the engine's own version, even after an upgrade has replaced the file.
+    // `/proc/self/exe` runs the same binary as the engine, even after an upgrade has replaced the
+    // installed file.
     Command::new("/proc/self/exe")
         .arg0("understudy")
         .args([helper::COMMAND, mode])
@@ -200,7 +202,7 @@ fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
         // writeback until it has unmounted.
         .process_group(0)
         .spawn()
-        .map_err(|err| io::Error::other(format!("cannot start the helper process: {err}")))
+        .map_err(|err| io::Error::other(format!("cannot start the writeback helper: {err}")))
 }
 
 /// Waits until a helper has exited. The error is its message, or else its exit status.

@@ -1,8 +1,9 @@
-//! Copy-before-write hooks that run before the secondary's tree is modified. They are the only path
-//! from applied operations to the pre-resync snapshot. They also run the checks for out-of-band
-//! modifications ([`super::ctime_check`]).
+//! Copy-before-write hooks that run before the secondary's tree is modified. Applied operations
+//! update the pre-resync snapshot only through these hooks. They also run the checks for
+//! out-of-band modifications ([`super::ctime_check`]).
 //!
-//! Most of the time neither is active, and each hook only reads atomic flags.
+//! Most of the time there is no snapshot and the checks are off, and each hook only reads atomic
+//! flags.
 
 use super::Objects;
 use crate::sys::Sys;

@@ -44,7 +44,7 @@ impl Objects {
         self.ctime_checks.is_enabled.store(true, SeqCst);
     }
 
-    /// Ends the checks.
+    /// Ends the ctime checks for out-of-band modifications.
     pub fn stop_ctime_checks(&self) {
         self.ctime_checks.is_enabled.store(false, SeqCst);
         *self.ctime_checks.inspector.write() = None;
@@ -82,7 +82,8 @@ impl Objects {
         self.with_inspector(|inspect| {
             let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
             if Kind::from_mode(stat.st_mode) == Kind::Directory {
-                // The new name may be in a directory that the scan has already listed.
+                // Queue the directory for the startup scan, which would miss it if it moves into a
+                // directory that the scan has already listed.
                 let handle = sys::name_to_handle(dir, name)?;
                 self.ctime_checks.moved.lock().insert(stat.st_ino, handle);
             }

@@ -210,8 +210,8 @@ impl PendingChanges {
     }
 }
 
-/// The resync state of entries that were evicted from memory. Object IDs are dense, so it is stored
-/// in bitmaps.
+/// Records which of the entries that were evicted from memory have been resynchronised. Object IDs
+/// are dense, so bitmaps are used.
 #[derive(Default)]
 pub(super) struct EvictedEpochs {
     epoch: u32,

@@ -1,4 +1,5 @@
-//! The excluded names of files that have been seen in this run.
+//! Tracks the file names that are excluded from replication, as far as the engine has seen them
+//! since it started.
 //!
 //! A file that loses one of its names remains replicated if any other name is not excluded. The
 //! file system cannot list the names of a file, so they are tracked here.

@@ -37,8 +37,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// The name of the metadata directory, which holds the identity, the activity log and conflict
-/// copies.
+/// The name of the metadata directory, which holds the replica's identity file (generation and sync
+/// state), the activity log and conflict copies.
 ///
 /// It is in the root of the backing directory and is never visible through the mount.
 pub const META_DIR: &str = ".understudy";
@@ -54,8 +54,8 @@ pub struct Objects {
     pub times: Times,
     /// The excluded names encountered so far.
     pub excluded_names: ExcludedNames,
-    /// Whether this is a mirror with exclusions, so that a directory may still hold local entries
-    /// when the primary removes it.
+    /// True if some names are excluded from replication, so that a directory may still hold such
+    /// entries on this node when the primary removes it.
     pub has_leftovers: AtomicBool,
     descriptors: fd_cache::DescriptorCache,
     unnamed: unnamed::Unnamed,
@@ -92,7 +92,8 @@ impl Objects {
         ))
     }
 
-    /// Divides the process's open file limit among its `directories` directories.
+    /// Limits the descriptor cache to an equal share of the process's open file limit.
+    /// `directories` is the number of replicated directories in the process.
     #[must_use]
     pub fn with_shared_file_limit(mut self, directories: usize) -> Objects {
         self.descriptors.share_limit(directories);
@@ -198,7 +199,7 @@ impl Objects {
     pub fn cache_new_descriptor(&self, id: ObjectId, kind: Kind, fd: OwnedFd) -> Arc<OpenObject> {
         self.descriptors
             .insert(OpenObject::new(id, kind, fd, Ok(())), || true)
-            .expect("an unconditional insert succeeds")
+            .expect("an unconditional insert into the descriptor cache should succeed")
     }
 
     /// Invalidates the cached permission bits of `id`. Call it before they change.
@@ -222,8 +223,8 @@ impl Objects {
     }
 
     /// Like [`Objects::list_dirty_objects`], with the aspect (content, directory entries or
-    /// attributes) that is dirty. A coarse region also yields objects to which its aspect does not
-    /// apply.
+    /// attributes) that is dirty. A dirty region can span a range of IDs, so an object may be
+    /// listed with an aspect that it does not have, such as a file with directory entries.
     pub fn list_dirty_aspects(
         &self,
         dirty: &DirtySet,
@@ -445,8 +446,8 @@ impl Objects {
         }
     }
 
-    /// Gives a file a hidden link if descriptors are scarce. Call it before the file's last name is
-    /// removed.
+    /// If descriptors are scarce, links a file into the metadata directory, which keeps it alive
+    /// without an open descriptor. Call it before the file's last name is removed.
     pub fn add_hidden_link_if_fds_scarce(&self, id: ObjectId, pin: impl AsFd) {
         if self.descriptors.has_many_unlinked_open_files()
             && let Err(err) = self.unnamed.add_link(id, pin)
@@ -521,8 +522,8 @@ impl Objects {
     /// free space.
     pub fn retry_on_no_space<T>(&self, mut operation: impl FnMut() -> Sys<T>) -> Sys<T> {
         loop {
-            // Check before the attempt, because space that is freed during the attempt justifies
-            // another one.
+            // Check before running the operation: if space is freed while it runs, it must be
+            // retried.
             let may_free_space = self.descriptors.may_free_space_soon();
             match operation() {
                 Err(Errno::NOSPC | Errno::DQUOT) if may_free_space => {
@@ -609,7 +610,8 @@ impl Objects {
             // Append-only objects can be modified but reject `utimensat`.
             Err(Errno::PERM) => {
                 let object = self.get_or_open(id)?;
-                // The change that set this time has checked the ctime already.
+                // No check for out-of-band modifications is needed: the change that set this time
+                // has done it.
                 self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
                 flags::with_immutable_and_append_cleared(&object, || {
                     set_mtime(object.as_fd(), stamp)

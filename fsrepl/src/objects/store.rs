@@ -168,7 +168,7 @@ impl Store {
         let open = self.open.read();
         let open = open
             .as_ref()
-            .ok_or_else(|| io::Error::other("the object table is closed"))?;
+            .ok_or_else(|| io::Error::other("the object table could not be reopened"))?;
         catch_panic_as_corruption(|| {
             read(&open.database.begin_read().map_err(to_io_error)?).map_err(to_io_error)
         })
@@ -237,7 +237,7 @@ impl Store {
         let open = self.open.read();
         let open = open
             .as_ref()
-            .ok_or_else(|| io::Error::other("the object table is closed"))?;
+            .ok_or_else(|| io::Error::other("the object table could not be reopened"))?;
         let outcome = catch_panic_as_corruption(|| {
             let mut write = open.database.begin_write().map_err(to_io_error)?;
             write
@@ -444,7 +444,7 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     // A missing table also counts as corruption.
     let missing = |err: redb::TableError| match err {
         redb::TableError::TableDoesNotExist(name) => {
-            damaged(&format!("the table {name} is missing"))
+            damaged(&format!("its database lacks the `{name}` table"))
         }
         err => to_io_error(err),
     };
@@ -457,27 +457,27 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             .get(key)
             .map_err(to_io_error)?
             .map(|value| value.value().to_vec())
-            .ok_or_else(|| damaged("a metadata field is missing"))
+            .ok_or_else(|| damaged("its database lacks a metadata field"))
     };
     let number = |key: &str| {
         Ok(u64::from_le_bytes(
             get(key)?
                 .try_into()
-                .map_err(|_| damaged("a metadata field is invalid"))?,
+                .map_err(|_| damaged("its database has an invalid metadata field"))?,
         )) as io::Result<u64>
     };
     if number("schema")? != SCHEMA {
-        return Err(damaged("the schema version is not supported"));
+        return Err(damaged("its database has an unsupported schema version"));
     }
     if get("root")? != encode_handle(root) {
-        return Err(damaged("the database belongs to another directory"));
+        return Err(damaged("its database was created for another directory"));
     }
     let id = |key: &str| {
         ObjectId::try_from_raw(number(key)?)
             .ok_or_else(|| damaged("the database contains an object ID that is out of range"))
     };
     let incarnation = Uuid::from_slice(&get("incarnation")?)
-        .map_err(|_| damaged("a metadata field is invalid"))?;
+        .map_err(|_| damaged("its database has an invalid metadata field"))?;
     Ok(Meta {
         floor: id("floor")?,
         next: id("next")?.max(ObjectId::FIRST),

@@ -140,14 +140,14 @@ impl Table {
         *self.incarnation.lock()
     }
 
-    /// Records the incarnation of the primary. This becomes durable with the next
-    /// [`Table::commit`].
+    /// Records the incarnation (the ID of the current run) of the primary. This becomes durable
+    /// with the next [`Table::commit`].
     pub fn set_primary_run_id(&self, incarnation: Uuid) {
         *self.incarnation.lock() = incarnation;
     }
 
-    /// Runs `access` on the shard of `id`. If it returns `None`, loads the entry from disk and
-    /// retries.
+    /// Runs `access` on the in-memory shard that holds `id`. If `access` returns `None`, loads the
+    /// entry from disk and retries.
     fn with_loaded_shard<T>(
         &self,
         id: ObjectId,
@@ -367,7 +367,8 @@ impl Table {
         Ok(id)
     }
 
-    /// Returns the number of eviction passes, for [`Table::insert_found_on_disk`].
+    /// Returns how often entries have been evicted from memory. [`Table::insert_found_on_disk`]
+    /// uses the count to detect a concurrent eviction.
     pub(super) fn eviction_pass_count(&self) -> u64 {
         self.evictions.load(SeqCst)
     }
@@ -562,9 +563,9 @@ impl Table {
                     .for_each(|(id, entry)| visit(*id, entry));
             }
         }
-        // Collect the pending removals before reading the store. Otherwise, the read could still
-        // return a removed object whose removal is committed, and so no longer pending, by the time
-        // of the check below.
+        // Collect the pending removals before reading the store. In the opposite order, a removal
+        // that is committed between the two steps would be missed, and the removed object would be
+        // returned.
         let removed = self.changes.lock().removed_ids();
         for (id, kind) in
             self.read_store_or_default(|store| store.list_objects_in_range(first.0..=last.0))

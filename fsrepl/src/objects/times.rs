@@ -109,7 +109,8 @@ impl Times {
         self.writing.lock()
     }
 
-    /// Removes and returns the pending time, either to write it or because a newer one is on disk.
+    /// Removes and returns the pending modification time, either to write it or because a newer one
+    /// is on disk.
     pub fn take_pending_mtime(&self, id: ObjectId) -> Option<Timestamp> {
         if self.count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -119,7 +120,7 @@ impl Times {
         Some(taken.stamp)
     }
 
-    /// Applies the pending time, if any, to attributes that were read from disk.
+    /// Applies the pending modification time, if any, to attributes that were read from disk.
     pub fn apply_pending_mtime(&self, id: ObjectId, stat: &mut Stat) {
         if self.count.load(Ordering::Relaxed) == 0 {
             return;
@@ -134,7 +135,8 @@ impl Times {
         }
     }
 
-    /// Returns the objects whose time has been pending for at least `age_ms` milliseconds.
+    /// Returns the objects whose modification time has been pending for at least `age_ms`
+    /// milliseconds.
     pub fn objects_pending_longer_than(&self, age_ms: u64) -> Vec<ObjectId> {
         let now = self.elapsed_ms();
         let mut old = Vec::new();
@@ -163,8 +165,9 @@ impl Housekeeper {
         Housekeeper { progress }
     }
 
-    /// Writes the pending times that are old enough, and maintains the object table. Returns the
-    /// delay until the next run, which is longer if `progress` has not changed.
+    /// Writes the pending modification times that are old enough, and limits the memory use of the
+    /// object table. Returns the delay until the next run, which is longer if `progress` has not
+    /// changed.
     pub fn write_mtimes_and_trim_table(&mut self, objects: &Objects, progress: u64) -> Duration {
         objects.write_pending_mtimes(LAZY_MTIME_DELAY.as_millis() as u64);
         objects.table.write_back_and_evict();

@@ -76,7 +76,8 @@ impl Unnamed {
     pub fn remove_in_background(&self, parent: impl AsFd, name: &CStr) -> Sys<()> {
         let dir = self.dir.get().ok_or(Errno::NOTEMPTY)?;
         let inode = statat(&parent, name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
-        let moved_name = CString::new(format!("left-{inode}")).expect("the name contains no NUL");
+        let moved_name = CString::new(format!("left-{inode}"))
+            .expect("a generated name should contain no NUL byte");
         renameat(parent, name, dir, &*moved_name)?;
         let dir = rustix::io::dup(dir)?;
         // If the thread cannot start or the removal fails, the next engine start cleans up.

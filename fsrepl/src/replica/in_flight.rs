@@ -179,8 +179,8 @@ impl<T> InFlight<T> {
         self.stable.keys().min().copied()
     }
 
-    /// Removes and returns all completions after the peer is lost. The backlog still counts until
-    /// [`InFlight::clear_backlog`].
+    /// Removes and returns all completions after the peer is lost. The unacknowledged operations
+    /// still count towards the write-behind limits until [`InFlight::clear_backlog`].
     pub fn drain_completions(&mut self) -> Vec<T> {
         let mut all: Vec<T> = self.applied.drain(..).map(|(_, done)| done).collect();
         all.extend(self.stable.drain().map(|(_, done)| done));

@@ -13,7 +13,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// late before the peer times out.
 const KEEPALIVE_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(400));
-/// The bounds of the delay after which a late check means that this process was not running.
+/// A check that runs later than a threshold means that this process was not running (a local
+/// stall). These are the minimum and maximum of that threshold.
 const LOCAL_STALL_THRESHOLD: (Duration, Duration) =
     (Duration::from_millis(50), Duration::from_millis(230));
 
@@ -39,8 +40,8 @@ pub struct Keepalive {
     interval: Duration,
     /// The time at which the next check is due.
     due: Duration,
-    /// The start of the connection or the end of the last local stall. The timeout never counts
-    /// from earlier than this.
+    /// The start of the connection, or the last time that this process resumed after a pause. The
+    /// timeout never counts from earlier than this.
     grace_start: Duration,
 }
 
@@ -63,8 +64,8 @@ impl Keepalive {
         delay
     }
 
-    /// Returns the end of the last local stall. Earlier delays may have been caused by this process
-    /// not running.
+    /// Returns the last time that this process resumed after a pause (a local stall). Delays before
+    /// that time must not be attributed to the peer.
     pub fn last_local_stall_end(&self) -> Duration {
         self.grace_start
     }
@@ -121,7 +122,7 @@ impl Keepalive {
     }
 }
 
-// Stall detection. It is also pure: the caller supplies the time.
+// Stall detection. It does no I/O, and the caller supplies the time.
 //
 // Keepalives do not prove that a connection works, because they still arrive when large packets are
 // dropped or when the peer's disk hangs. A slow link is not a failure, so any progress restarts the

@@ -24,7 +24,7 @@ pub enum Hello {
     Ordered {
         /// Identifies this connection attempt. The bulk connection carries the same value.
         session: Uuid,
-        /// The primary's identity.
+        /// The identity of the primary's replica, including its generation and sync state.
         sender: Box<Identity>,
         /// Identifies this run of the primary. Object IDs from an earlier run that were not
         /// recorded durably may be assigned again.
@@ -37,7 +37,7 @@ pub enum Hello {
         /// One element for each directory of `sender`, in the same order.
         directories: Vec<DirectoryHello>,
     },
-    /// Opens the bulk connection of the given session.
+    /// Opens the session's second (bulk) connection, which carries resync and verify queries.
     Bulk { session: Uuid },
 }
 

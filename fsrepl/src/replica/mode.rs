@@ -45,8 +45,8 @@ impl std::str::FromStr for Ack {
 pub enum Mode {
     /// Operations are not sent and are acknowledged immediately.
     Alone,
-    /// A resync with this epoch is running. Operations are sent if their object is already in sync,
-    /// and are acknowledged immediately.
+    /// A resync is running, with this session number (epoch). Operations are sent if their object
+    /// is already in sync, and are acknowledged immediately.
     Syncing(u32),
     /// Operations are sent, and are acknowledged after the secondary confirms them, or early with
     /// `--ack fsync` and `async`.
@@ -59,7 +59,8 @@ pub enum Mode {
 /// An input of the state machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// A secondary has accepted the connection, and the resync with this epoch starts.
+    /// A secondary has accepted the connection, and a resync starts with this session number
+    /// (epoch).
     Attached(u32),
     /// The resync has sent everything.
     Synced,
@@ -132,8 +133,8 @@ pub const PATH_STALLED: &str = "path_stalled";
 /// Reason code: only large packets do not arrive (an MTU black hole).
 pub const PATH_MTU: &str = "path_mtu";
 
-/// Returns true if reason `code` means that this node detected the loss of the secondary by its own
-/// measurement, at the time it happened.
+/// Returns true if reason `code` means that this node detected the loss of the secondary itself, as
+/// it happened, through a timeout or a stalled transfer.
 pub fn is_locally_detected_peer_loss(code: &str) -> bool {
     [PEER_SILENT, PEER_STALLED, PATH_STALLED, PATH_MTU].contains(&code)
 }

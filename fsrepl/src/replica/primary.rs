@@ -41,7 +41,7 @@ struct Stream {
     /// `None` while there is no connection.
     queue: Option<Arc<SendQueue>>,
     sealer: Sealer,
-    /// Sealed bytes queued since the last immediate flush.
+    /// The number of encrypted bytes queued since the last immediate flush.
     unflushed: usize,
     /// The completions of operations that are suspended until the arbiter decides.
     suspended: Vec<Completion>,
@@ -58,7 +58,11 @@ impl Stream {
     /// unchanged.
     fn apply_event(&mut self, event: Event) -> Action {
         let Some((next, action)) = self.mode.transition(event) else {
-            tracing::error!(mode = ?self.mode, ?event, "invalid replication mode transition");
+            tracing::error!(
+                mode = ?self.mode,
+                ?event,
+                "internal error: ignoring an event that is invalid in this replication mode"
+            );
             debug_assert!(false, "{:?} in {:?}", event, self.mode);
             return Action::Continue;
         };
@@ -117,7 +121,7 @@ pub struct Counters {
     pub operations: AtomicU64,
     /// The highest sequence number assigned.
     pub last_seq: AtomicU64,
-    /// The number of bytes sent, after sealing.
+    /// The number of bytes sent, after encryption.
     pub bytes: AtomicU64,
     /// Sessions that the secondary ended with an error.
     pub secondary_failures: AtomicU64,
@@ -373,7 +377,8 @@ impl Primary {
             connection.close_reason.get_or_insert(reason.clone());
         }
         drop(connection);
-        // Before taking the stream lock: its holder may be waiting for capacity in this queue.
+        // Close the queue before taking the stream lock, because the lock's holder may be waiting
+        // for capacity in this queue.
         queue.close();
         let mut stream = self.stream.lock();
         if is_current(&stream.queue) {
@@ -460,8 +465,8 @@ impl Primary {
         if !self.write_behind.swap(false, SeqCst) {
             return true;
         }
-        // Every request that was acknowledged early has queued its operation, or is doing so under
-        // this lock.
+        // `last` includes every request that was acknowledged early, because such a request queues
+        // its operation before it releases the stream lock.
         let last = self.stream.lock().seq;
         let deadline = Instant::now() + timeout;
         loop {
@@ -478,7 +483,8 @@ impl Primary {
                 Mode::Mirror => drop(self.flush_queue()),
                 Mode::Suspended => {}
             }
-            // The arbiter does not notify, hence the timeout.
+            // Wait with a timeout, because the arbiter's decision does not signal this condition
+            // variable.
             self.progress_made
                 .wait_for(&mut self.in_flight.lock(), DRAIN_POLL_INTERVAL);
         }
@@ -661,7 +667,7 @@ impl Primary {
                     kind = op.kind,
                     "failed to encrypt an operation for the secondary"
                 );
-                let reason = "an operation could not be sent".to_owned();
+                let reason = "an operation for the secondary could not be encrypted".to_owned();
                 self.handle_connection_loss(stream, (reason, "internal"));
             }
         }
@@ -704,7 +710,7 @@ impl Primary {
         has_capacity
     }
 
-    /// Seals `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
+    /// Encrypts `op` into frames of at most [`FRAME_PAYLOAD`] bytes.
     fn encrypt_op_into_frames(
         &self,
         stream: &mut Stream,
@@ -731,7 +737,7 @@ impl Primary {
             if remaining.is_empty() {
                 return Ok(());
             }
-            // The secondary decrypts and applies this frame while the next one is sealed.
+            // The secondary decrypts and applies this frame while the next one is encrypted.
             if let Some(queue) = &stream.queue {
                 queue.flush();
             }
@@ -739,7 +745,7 @@ impl Primary {
         }
     }
 
-    /// Seals one frame into the send queue, if there is a connection.
+    /// Encrypts one frame and appends it to the send queue, if there is a connection.
     fn append_frame(
         &self,
         stream: &mut Stream,
@@ -760,7 +766,8 @@ impl Primary {
         Ok(())
     }
 
-    /// Implements [`crate::apply::ReplicationSink::submit`] for `directory`.
+    /// Submits an operation of `directory` for replication. Implements
+    /// [`crate::apply::ReplicationSink::submit`].
     fn submit<'a>(
         &self,
         directory: u16,

@@ -4,9 +4,9 @@
 //! a small pool that performs its flushes, so that only the operations that requested one wait for
 //! that disk. One acknowledgement covers all frames of one receive.
 //!
-//! Prefix consistency holds by construction: each operation carries in `after` the last
-//! acknowledgement that the primary had seen, and this node acknowledges only operations that it
-//! has applied. This is also checked.
+//! This node always holds a prefix of the primary's operations. Each operation carries in `after`
+//! the last acknowledgement that the primary had seen, and this node acknowledges only operations
+//! that it has applied, so `after` is never ahead of this node. That is also checked at run time.
 
 use crate::activity_log::{ActivityLog, Aspect, RegionKey};
 use crate::apply::remote::{ApplyError, FlushSet, Incoming, apply_incoming_op, with_context};
@@ -75,7 +75,7 @@ struct FrameWriter {
 /// A flush request.
 struct Flush {
     seq: Seq,
-    /// The index of the directory, unless the scope is all of them.
+    /// The index of the directory to flush. It does not apply to a flush of all directories.
     directory: usize,
     data_only: bool,
     scope: FlushScope,
@@ -86,7 +86,7 @@ enum FlushScope {
     /// arrives. No request waits for it.
     StartWriteback(Arc<OpenObject>, u64),
     Objects(FlushSet),
-    /// Flushes all directories, each with object IDs up to its element of the list.
+    /// Flushes all directories. The list holds the ID high-water mark of each.
     All(Barrier, Vec<ObjectId>),
 }
 
@@ -141,7 +141,8 @@ impl SessionDirectory {
         }
     }
 
-    /// Frees the space that the resync occupies. `target` is its state, unless it has ended.
+    /// Frees the disk space that the resync occupies. `target` is the state of the resync, or
+    /// `None` if the resync has ended.
     fn free_resync_space(&self, target: Option<ResyncTarget>) {
         let freed = match target {
             Some(mut target) => target.reclaim_space(&self.objects),
@@ -451,7 +452,8 @@ impl Session {
         for _ in 0..count {
             let (session, jobs) = (self.clone(), jobs.clone());
             let thread = std::thread::Builder::new().name(format!("disk-{}", workers.len()));
-            // Without any thread, the first use of the queue ends the session.
+            // A failure to spawn is ignored. If no thread starts at all, the first flush sent to
+            // the queue ends the session.
             workers.extend(thread.spawn(move || session.run_flush_worker(&jobs)));
         }
         queue
@@ -698,7 +700,7 @@ impl Applier<'_> {
             return if is_alive {
                 Ok(())
             } else {
-                Err(SessionEnd::ProtocolError("a flush failed".into()))
+                Err(SessionEnd::ProtocolError("a flush on this node failed".into()))
             };
         }
         for flush in self.pending_flushes.drain(..) {
@@ -725,7 +727,7 @@ impl Applier<'_> {
         let directory = usize::from(header.directory.get());
         if directory >= self.targets.len() {
             return Err(SessionEnd::ProtocolError(format!(
-                "there is no directory {directory}"
+                "the directory index {directory} is out of range"
             )));
         }
         self.directory = directory;
@@ -813,7 +815,7 @@ impl Applier<'_> {
         let target = &mut self.targets[self.directory];
         let stable = op.flags & op::STABLE != 0;
         let resync_finished =
-            || SessionEnd::ProtocolError("resync operation after the end of the resync".into());
+            || SessionEnd::ProtocolError("a resync operation came after the resync ended".into());
         let touched = match op.kind {
             kind::SYNC_NAMES
             | kind::PARK
@@ -865,13 +867,13 @@ impl Applier<'_> {
         let high_water: Vec<ObjectId> = op::decode(body).map_err(SessionEnd::ProtocolError)?;
         if high_water.len() != self.targets.len() {
             return Err(SessionEnd::ProtocolError(
-                "wrong number of directories".into(),
+                "a flush request lists the wrong number of directories".into(),
             ));
         }
         for target in self.targets.iter().flatten() {
             if matches!(barrier, Barrier::InSync) {
                 return Err(SessionEnd::ProtocolError(
-                    "the resync of a directory has not ended".into(),
+                    "the resync was declared complete before all directories had finished".into(),
                 ));
             }
             target.check_deferred_error()?;
@@ -915,7 +917,7 @@ fn validate_sequence_number(
     // the session's first operation.
     if !first && open.is_none() && after > applied {
         return Err(format!(
-            "operation {seq} depends on {after}, which was never acknowledged"
+            "operation {seq} depends on operation {after}, which was never acknowledged"
         ));
     }
     Ok(())

@@ -119,8 +119,8 @@ impl ResyncSource<'_> {
             if let Some((object, stat)) = self.open_if_dirty(id)? {
                 let is_file = object.kind == Kind::File;
                 let size = if is_file { stat.st_size as u64 } else { 0 };
-                // If the dirty state has changed, the file became fully dirty during the transfer
-                // and has been queued again.
+                // Abandon the transfer if the whole file became dirty after it began. The file has
+                // then been queued again.
                 if !is_file || file.fully_dirty == self.scope.is_fully_dirty(id) {
                     match file.next_action(size, cursors.get(id)) {
                         NextAction::Compare(range) => {
@@ -206,8 +206,8 @@ impl ResyncSource<'_> {
         (from, to): Range,
     ) -> Result<(), ResyncError> {
         let local_error = |err| ResyncError::Local(id, err);
-        // A leading hole is covered in one step, however long it is. Data is processed one chunk at
-        // a time.
+        // A hole at the start of the range is handled in one step, however long it is. Data is
+        // processed one chunk at a time.
         let data = find_next_data(object, from)
             .map_err(local_error)?
             .unwrap_or(to)
@@ -502,8 +502,8 @@ impl ResyncSource<'_> {
         let stat_check = self.scope.everything && !self.plan.hash;
         let (mut round, mut chunks, mut locations, mut bytes) =
             (Round::default(), Vec::new(), Vec::new(), 0);
-        // A file that does not fit ends the round, because a round holds at most one part of each
-        // file.
+        // A file whose ranges do not all fit ends this query batch (round), because a round holds
+        // at most one set of ranges from each file.
         while round.parts.len() + round.stat_checks.len() < RESYNC_ROUND
             && bytes < RESYNC_ROUND_BYTES
         {
@@ -523,7 +523,7 @@ impl ResyncSource<'_> {
             } else if let Some((id, size)) = self.contents.differing.pop_front() {
                 self.begin_object_transfer(id, size, max_bytes)?
             } else if stat_check && !chunks.is_empty() {
-                // A round has only one kind of query.
+                // One query requests either digests or sizes and modification times, not both.
                 break;
             } else if let Some((id, size)) = self.contents.queued.pop_front() {
                 let is_file = self.volume.objects.table.with_entry(id, |entry| entry.kind)

@@ -328,8 +328,8 @@ impl DiffDensity {
             (self.allowance, self.remaining_allowance) = (0, 0);
             return;
         }
-        // While bytes may still be sent uncompared, this round's digests were requested before that
-        // allowance was granted, so the round adds no information.
+        // Raise the allowance for sending without comparing only once it is used up. Until then,
+        // the results come from digests that were requested before the last raise.
         if self.remaining_allowance < RESYNC_CHUNK as u64 {
             self.allowance =
                 (self.allowance * 2).clamp(RESYNC_ROUND_BYTES.min(sent), RESYNC_MAX_UNCOMPARED);

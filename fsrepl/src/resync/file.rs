@@ -41,7 +41,7 @@ pub struct RemoteDigests {
 }
 
 impl RemoteDigests {
-    /// Records the response for the chunk at offset `from`.
+    /// Records the secondary's file size and digests for the chunk at offset `from`.
     pub fn record_response(&mut self, from: u64, (size, digests): &(u64, Bytes), block: usize) {
         if *size == digest::UNKNOWN_SIZE {
             return;
@@ -153,7 +153,7 @@ impl FileSync {
         }
     }
 
-    /// Takes all remaining ranges as one final part, for which no digests are requested.
+    /// Takes all remaining file ranges as one final batch, for which no digests are requested.
     pub fn take_remaining_ranges(&mut self, id: ObjectId) -> Part {
         Part {
             id,

@@ -2,7 +2,7 @@
 //!
 //! Names are resynchronised first ([`names`]), then content, object by object ([`content`]). On the
 //! secondary, [`target`] handles names and [`digest`] handles content. A [`Plan`] describes what
-//! may differ, and a [`Scope`] lets live operations query it.
+//! may differ, and a [`Scope`] lets the application's concurrent (live) operations query that plan.
 //!
 //! Every change to the secondary's tree is sent in the ordered stream, under the lock of the
 //! affected object. Live operations and the resync therefore share one order and never overtake

@@ -183,8 +183,8 @@ impl ResyncSource<'_> {
             }
             _ => None,
         };
-        // An object that already had an ID when the resync began is queued already if the plan
-        // covers it.
+        // In an incremental resync, only new or previously excluded objects need queueing here. The
+        // other dirty objects were queued when the resync began.
         let needs_queueing = self.scope.everything || id >= self.first_new_id || was_excluded;
         if Kind::from_mode(stat.st_mode) != Kind::Directory
             && needs_queueing
@@ -209,8 +209,8 @@ impl ResyncSource<'_> {
     }
 }
 
-// Objects that the secondary had to create, or whose content it cannot confirm, are sent in full
-// regardless of the plan.
+// Objects that the secondary had to create, or whose content it cannot confirm, are sent in full,
+// even if no activity log marks them as dirty.
 
 impl ResyncSource<'_> {
     /// Queries the secondary for the objects that it had to create or whose content it cannot
@@ -254,7 +254,8 @@ impl ResyncSource<'_> {
         } else {
             volume.can_replicate_data(id, self.epoch)
         };
-        // Removal is checked last: an object that exists now also existed during the lookups above.
+        // Check for removal after the lookups above: if the object still exists, their results are
+        // valid.
         if self.is_deleted_or_excluded(id) {
             self.send_object_removed(id)?;
             return Ok(false);

@@ -22,16 +22,16 @@ use std::time::{Duration, Instant};
 #[derive(Debug, thiserror::Error)]
 pub enum ResyncError {
     /// The connection was closed. The primary has already reported the reason.
-    #[error("the connection was closed")]
+    #[error("the connection to the secondary was closed")]
     Connection,
     /// An error from the local file system.
-    #[error("failed to read {0} on this node: {1}")]
+    #[error("failed to read object {0} on this node: {1}")]
     Local(ObjectId, Errno),
     /// An error on the bulk connection.
     #[error("comparison with the secondary failed: {0}")]
     Bulk(String),
     /// Resending the object does not make it match. The next resync compares everything.
-    #[error("{0} still differs on the secondary after being resent repeatedly")]
+    #[error("object {0} still differs on the secondary after being resent repeatedly")]
     PersistentMismatch(ObjectId),
 }
 
@@ -87,14 +87,15 @@ pub struct ResyncSource<'a> {
     pub(super) scope: Arc<Scope>,
     pub(super) directories: VecDeque<ObjectId>,
     pub(super) contents: ContentQueue,
-    /// The ID high-water mark when the work was queued. IDs from this one up were not assigned yet.
+    /// The lowest object ID that was still unassigned when the resync queued its initial work.
     pub(super) first_new_id: ObjectId,
     /// Objects that the secondary has created and that are still empty there.
     pub(super) empty_on_secondary: IdSet,
     /// For each object, how often it was found to differ after it had been considered in sync.
     pub(super) mismatch_counts: FxHashMap<u64, u32>,
     /// The sequence number that the secondary must apply before it processes content queries. It
-    /// covers the directory entries and the objects placed by live operations.
+    /// covers the directory entries and the objects that the application has moved into in-sync
+    /// directories.
     pub(super) query_after: Seq,
     /// A test hook that is called at points where no lock is held.
     #[cfg(test)]
@@ -233,13 +234,13 @@ impl<'a> ResyncSource<'a> {
         finish: impl Fn() -> bool,
     ) -> Result<(), ResyncError> {
         self.progress.is_comparing_names.store(true, Relaxed);
-        // These entries are from an earlier session. In this one, nothing is queued before a
-        // directory is in sync.
+        // Anything in the queue is left over from an earlier session, because this session queues
+        // nothing until a directory is in sync.
         self.volume.resync_queue.lock().clear();
-        // The secondary has emptied its staging directory, which holds copies of unnamed files that
-        // are about to be linked. Clear our list of them before `start_live_replication`: a link
-        // operation that still finds its file in the list has then marked its directory dirty
-        // before the resync plan is made.
+        // `staged` lists the `O_TMPFILE` files that were copied to the secondary ahead of being
+        // linked. The secondary has discarded those copies. Clear the list before
+        // `start_live_replication` collects the dirty regions: a link operation that still found
+        // its file in the list has then already marked its directory dirty.
         self.volume.resync_state.staged.lock().clear();
         self.start_live_replication();
         let mut purged = false;
@@ -270,7 +271,8 @@ impl<'a> ResyncSource<'a> {
                 continue;
             }
             // After a failure of the object table, an existing object may have been treated as
-            // removed. A full comparison does not depend on the table for that.
+            // removed. A full comparison is not affected, because it finds objects by listing
+            // directories.
             if !self.scope.everything
                 && self.volume.objects.table.read_failure_count() != self.initial_table_failures
             {
@@ -350,7 +352,7 @@ impl<'a> ResyncSource<'a> {
         new_objects
     }
 
-    /// Queues the existing objects that the resync plan covers.
+    /// Queues the existing objects that may differ according to the resync plan.
     fn queue_planned_objects(&mut self, new_objects: Vec<(ObjectId, Kind)>) {
         let table = &self.volume.objects.table;
         let mut found: FxHashSet<(ObjectId, bool)> = FxHashSet::default();
@@ -431,7 +433,8 @@ impl<'a> ResyncSource<'a> {
         self.progress.bytes.0.fetch_add(size, Relaxed);
     }
 
-    /// Queues the objects that live operations have brought into directories that are in sync.
+    /// Queues the objects that the application's operations have brought into directories that are
+    /// in sync.
     pub(super) fn queue_objects_from_live_ops(&mut self) {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
@@ -445,8 +448,8 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
-    /// Checks an object for an out-of-band modification before anything of it is sent. A finding
-    /// closes the session, because the secondary must first preserve its version.
+    /// Checks an object for an out-of-band modification before anything of it is sent. If one is
+    /// found, the session closes, because the secondary must first preserve its version.
     pub(super) fn check_unmodified(&self, id: ObjectId) -> Result<(), ResyncError> {
         let checked = self.volume.objects.check_ctime_by_id(id);
         checked.map_err(|err| ResyncError::Local(id, err))

@@ -34,9 +34,9 @@ struct State {
     pending: Vec<u8>,
     /// `pending` must be sent as soon as the current send completes.
     flush_requested: bool,
-    /// The batch, while no send is in progress.
+    /// Holds the queue's only `Batch` while no send is in progress.
     idle: Option<Batch>,
-    /// The batch, from a writer's last send until the background thread takes over.
+    /// Holds the `Batch` that a writer could not finish, until the background thread takes it.
     handed_over: Option<Batch>,
     /// When the background thread next flushes delayed bytes; `None` while there are no writes.
     timer: Option<Instant>,

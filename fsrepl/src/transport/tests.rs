@@ -199,8 +199,8 @@ fn receiver_survives_more_than_65536_calls() {
     });
 }
 
-/// Failure detection counts unread bytes as a sign of life, so an armed receive must leave them in
-/// the socket, even while its thread makes other system calls.
+/// Failure detection counts unread bytes as a sign of life, so a pending io_uring receive must
+/// leave them in the socket, even while its thread makes other system calls.
 #[test]
 fn bytes_stay_in_the_socket_between_receives() {
     for_each_variant(|near, mut far| {
@@ -271,7 +271,7 @@ fn shutdown_wakes_both_directions_at_once() {
 #[test]
 fn peer_close_ends_receiving_and_fails_sending() {
     for_each_variant(|mut near, mut far| {
-        // An armed receive must not keep the closed socket open.
+        // A pending io_uring receive must not keep the closed socket open.
         near.link.send_all(b"arm").unwrap();
         receive_exactly(&mut far.receiver, 3);
         far.link.send_all(b"final data").unwrap();

@@ -112,7 +112,8 @@ impl Ring {
             return Err(io::ErrorKind::BrokenPipe.into());
         }
         // SAFETY: the caller keeps the buffer valid.
-        unsafe { self.ring.submission().push(&request) }.expect("the queue is empty between calls");
+        unsafe { self.ring.submission().push(&request) }
+            .expect("the io_uring submission queue should be empty between calls");
         loop {
             let entered = submit_and_wait(&mut self.ring);
             if let Some(completion) = self.ring.completion().next() {
@@ -189,7 +190,8 @@ impl MultishotRing {
         unsafe { self.slot.provide_buffer(buffer) };
         let result = self.wait_for_data(stream);
         self.slot.revoke_buffer();
-        // Only a completion with data is certain to have consumed the slot.
+        // After an error or the end of the stream, the kernel may not have consumed the provided
+        // buffer, so the ring must not be used again.
         self.is_finished = !matches!(result, Ok(1..));
         result
     }
@@ -198,7 +200,7 @@ impl MultishotRing {
         let current = thread::current().id();
         match self.owner {
             Some(owner) if owner == current => Ok(()),
-            Some(_) => Err(io::Error::other("the receiver belongs to another thread")),
+            Some(_) => Err(io::Error::other("the io_uring receiver is bound to another thread")),
             None => {
                 self.ring.submitter().register_enable_rings()?;
                 self.owner = Some(current);
@@ -214,7 +216,7 @@ impl MultishotRing {
                 let request = opcode::RecvMulti::new(to_ring_fd(stream), BUFFER_GROUP).build();
                 // SAFETY: the request contains no pointer; it takes its buffers from the slot.
                 unsafe { self.ring.submission().push(&request) }
-                    .expect("the queue is empty while no request is armed");
+                    .expect("the io_uring submission queue should be empty before a new receive");
                 self.is_armed = true;
             }
             let entered = submit_and_wait(&mut self.ring);
@@ -260,7 +262,7 @@ impl BufferSlot {
                 MapFlags::SHARED,
             )
         }?;
-        let entry = NonNull::new(address.cast()).expect("mmap does not return null");
+        let entry = NonNull::new(address.cast()).expect("mmap should not return a null address");
         Ok(BufferSlot { entry, tail: 0 })
     }
 
@@ -309,7 +311,7 @@ fn submit_and_wait(ring: &mut IoUring) -> io::Result<()> {
             .enter::<libc::sigset_t>(queued, 1, flags.bits(), None)
     };
     match entered {
-        // Wrapped, so that the ring's EAGAIN is not mistaken for a full socket buffer.
+        // Wrap the error, so that the ring's EAGAIN is not mistaken for a full socket buffer.
         Err(err) if err.kind() != io::ErrorKind::Interrupted => {
             Err(io::Error::other(format!("io_uring_enter failed: {err}")))
         }

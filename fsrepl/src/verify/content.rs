@@ -129,7 +129,7 @@ impl Verifier<'_> {
         Ok(Some((self.send_query(request)?, round)))
     }
 
-    /// Returns the next chunk. Long holes are skipped as far as the secondary confirms them.
+    /// Returns the next chunk. A long local hole is skipped as far as the secondary has a hole too.
     fn next_chunk(&mut self, chunks: &mut ChunkSource) -> Result<Option<Chunk>, VerifyError> {
         loop {
             if chunks.open.is_none() {
@@ -214,8 +214,8 @@ impl Verifier<'_> {
         )))
     }
 
-    /// Rechecks suspect blocks under their file's lock, after everything sent so far has been
-    /// applied. Any remaining difference is real.
+    /// Rechecks the blocks that appeared to differ, under their file's lock, after everything sent
+    /// so far has been applied. Any remaining difference is real.
     fn recheck_blocks(&mut self, suspects: &[(ObjectId, u64)]) -> Result<(), VerifyError> {
         let mut by_object: FxHashMap<u64, Vec<u64>> = FxHashMap::default();
         suspects

@@ -1,5 +1,5 @@
-//! Collects everything about an object except its content. The primary and the secondary run the
-//! same code.
+//! Reads the attributes and directory entries of an object for verification. The primary and the
+//! secondary run the same code.
 
 use crate::apply::{Exclude, META_DIR, list_xattr_names, read_directory};
 use crate::id::ObjectId;
@@ -157,13 +157,13 @@ fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
     short
 }
 
-/// Builds the secondary's response to `Details`. It covers as many objects as fit, and at least
-/// one.
+/// Builds the secondary's response to a `Details` query. It covers as many objects as fit, and at
+/// least one.
 pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
     let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
     for id in ids.iter().take(RESYNC_ROUND) {
-        // Take the lock, because a lazy modification time that is being written is briefly neither
-        // in memory nor on disk.
+        // Take the lock, because a modification time that is cached for a deferred write is briefly
+        // neither in memory nor on disk while it is being written.
         let guard = objects.locks.lock_one(*id);
         let found = read_object_details(objects, *id, &Exclude::default()).ok();
         drop(guard);
@@ -184,7 +184,7 @@ fn estimate_encoded_size(detail: &ObjectDetails) -> usize {
     128 + xattrs + detail.target.as_ref().map_or(0, |target| target.len())
 }
 
-/// Builds the secondary's response to `Entries`.
+/// Builds the secondary's response to an `Entries` query, which lists a directory.
 pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) -> Option<Entries> {
     credentials::switch_to_root();
     let object = objects
@@ -208,7 +208,8 @@ pub fn build_entries_response(objects: &Objects, dir: ObjectId, after: &[u8]) ->
     Some(part)
 }
 
-/// Builds the secondary's response to `Data`.
+/// Returns the offset of the next data (not a hole) at or after `from`. This is the secondary's
+/// response to a `Data` query.
 pub fn find_next_data_offset(objects: &Objects, id: ObjectId, from: u64) -> Option<u64> {
     credentials::switch_to_root();
     let object = objects

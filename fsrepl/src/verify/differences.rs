@@ -47,7 +47,7 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// Creates a difference without attributes or ranges, as used for a name.
+    /// Creates a difference without attributes or ranges, for a missing, extra or replaced name.
     pub fn new(path: &str, kind: DifferenceKind) -> Difference {
         Difference {
             path: path.to_owned(),
@@ -77,7 +77,8 @@ impl std::fmt::Display for Side {
     }
 }
 
-/// A [`Selection`] that always fits into one request.
+/// The objects and names selected for a conflict copy, limited so that the [`Selection`] always
+/// fits into one request to the secondary.
 #[derive(Debug, Default)]
 struct BoundedSelection {
     selection: Selection,
@@ -130,8 +131,8 @@ pub struct Differences {
 }
 
 impl Differences {
-    /// Records a difference of object `id`, which is the directory in the case of a name. Adjacent
-    /// ranges are merged.
+    /// Records a difference of object `id`. For a differing name, `id` is the directory that
+    /// contains it. Adjacent content ranges are merged.
     pub fn record(&mut self, id: ObjectId, mut difference: Difference) {
         if matches!(
             difference.kind,
@@ -236,8 +237,8 @@ impl Differences {
         }
     }
 
-    /// Returns the regions that a repair must mark dirty. They cover everything if there are too
-    /// many to track.
+    /// Returns the regions that a repair must mark dirty. If there were too many differences to
+    /// track, the regions cover the whole replica.
     pub fn repair_regions(&self) -> Vec<RegionKey> {
         if self.keys.len() < VERIFY_MARKS {
             return self.keys.iter().copied().collect();

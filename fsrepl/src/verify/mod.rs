@@ -108,16 +108,16 @@ pub enum VerifyError {
     #[error("{0} does not support direct I/O: run without --direct")]
     DirectIoUnsupported(&'static str),
     /// A conflict copy could not be created, so the repair did not start.
-    #[error("cannot preserve the {0}'s version: {1}; nothing was overwritten")]
+    #[error("cannot save the {0}'s data as a conflict copy: {1}; nothing was overwritten")]
     Preserve(Side, PreserveError),
     /// The verification was stopped on request.
-    #[error("stopped on request")]
+    #[error("the verification was stopped on request")]
     Stopped,
 }
 
-/// The next query number. It is shared by all verifications in this process, because one may be
-/// stopped with responses still in flight. It starts above any number that a resync uses on the
-/// same connection.
+/// The next query number. It is shared by all verifications in this process, so that late responses
+/// to a stopped verification cannot be mistaken for those of the next. It starts above any number
+/// that a resync uses on the same connection.
 static NEXT_QUERY_NUMBER: AtomicU64 = AtomicU64::new(1 << 40);
 
 /// A batch of objects that has been queried but not compared yet.
@@ -306,8 +306,8 @@ impl<'a> Verifier<'a> {
                 return Err(invalid_response_error());
             }
             for ((id, local), remote) in remaining.iter().zip(local).zip(&remote) {
-                // An object that no longer exists locally is skipped. Its name is compared with its
-                // directory.
+                // An object that no longer exists locally is skipped. Its removal is checked when
+                // the entries of its parent directory are compared.
                 if local?.is_some_and(|local| remote.as_ref() != Some(&local)) {
                     self.recheck_object(*id)?;
                 }
@@ -393,7 +393,7 @@ impl<'a> Verifier<'a> {
     }
 
     /// Returns true if the object's path is excluded. Objects that were replicated before their
-    /// exclusion are still in the table.
+    /// exclusion are still in the object table.
     fn is_excluded(&self, id: ObjectId) -> bool {
         !self.replicated_dir.exclude.is_empty()
             && self
@@ -402,8 +402,8 @@ impl<'a> Verifier<'a> {
                 .is_excluded(&differences::resolve_object_path(self.replicated_dir, id))
     }
 
-    /// Reports objects that are absent from the secondary's table although all their names exist
-    /// there. Other missing objects have already been reported by name.
+    /// Reports objects that are absent from the secondary's object table although all their names
+    /// exist there. Other missing objects have already been reported by name.
     fn report_absent_objects(&mut self) {
         for id in std::mem::take(&mut self.absent).to_sorted_vec() {
             if self.reported_by_name.contains(id)

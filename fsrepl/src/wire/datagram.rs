@@ -23,8 +23,9 @@ pub const TAG: usize = 16;
 /// The maximum size of a datagram in bytes, chosen to avoid fragmentation with IPv6 and common
 /// tunnels.
 pub const MAX_DATAGRAM_BYTES: usize = 1452;
-/// The number of derived sender keys that an opener caches, enough for the recent starts of all
-/// nodes. A key is cached only after a datagram has authenticated with it.
+/// The number of derived sender keys that the receiver caches. A sender derives a new key at each
+/// start, so this covers the recent starts of all nodes. A key is cached only after a datagram has
+/// authenticated with it.
 const KEY_CACHE_SIZE: usize = 64;
 
 /// The plaintext header.
@@ -55,7 +56,7 @@ pub enum DatagramError {
     )]
     UnknownKey,
     /// The datagram was modified or sealed with a different secret.
-    #[error("a datagram failed authentication")]
+    #[error("a datagram failed authentication: it was altered or encrypted with another secret")]
     AuthenticationFailed,
     /// The datagram is addressed to another node.
     #[error("the datagram is addressed to another node")]
@@ -64,7 +65,7 @@ pub enum DatagramError {
     #[error("the message is too long for one datagram: {0} bytes")]
     TooLong(usize),
     /// The counter is exhausted, or the system provided no random bytes.
-    #[error("no unused nonce is available for a datagram")]
+    #[error("cannot encrypt a datagram: nonces are exhausted or random bytes are unavailable")]
     Exhausted,
 }
 
@@ -72,7 +73,7 @@ fn derive_sender_key(key: &Key, salt: &[u8; 16]) -> LessSafeKey {
     let prk = hkdf::Salt::new(hkdf::HKDF_SHA256, key.secret()).extract(salt);
     let secret = hkdf_expand(&prk, &[b"understudy datagrams aes-256-gcm"]);
     LessSafeKey::new(
-        UnboundKey::new(&AES_256_GCM, secret.as_ref()).expect("AES-256 takes 32 bytes"),
+        UnboundKey::new(&AES_256_GCM, secret.as_ref()).expect("an AES-256 key should be 32 bytes"),
     )
 }
 
@@ -82,7 +83,7 @@ fn nonce_from_counter(counter: u64) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-/// Seals the datagrams of one run of one node.
+/// Encrypts and authenticates the datagrams that one node sends until it restarts.
 pub struct DatagramSealer {
     key_id: [u8; 16],
     salt: [u8; 16],
@@ -147,7 +148,7 @@ impl DatagramSealer {
     }
 }
 
-/// Opens the datagrams that arrive at one node.
+/// Authenticates and decrypts the datagrams that arrive at one node.
 pub struct DatagramOpener {
     ring: KeyRing,
     key_cache: VecDeque<([u8; 16], [u8; 16], LessSafeKey)>,

@@ -80,7 +80,7 @@ pub(super) fn hkdf_expand(prk: &hkdf::Prk, info: &[&[u8]]) -> Zeroizing<[u8; 32]
     let mut out = Zeroizing::new([0; 32]);
     prk.expand(info, hkdf::HKDF_SHA256)
         .and_then(|okm| okm.fill(out.as_mut()))
-        .expect("HKDF can produce one hash length of output");
+        .expect("HKDF should be able to produce one hash length of output");
     out
 }
 
@@ -88,7 +88,7 @@ fn derive_aead_key(secret: &[u8; 32]) -> LessSafeKey {
     let key = derive_secret(secret, b"understudy aes-256-gcm");
     LessSafeKey::new(
         UnboundKey::new(&AES_256_GCM, key.as_ref())
-            .expect("the key has the 32 bytes that AES-256 requires"),
+            .expect("the derived key should have the 32 bytes that AES-256 requires"),
     )
 }
 
@@ -138,7 +138,7 @@ impl Sealer {
             Some((key, nonce)) => {
                 let tag = key
                     .seal_in_place_separate_tag(nonce, Aad::from(length), &mut out[start..])
-                    .expect("a frame is within the size limit of AES-GCM");
+                    .expect("a frame should be within the size limit of AES-GCM");
                 out.extend_from_slice(tag.as_ref());
             }
         }
@@ -303,8 +303,8 @@ impl Header {
         }
     }
 
-    /// Sets the sequence number, and the highest sequence number that was acknowledged when the
-    /// operation was issued.
+    /// Sets the operation's sequence number, and `after`: the highest sequence number that had been
+    /// acknowledged when the operation was issued.
     #[must_use]
     pub fn with_sequence(mut self, seq: u64, after: u64) -> Self {
         self.seq = seq.into();
@@ -335,14 +335,14 @@ impl Header {
         self
     }
 
-    /// Sets the kind-specific flag bits.
+    /// Sets the flag bits, whose meaning depends on the frame's kind.
     #[must_use]
     pub fn with_flags(mut self, flags: u8) -> Self {
         self.flags = flags;
         self
     }
 
-    /// Sets the two kind-specific values.
+    /// Sets the two auxiliary fields, whose meaning depends on the frame's kind.
     #[must_use]
     pub fn with_aux(mut self, aux: u32, aux2: u32) -> Self {
         self.aux = aux.into();

@@ -100,10 +100,10 @@ pub enum HandshakeError {
     )]
     DifferentKeys { id: String },
     /// The acceptor refused the connection for the given reason.
-    #[error("the peer refused: {0}")]
+    #[error("the peer refused the connection: {0}")]
     Refused(String),
     /// This node refused the connection and sent the given reason to the peer.
-    #[error("refused the peer: {0}")]
+    #[error("this node refused the peer's connection: {0}")]
     Refusing(String),
     #[error("the hello message is too long: {0} bytes, limit {most}", most = limits::MAX_HELLO_BYTES)]
     HelloTooLong(usize),
@@ -139,7 +139,7 @@ impl From<snow::Error> for HandshakeError {
     fn from(error: snow::Error) -> Self {
         match error {
             snow::Error::Rng => HandshakeError::Random,
-            snow::Error::Dh => HandshakeError::Malformed("invalid ephemeral key"),
+            snow::Error::Dh => HandshakeError::Malformed("the peer's ephemeral key is invalid"),
             _ => HandshakeError::KeyExchange(error),
         }
     }
@@ -157,7 +157,7 @@ pub struct Established {
     pub channel: Channel,
     /// The negotiated protocol version.
     pub version: u16,
-    /// The ID of the key that both sides proved, or zeros in insecure mode.
+    /// The ID of the key that both sides have proved to hold, or zeros in insecure mode.
     pub key_id: [u8; 16],
 }
 
@@ -229,7 +229,8 @@ fn run_connector_handshake<S: Read + Write>(
     let version = check_acceptor_greeting(&ours, &theirs)?;
     let mut exchange = KeyExchange::new(Side::Connector, key.as_ref(), &ours, &theirs)?;
     if !exchange.verify_message(&read_array(stream)?) {
-        // Zeros are never a valid message, so the acceptor reports the mismatch too.
+        // The keys differ. Send zeros, which are never a valid Noise message, so that the acceptor
+        // reports the key mismatch too.
         stream.write_all(&[0; noise::MESSAGE_LEN])?;
         return Err(key_mismatch_error(&ours));
     }
@@ -283,7 +284,7 @@ fn run_acceptor_handshake<S: Read + Write>(
 
     let (mut sealer, mut opener) = exchange.into_ciphers(auth);
     let (HELLO, peer_hello) = read_hello(stream, &mut opener)? else {
-        return Err(HandshakeError::Malformed("expected a hello"));
+        return Err(HandshakeError::Malformed("expected a hello message"));
     };
     let response = respond(channel, &peer_hello).and_then(|hello| match check_hello_size(&hello) {
         Ok(()) => Ok(hello),
@@ -367,10 +368,10 @@ fn check_acceptor_greeting(ours: &Greeting, theirs: &Greeting) -> Result<u16, Ha
         STATUS_BAD_KEY => Err(key_mismatch_error(ours)),
         STATUS_BAD_VERSION => Err(version_mismatch_error(local, remote)),
         STATUS_BAD_CHANNEL => Err(HandshakeError::Malformed(
-            "the peer does not support this channel",
+            "the peer does not support this type of connection",
         )),
         _ => Err(HandshakeError::Malformed(
-            "the peer's greeting does not match the local one",
+            "the peer's first message has an unexpected status, key ID or connection type",
         )),
     }
 }
@@ -451,13 +452,13 @@ fn read_hello<S: Read>(
     let field: [u8; LENGTH_LEN] = read_array(stream)?;
     let length = Opener::parse_length(field)?;
     if length > limits::MAX_HELLO_BYTES + super::frame::MIN_FRAME_LEN {
-        return Err(HandshakeError::Malformed("the hello is too long"));
+        return Err(HandshakeError::Malformed("the hello message is too long"));
     }
     let mut sealed = vec![0; length];
     stream.read_exact(&mut sealed)?;
     let frame = opener.open(field, &mut sealed)?;
     if !frame.payload.is_empty() {
-        return Err(HandshakeError::Malformed("the hello has a payload"));
+        return Err(HandshakeError::Malformed("unexpected payload in the hello message"));
     }
     Ok((frame.header.kind, frame.body.to_vec()))
 }
@@ -656,7 +657,7 @@ impl KeyExchange {
     fn into_ciphers(mut self, auth: &Auth) -> (Sealer, Opener) {
         assert!(
             self.0.is_handshake_finished(),
-            "the key exchange is incomplete"
+            "the key exchange should be complete before its keys are used"
         );
         if matches!(auth, Auth::Insecure) {
             return (Sealer::insecure(), Opener::insecure());

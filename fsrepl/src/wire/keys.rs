@@ -169,7 +169,8 @@ impl KeyRing {
             .write_all(text.as_bytes())
             .and_then(|()| file.sync_all());
         if let Err(e) = written {
-            // A partial key file would not be noticed until it is needed.
+            // Remove the partial key file. Otherwise the damage would go unnoticed until the key is
+            // needed.
             let _ = std::fs::remove_file(path);
             return Err(io_error_mapper(path, "write")(e));
         }

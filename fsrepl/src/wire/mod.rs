@@ -37,14 +37,14 @@ pub enum WireError {
     #[error("a frame failed authentication: it was altered, replayed or out of order")]
     AuthenticationFailed,
     /// The lengths in the header do not add up to the frame's length.
-    #[error("inconsistent lengths in a frame: body {body}, payload {payload}, total {total}")]
+    #[error("the lengths in a frame do not add up: body {body}, payload {payload}, total {total}")]
     LengthMismatch {
         body: usize,
         payload: usize,
         total: usize,
     },
     /// The data to send exceeds the size limit of one frame.
-    #[error("too long for one frame: {part} of {length} bytes, the limit is {max}")]
+    #[error("the {part} is too long for one frame: {length} bytes, but the limit is {max}")]
     TooLong {
         part: &'static str,
         length: usize,

@@ -438,7 +438,7 @@ proptest! {
     }
 }
 
-/// `cargo test --release -p fsrepl benchmark_seal_and_open -- --ignored --nocapture`
+/// Run with `cargo test --release -p fsrepl benchmark_seal_and_open -- --ignored --nocapture`.
 #[test]
 #[ignore = "a measurement"]
 fn benchmark_seal_and_open() {

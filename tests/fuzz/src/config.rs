@@ -42,7 +42,8 @@ nodes = ["node1"]
 run = ["/bin/true"]
 "#;
 
-/// Checks that a rejected file comes with at least one problem, and that its line exists.
+/// Checks that a rejected file comes with at least one problem, and that the reported line number
+/// is valid.
 fn assert_load_errors_are_valid<T>(result: Result<T, Vec<Problem>>, input: &[u8]) -> bool {
     let Err(problems) = result else {
         return true;
@@ -95,7 +96,7 @@ fn fuzz_module_toml(input: &[u8]) -> bool {
     assert_load_errors_are_valid(modules.remove(0).1, records[0])
 }
 
-/// Renders every template with the examples of its keys.
+/// Renders every template with the example value of each of its settings.
 fn build_module_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![SERVICE.into()];
     for template in templates::all_templates() {
@@ -104,7 +105,7 @@ fn build_module_seeds() -> Vec<Vec<u8>> {
         let files =
             templates::render_template(template, &values.collect()).expect("render a template");
         let names: Vec<_> = files.iter().map(|file| file.path.as_str()).collect();
-        // Comments would dilute the mutations.
+        // Strip the TOML comments, so that the fuzzer does not waste mutations on them.
         let module = String::from_utf8_lossy(&files[0].bytes);
         let lines: Vec<_> = module.lines().filter(|l| !l.starts_with('#')).collect();
         seeds.push(join_records(

@@ -141,7 +141,8 @@ fn build_message_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// Requests and responses of the control sockets and the console, and the status of a peer.
+/// Fuzzes the JSON requests and responses of the control sockets and the console, and the status of
+/// a peer.
 fn fuzz_api_json(input: &[u8]) -> bool {
     if let Ok(request) = serde_json::from_slice::<Value>(input) {
         let _ = fsrepl::node::control::parse_request::<api::Request>(request.clone());
@@ -176,7 +177,8 @@ fn build_api_seeds() -> Vec<Vec<u8>> {
     ])
 }
 
-/// The session cookie of the console. A modified cookie must not change the user or the role.
+/// Fuzzes the login session cookie of the console. A modified cookie must not change the user or
+/// the role.
 fn fuzz_console_session(input: &[u8]) -> bool {
     let (keys, cookie) = (
         SharedKeys::new(fixed_key_ring()),
@@ -312,7 +314,7 @@ fn build_etcd_seeds() -> Vec<Vec<u8>> {
     vec![join_records([read.into_bytes(), written.into_bytes()])]
 }
 
-/// The password-authenticated key exchange of an invitation.
+/// Fuzzes the password-authenticated key exchange with which an invited node joins a cluster.
 fn fuzz_invite_exchange(input: &[u8]) -> bool {
     static CODE: LazyLock<Code> = LazyLock::new(|| "1234-5678".parse().expect("a valid code"));
     static VERIFIER: LazyLock<exchange::CodeVerifier> =

@@ -125,8 +125,8 @@ fn recompute_activity_log_checksums(image: &mut [u8]) {
 }
 
 fn build_activity_log_seeds() -> Vec<Vec<u8>> {
-    // Patch the ID high-water mark and a dirty object in the first ring blocks, which hold the
-    // newest records.
+    // Corrupt the highest object ID and a dirty-object entry in the first blocks of the log's ring
+    // buffer, which hold the newest records.
     let patches = join_records([vec![1, 16, 0, 1, 1], vec![2, 52, 0, 17]]);
     vec![vec![0], [&[1][..], &patches].concat()]
 }
@@ -222,11 +222,11 @@ fn fuzz_object_table(input: &[u8]) -> bool {
 }
 
 fn build_object_table_seeds() -> Vec<Vec<u8>> {
-    // Changes the unused end of the first block.
+    // The seed patches only the unused end of the first block, so that the table stays valid.
     vec![vec![0, 0xf0, 0x0f, 1, 2, 3, 4]]
 }
 
-/// Appends the checksum line that identities and witness records carry.
+/// Appends the checksum line that ends a replica's metadata file (`Identity`) and a witness record.
 fn append_checksum_line(input: &[u8]) -> Vec<u8> {
     let line = [input, b"\n"].concat();
     let checksum = json!({"blake3": blake3::hash(&line).to_hex().as_str()});

@@ -46,8 +46,8 @@ pub fn all_targets() -> impl Iterator<Item = &'static Target> {
     .flatten()
 }
 
-/// Set by a panic on any thread. The product ignores the results of some threads, because in
-/// production a panic terminates the process.
+/// Set by a panic on any thread. Such a panic could otherwise go unnoticed: the product ignores the
+/// results of some threads, because in production a panic terminates the process.
 static PANICKED: AtomicBool = AtomicBool::new(false);
 
 impl Target {

@@ -244,7 +244,7 @@ impl SessionObserver for NoRecords {
 }
 
 /// Runs a secondary's session against a hostile primary, then responds to the queries in the input.
-/// Neither the files outside the replica nor its identity may change.
+/// Neither the files outside the replica nor its metadata file (`Identity`) may change.
 ///
 /// Sequence numbers in the input are relative to the expected one, so that frames can be reordered.
 fn fuzz_secondary_session(input: &[u8]) -> bool {

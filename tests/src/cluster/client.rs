@@ -66,7 +66,7 @@ impl Clients {
     }
 
     /// Like [`Clients::start`], but numbers the threads from `first_thread`, so that two sets of
-    /// clients use separate registers.
+    /// clients write to separate ledger registers (versioned locations in the test data).
     pub fn start_with_first_thread_number(
         init_pid: i32,
         address: SocketAddr,

@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
 use std::time::{Duration, Instant};
 
-/// The timeout for a request to a daemon. It is long because the module's thread may be closing a
-/// session.
+/// The timeout for a request to a daemon. It is long because the module's thread may be busy
+/// closing a replication session.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A node of a test cluster.
@@ -74,8 +74,8 @@ impl Node {
         self.host.dir.join(name)
     }
 
-    /// Returns the file that arms a fault at a disk step, with the content `NAME:COUNT:FAULT`. The
-    /// fault removes it.
+    /// Returns the path of the file that injects a fault at a named step of a disk update. Its
+    /// content is `NAME:COUNT:FAULT`, and it is removed when the fault triggers.
     pub fn step_fault_file(&self) -> PathBuf {
         self.dir_path("step-fault")
     }
@@ -191,7 +191,7 @@ impl Node {
         self.fill_file_system("run");
     }
 
-    /// Fills the file system of the named node directory completely.
+    /// Fills the file system that holds the node's directory `dir` completely.
     pub fn fill_file_system(&self, dir: &str) {
         fill_file_system(&self.host.path_from_test_process(&self.dir_path(dir)));
     }

@@ -31,8 +31,8 @@ pub struct Setup {
     pub times: &'static str,
     /// True if the module fails back to node `a` automatically.
     pub failback: bool,
-    /// The index of a node whose directory is on its own file system, and the size of that in
-    /// megabytes.
+    /// The index of a node whose directory is on its own file system, and the size of that file
+    /// system in megabytes.
     pub small_disk: Option<(usize, u64)>,
     /// The number of networks between the nodes: 1 or 2.
     pub networks: usize,

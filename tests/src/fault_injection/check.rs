@@ -59,7 +59,8 @@ pub enum Impact {
     DoubleCacheLoss,
 }
 
-/// Summarises the faults of one round, as far as they permit the loss of records.
+/// Summarises the faults of one round, to decide which records they may legitimately have
+/// destroyed.
 #[derive(Clone, Copy, Debug)]
 pub struct Exposure {
     worst: Impact,
@@ -98,8 +99,8 @@ impl Exposure {
         let loss = match mode {
             AckMode::Disk => None,
             AckMode::Memory | AckMode::Fsync => self.unprotected_cache_loss,
-            // Even a single loss counts: the primary resumes with its own disk if it returns before
-            // a takeover.
+            // With `async`, even a cache loss on one node can lose records: the primary resumes
+            // with its own disk if it returns before a takeover.
             AckMode::Async => self.cache_loss,
         };
         loss.is_some_and(|at| ack.sent < at)

@@ -191,7 +191,7 @@ impl Driver {
         );
 
         let exposure = self.perform_steps(steps);
-        // The load continues through the resync.
+        // The client keeps writing during the recovery, so that the resync runs under load.
         let recovered = self.wait_for_recovery();
         self.client.stop_writers();
         let result = recovered
@@ -310,7 +310,8 @@ impl Driver {
             let primary = self
                 .find_in_sync_primary_or_assist_recovery()
                 .ok_or("the pair is not in sync")?;
-            // Counted failures would delay the application's restarts in later rounds.
+            // Reset the application's failure count, which would delay its restarts in later
+            // rounds.
             self.rig.run_operator_command(primary, &["reset", MODULE]);
             finished
                 .map_or(Ok(()), |round| {

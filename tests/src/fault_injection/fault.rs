@@ -47,7 +47,7 @@ pub enum Partition {
     Witness(Role),
     /// Everything between this node and both its peer and the witness.
     Isolate(Role),
-    /// Everything between any two of the three.
+    /// Everything between any two of the nodes and the witness.
     Total,
 }
 

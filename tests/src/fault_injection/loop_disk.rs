@@ -104,8 +104,8 @@ impl LoopDisk {
 
     /// Unmounts the file system with the command in the manual, and repairs it.
     pub fn unmount_and_repair(&self, host: &Host) {
-        // `--recursive` alone removes only the read-only cover if the replicated directory is
-        // itself the mount point.
+        // `--all-targets` is needed if the replicated directory is itself the mount point:
+        // `--recursive` alone would remove only the product's read-only mount on top of it.
         let device = self.device.to_string_lossy();
         host.run(["umount", "--all-targets", "--recursive", &device]);
         assert!(self.wait_until_unused(Duration::from_secs(60)));

@@ -32,7 +32,8 @@ pub enum Step {
     Heal(Fault),
     /// The operator starts a swap and does not wait for it.
     Swap,
-    /// Lets the active faults last. The result of a round must not depend on the duration.
+    /// Waits while the active faults stay in effect. The result of a round must not depend on the
+    /// duration.
     Delay(Duration),
     /// Waits for the event, but at most for the given time.
     Await(Event, Duration),
@@ -100,7 +101,8 @@ impl Generator {
                     Fault::Partition(Partition::Replication),
                 ]);
                 self.add_fault_step(fault);
-                // Long enough for the survivor to continue alone and to collect changes.
+                // Wait long enough for the surviving node to continue degraded and to accumulate
+                // changes to resync.
                 self.steps.push(Step::Delay(Duration::from_millis(2500)));
                 self.add_random_heal_step();
                 Transition::Resync
@@ -150,7 +152,8 @@ impl Generator {
     }
 
     fn add_random_fault_step(&mut self) {
-        // The loop terminates because there are more kinds of partition than a round has faults.
+        // The loop terminates: a round has fewer faults than there are kinds of partition, so some
+        // partition can always be added.
         loop {
             let fault = self.pick_fault();
             if !self

@@ -91,7 +91,8 @@ fn write_record(root: &Path, record: &Record) -> io::Result<()> {
 }
 
 /// Overwrites, truncates, renames, links or removes one of a few scratch files. Records are only
-/// ever added, so these operations give the resync and the tree comparison the remaining cases.
+/// ever added, so without this the resync and the tree comparison would never see these kinds of
+/// change.
 fn mutate_scratch_files(root: &Path, id: u64) -> io::Result<()> {
     const BLOCK: u64 = 32 << 10;
     let mut rng = crate::rng::Rng::new(id);

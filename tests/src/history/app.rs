@@ -27,7 +27,7 @@ const SHAPE: Shape = Shape {
 const REGISTERS: usize = 6;
 const REGISTER_SIZE: usize = 4096;
 
-/// The version numbers of one register.
+/// The version numbers of one register (a file that holds a version number).
 #[derive(Clone, Copy, Default)]
 pub struct Register {
     /// The highest version used so far.
@@ -43,8 +43,8 @@ pub struct Workload {
     root: PathBuf,
     /// The unreplicated reference directory, which receives the same changes as the `calm` tree.
     reference: PathBuf,
-    /// The number of the current `calm` tree. A new tree is started when the outcome of the last
-    /// change is unknown.
+    /// The number of the current `calm` tree, the subdirectory that is compared with the reference
+    /// directory. A new tree is started when the outcome of the last change is unknown.
     tree_number: u32,
     actors: Option<[Actor; 2]>,
     registers: [Register; REGISTERS],
@@ -74,8 +74,8 @@ impl Workload {
         self.root = root;
     }
 
-    /// Starts a new `calm` tree, because the expected content of the previous one is no longer
-    /// known.
+    /// Starts a new `calm` tree (the subdirectory that is compared with the reference directory),
+    /// because the expected content of the previous one is no longer known.
     fn start_new_reference_checked_tree(&mut self) -> io::Result<()> {
         self.actors = None;
         crate::lab::remove_tree(&self.reference.join(format!("calm{}", self.tree_number)));
@@ -92,7 +92,8 @@ impl Workload {
         Ok(())
     }
 
-    /// Returns true if the reference directory is known to hold the expected content of `calm`.
+    /// Returns true if the reference directory is known to hold the expected content of the
+    /// replicated `calm` subdirectory.
     pub fn is_reference_tree_valid(&self) -> bool {
         self.actors.is_some()
     }
@@ -172,7 +173,7 @@ impl Workload {
         Ok(())
     }
 
-    /// Starts threads that make random changes in `storm`.
+    /// Starts threads that make random changes in the `storm` subdirectory.
     pub fn start_concurrent_writers(&mut self, threads: u64) -> io::Result<()> {
         let stop = Arc::new(AtomicBool::new(false));
         let root = self.root.join("storm");
@@ -209,8 +210,8 @@ impl Workload {
         self.set_root(self.root.clone());
     }
 
-    /// Stops the threads that make random changes in `storm`. The engine must be running or dead,
-    /// because a hung engine would block them.
+    /// Stops the threads that make random changes in the `storm` subdirectory. The engine must be
+    /// running or dead, because a hung engine would block them.
     pub fn stop_concurrent_writers(&mut self) {
         if let Some((stop, workers)) = self.storm.take() {
             stop.store(true, Relaxed);

@@ -15,7 +15,7 @@ pub use runner::History;
 use crate::rng;
 use std::time::Duration;
 
-/// The optional kinds of fault in a history.
+/// The optional kinds of fault in a history (a random sequence of changes and faults).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Faults {
     /// Power cuts that lose unflushed data.
@@ -26,7 +26,8 @@ pub struct Faults {
     pub split_brain: bool,
 }
 
-/// Returns the number of histories that a test runs. `UNDERSTUDY_SOAK=N` multiplies `base` by N.
+/// Returns the number of histories (random fault sequences) that a test runs. `UNDERSTUDY_SOAK=N`
+/// multiplies `base` by N.
 pub fn random_run_count(base: u64) -> u64 {
     base * std::env::var("UNDERSTUDY_SOAK")
         .ok()
@@ -34,7 +35,7 @@ pub fn random_run_count(base: u64) -> u64 {
         .unwrap_or(1)
 }
 
-/// Returns the time limit for `count` histories.
+/// Returns the time limit for `count` histories (random fault sequences).
 pub fn time_limit_for_runs(count: u64) -> Duration {
     Duration::from_secs(60 + 60 * count)
 }

@@ -1,4 +1,5 @@
-//! One of the two machines of a history, with its disk and engine.
+//! One of the two machines of a history test (a random sequence of changes and faults), with its
+//! disk and engine.
 
 use crate::disk::{Disk, Image};
 use crate::engine::{

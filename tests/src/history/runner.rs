@@ -1,4 +1,4 @@
-//! Generates and runs the events of a history.
+//! Generates and runs the events of a history: a random sequence of changes and faults on a pair.
 
 mod recovery;
 
@@ -162,7 +162,7 @@ impl History {
         }
     }
 
-    /// Updates the model after the primary's engine has exited.
+    /// Updates the test's expected state after the primary's engine has exited.
     fn on_primary_exit(&mut self) {
         let primary = self.primary;
         self.nodes[primary].kill();
@@ -197,8 +197,8 @@ impl History {
         self.on_secondary_lost();
     }
 
-    /// Updates the model after the loss of the secondary. A serving primary enters degraded mode
-    /// before it acknowledges anything more.
+    /// Updates the test's expected state after the loss of the secondary. A serving primary enters
+    /// degraded mode before it acknowledges anything more.
     fn on_secondary_lost(&mut self) {
         let (primary, secondary) = (self.primary, self.secondary());
         if self.mounted {
@@ -399,7 +399,8 @@ impl History {
         true
     }
 
-    /// Updates the model when the primary is ready. Its data becomes the baseline.
+    /// Updates the test's expected state when the primary is ready. Later checks compare against
+    /// the data that it has now.
     fn on_primary_ready(&mut self) {
         let (primary, secondary) = (self.primary, self.secondary());
         self.mounted = true;
@@ -484,8 +485,8 @@ impl History {
             .expect("read the registers");
         self.run_workload();
 
-        // The session is refused without `--discard-local`. With it, the loser's changes are
-        // discarded.
+        // The replication session is refused without `--discard-local`. With it, the loser's
+        // changes are discarded.
         self.nodes[loser].engine = Some(self.nodes[loser].secondary_engine_command().spawn());
         assert_eq!(self.nodes[loser].wait_started(), StartOutcome::Ready);
         self.set_link_up(true);

@@ -144,8 +144,8 @@ fn operations_on_register(history: &OpHistory, register: Register) -> &[Op] {
 }
 
 /// Returns the range of versions that the register may be at, as (lowest, highest). It is a range
-/// because a name looks the same after every unlink. Returns `None` if the content was never
-/// written.
+/// because a missing file does not show which unlink removed it. Returns `None` if the content was
+/// never written.
 fn possible_version_range(ops: &[Op], observed: Observed) -> Option<(usize, usize)> {
     match observed {
         Observed::Version(v) if v as usize <= ops.len() => Some((v as usize, v as usize)),
@@ -216,9 +216,9 @@ fn issue_time_of_visible_version(
     Some((op.issued, register, lowest))
 }
 
-/// Checks whether a torn register is acceptable. While the tree is changing, a slot may be read in
-/// the middle of a write. Afterwards, only a slot with an unacknowledged write may be torn. A name
-/// must never be torn.
+/// Checks whether a torn (partially written) register is acceptable. While the tree is changing, a
+/// slot may be read in the middle of a write. Afterwards, only a slot with an unacknowledged write
+/// may be torn. A name must never be torn.
 fn check_torn_register(ops: &[Op], register: Register, mode: ReadMode, result: &mut CheckResult) {
     let in_flight = ops.last().is_some_and(|op| op.acknowledged == u64::MAX);
     let in_place = matches!(register, Register::Slot(_, _));

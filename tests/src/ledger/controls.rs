@@ -143,7 +143,8 @@ fn prefix_consistency_violation_is_detected() {
     let history = OpHistory::from([(a, vec![acked_op(1), acked_op(3)]), (b, vec![acked_op(5)])]);
     let gap = [(a, Observed::Version(1)), (b, Observed::Version(1))];
     let prefix = [(a, Observed::Version(1)), (b, Observed::Version(0))];
-    // A was read first, so it may have been updated by the time B was read.
+    // A stale A is no violation in a changing tree: A was read first, so it may have been updated
+    // by the time B was read.
     assert!(
         check_tree_read_during_writes(&history, &gap)
             .violations

@@ -43,18 +43,18 @@ pub const SHAPE: Shape = Shape {
     big: 4 << 20,
     allocate: false,
 };
-/// The pause between storm operations and between cold block writes, which leaves CPU time for the
-/// ledger workload.
+/// The pause between random file system operations and between writes to the pre-existing (cold)
+/// files. It leaves CPU time for the ledger workload, whose writes are checked.
 const PAUSE: Duration = Duration::from_millis(2);
 /// The prefix of the serial device's name. Its number depends on the guest's other devices.
 const PORT_PREFIX: &str = "vport";
 
-/// Returns the path of a cold file in the replicated directory.
+/// Returns the path of a pre-existing (cold) file in the replicated directory.
 pub fn preexisting_file_path(root: &Path, file: u64) -> PathBuf {
     root.join(format!("cold/{file}"))
 }
 
-/// Returns the content of block `n` of a cold file at `version`.
+/// Returns the content of block `n` of a pre-existing (cold) file at `version`.
 pub fn build_preexisting_file_block(file: u64, n: u64, version: u64) -> Vec<u8> {
     let unit = format!("{file}/{n} version {version:020} ");
     unit.bytes().cycle().take(BLOCK_SIZE).collect()
@@ -183,8 +183,8 @@ impl Agent {
 
     fn start_engine(&mut self, args: &[&str]) {
         let mut command = build_understudy_command(args);
-        // Power cuts are more frequent than default checkpoints, so shorten the interval to let
-        // some cuts hit one.
+        // Power cuts are more frequent than the engine's checkpoints at their default interval, so
+        // shorten it to let some cuts hit a checkpoint.
         //
         // Extend the handshake timeout because guests are slow. A handshake that times out while
         // the secondary flushes leaves the session number on only one disk and forces a full

@@ -85,7 +85,8 @@ pub struct PowerCutPair {
     ledger: u32,
     /// True if this power cut cycle has interrupted a resync or is about to.
     cut_during_resync: bool,
-    /// True if the most recently started session must compare everything.
+    /// True if the resync of the latest replication session must compare all files, not only the
+    /// dirty regions.
     expects_full_compare: bool,
     dir: PathBuf,
     started: Instant,
@@ -277,7 +278,8 @@ impl PowerCutPair {
     fn power_cycle_primary(&mut self) {
         self.cut_power(&[self.primary], &[self.primary]);
         self.primary = self.secondary_index();
-        // Kill the engine: without a cluster, the state after a clean stop would be unpredictable.
+        // Kill the new primary's engine instead of stopping it: without cluster daemons, the
+        // replica state after a clean stop would be unpredictable.
         self.machines[self.primary].kill_engine();
         self.start_primary(self.primary, " --alone");
         self.assert_ready(self.primary);

@@ -43,7 +43,8 @@ pub fn format_register_key(register: Register) -> String {
 struct LedgerRecord {
     history: OpHistory,
     flushed: Flushed,
-    /// The final content, once the ledger is no longer written and is durable on both disks.
+    /// The final content, once this workload directory is no longer written and is durable on both
+    /// disks.
     final_state: Option<Vec<(Register, Observed)>>,
 }
 
@@ -54,7 +55,8 @@ struct ColdBlock {
     flushed: u64,
 }
 
-/// The history of all ledgers and cold blocks.
+/// The recorded writes of all workload runs, including those to blocks of the pre-existing (cold)
+/// files.
 #[derive(Default)]
 pub struct WriteRecord {
     ledgers: BTreeMap<u32, LedgerRecord>,
@@ -65,7 +67,7 @@ pub struct WriteRecord {
 }
 
 impl WriteRecord {
-    /// Starts recording ledger `number`.
+    /// Starts recording the writes of workload run `number`.
     pub fn begin_recording_workload_run(&mut self, number: u32) {
         self.current = number;
         self.ledgers.insert(number, LedgerRecord::default());
@@ -76,7 +78,7 @@ impl WriteRecord {
         self.acknowledged
     }
 
-    /// Returns the highest version issued for any cold block.
+    /// Returns the highest version issued for any block of the pre-existing (cold) files.
     pub fn highest_preexisting_block_version(&self) -> u64 {
         self.cold
             .values()
@@ -251,7 +253,8 @@ impl LedgerRecord {
     }
 }
 
-/// Reads the version of a cold block. Returns `None` if the block is torn or unreadable.
+/// Reads the version of a block of a pre-existing (cold) file. Returns `None` if the block is torn
+/// or unreadable.
 fn read_preexisting_block_version(root: &Path, file: u64, n: u64) -> Option<u64> {
     let mut bytes = vec![0; BLOCK_SIZE];
     std::fs::File::open(preexisting_file_path(root, file))
@@ -267,7 +270,7 @@ fn read_preexisting_block_version(root: &Path, file: u64, n: u64) -> Option<u64>
     (build_preexisting_file_block(file, n, version) == bytes).then_some(version)
 }
 
-/// Creates the cold files in `root`, at version 0.
+/// Creates the pre-existing (cold) files in `root`, at version 0.
 pub fn create_preexisting_files(root: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(root.join("cold"))?;
     (0..COLD_FILES).try_for_each(|file| {

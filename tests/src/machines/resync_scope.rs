@@ -7,7 +7,7 @@ use std::path::Path;
 /// The nil UUID, which means that no generation is recorded.
 const NIL_GENERATION: &str = "00000000-0000-0000-0000-000000000000";
 
-/// The fields of a replica's identity that determine the scope of a resync.
+/// The fields of a replica's metadata file that determine the scope of a resync.
 #[derive(Clone, Debug)]
 pub struct ResyncState {
     session: u64,
@@ -19,14 +19,15 @@ pub struct ResyncState {
 /// The reason why a resync must compare everything.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FullCompareReason {
-    /// A session number is on only one disk, because the power failed while it was being recorded.
+    /// The number of the latest replication session is on only one disk, because the power failed
+    /// while it was being recorded.
     SessionMismatch,
     /// The activity logs are unusable. No power cut may cause this.
     UnusableActivityLog,
 }
 
 impl ResyncState {
-    /// Reads the identity of the replica at `root`.
+    /// Reads the metadata file of the replica at `root`.
     pub fn read(root: &Path) -> ResyncState {
         let path = root.join(".understudy/identity");
         let text = std::fs::read_to_string(&path)

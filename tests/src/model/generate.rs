@@ -224,8 +224,8 @@ fn random_fallocate_op(rng: &mut Rng, slot: u8, offset: u64, length: u64) -> Op 
         FallocateFlags::PUNCH_HOLE | keep,
         FallocateFlags::ZERO_RANGE,
         FallocateFlags::ZERO_RANGE | keep,
-        // FUSE does not pass COLLAPSE_RANGE and INSERT_RANGE through. The scenario `model` checks
-        // their error.
+        // FUSE does not pass COLLAPSE_RANGE and INSERT_RANGE through. The `model` scenario checks
+        // separately that they fail.
     ]);
     Op::Allocate {
         slot,

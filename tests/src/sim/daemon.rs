@@ -35,15 +35,16 @@ pub(super) struct Daemon {
     /// The disk state that the controller last received.
     stored: Stored,
     arbitration: Option<LeadRequest>,
-    /// The consent request being handled: its network, the requesting process and its run, and the
-    /// generation.
+    /// The peer's pending request for consent to a new generation: the network it arrived on, the
+    /// requesting process, that process's run ID, and the generation.
     pending_consent: Option<(usize, Proc, u32, Generation)>,
     quorum_queried_at: Moment,
     advertised: Rc<AdvertisedState>,
     version: u64,
     /// The version of the advertised state that the peer has acknowledged.
     acked_version: u64,
-    /// The epoch and version of the peer's last advertised state.
+    /// The peer's heartbeat epoch, which changes when its daemon restarts, and the version of the
+    /// state that it last advertised.
     peer_version: (u64, u64),
     peer_epoch: u64,
     steady: bool,
@@ -71,8 +72,9 @@ impl World {
         }
         let run = host.next_run_id();
         let now = host.clock.local_time(self.now);
-        // The heartbeat epoch is counted per machine and not on its disk, which may be rolled back.
-        // The peer would treat heartbeats with a reused epoch as a replay.
+        // The heartbeat epoch comes from the simulator's count of process starts, not from the
+        // node's disk, which may be rolled back. The peer would treat heartbeats with a reused
+        // epoch as a replay.
         let epoch = u64::from(run);
         let boot = Uuid::from_u128(u128::from(host.boot) << 1 | node as u128);
         let mut policy = self.config.policy;
@@ -331,7 +333,8 @@ impl World {
         }
     }
 
-    /// Changes the identity, if there is one. Returns false if the node lost power meanwhile.
+    /// Changes the replica's metadata (`Identity`), if there is one. Returns false if the node lost
+    /// power meanwhile.
     pub(super) fn update_identity(
         &mut self,
         node: usize,
@@ -340,7 +343,7 @@ impl World {
         self.update_or_create_identity(node, |identity| identity.as_mut().map_or((), change))
     }
 
-    /// Like [`World::update_identity`], for changes that may create the identity.
+    /// Like [`World::update_identity`], for changes that may create the replica's metadata.
     pub(super) fn update_or_create_identity(
         &mut self,
         node: usize,
@@ -641,7 +644,8 @@ impl World {
         }
     }
 
-    /// Passes a response of the quorum to the controller. Its age is counted from the request.
+    /// Passes a response of the quorum to the controller. The response's age is measured from when
+    /// the query was sent.
     fn on_quorum_response(&mut self, node: usize, event: lease::LeaseEvent) {
         let now = self.hosts[node].clock.local_time(self.now);
         let Some(daemon) = &self.hosts[node].daemon else {

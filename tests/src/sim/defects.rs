@@ -8,7 +8,8 @@ use std::sync::Arc;
 /// The defects that are enabled.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Defects {
-    /// The engine acknowledges writes without a secondary before it has a grant.
+    /// The engine acknowledges writes without a secondary before arbitration has allowed it to
+    /// continue alone.
     pub acks_before_grant: bool,
     /// With `ack = "fsync"`, the engine exits without draining the writes that it acknowledged
     /// early.
@@ -21,11 +22,11 @@ pub struct Defects {
     pub inconsistency_unrecorded: bool,
     /// The secondary confirms that the primary holds the failover lease, without recording it.
     pub secondary_forgets_lease: bool,
-    /// The witness grants claims without storing them.
+    /// The witness grants promotion requests without storing its decision.
     pub witness_forgets: bool,
     /// The fence agent reports success without cutting the power.
     pub fence_agent_lies: bool,
-    /// A fence result still counts after the peer has come back.
+    /// A successful fencing of the peer is still relied on after the peer has come back.
     pub reuses_fence_result: bool,
     /// A modification of the failover table.
     pub table: Option<fn(Vec<Row>) -> Vec<Row>>,
@@ -74,7 +75,7 @@ pub fn inject_start_after_fencing(mut rows: Vec<Row>) -> Vec<Row> {
     rows
 }
 
-/// A node promotes itself without requesting a grant.
+/// A node promotes itself without requesting permission from the peer or the quorum.
 pub fn inject_promotion_without_grant(mut rows: Vec<Row>) -> Vec<Row> {
     let granted: Vec<Row> = rows
         .iter()
@@ -96,7 +97,7 @@ pub fn inject_never_requesting_promotion(mut rows: Vec<Row>) -> Vec<Row> {
     rows
 }
 
-/// A node keeps serving after it was refused.
+/// A node keeps serving after arbitration has refused to let it continue as primary.
 pub fn inject_serving_after_refusal(mut rows: Vec<Row>) -> Vec<Row> {
     rows.retain(|row| row.code != "fenced" && row.code != "superseded" && row.code != "split_lost");
     rows

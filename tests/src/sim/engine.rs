@@ -29,8 +29,8 @@ const LOCAL_LATENCY_MS: u64 = 1;
 pub(super) enum Frame {
     /// A keepalive.
     Keepalive,
-    /// To the secondary: the primary's identity. The secondary must record its copy as inconsistent
-    /// before it continues.
+    /// To the secondary: the primary's replica metadata. The secondary must record its copy as
+    /// inconsistent before it continues.
     Begin(Rc<Identity>),
     /// From the secondary: its copy is recorded as inconsistent.
     Inconsistent,
@@ -66,11 +66,11 @@ pub(super) struct Engine {
     /// True once the engine has started.
     pub up: bool,
     pub role: EngineRole,
-    /// True while it accepts the application's requests.
+    /// True while the engine accepts the application's requests.
     pub accepts: bool,
-    /// True if it fails the application's requests.
+    /// True if the engine responds to the application's requests with errors.
     pub fails_requests: bool,
-    /// The session number, or 0 if there is none.
+    /// The number of the current replication session, or 0 if there is none.
     pub session: u32,
     pub sent: u32,
     pub expected: u32,
@@ -240,7 +240,8 @@ impl World {
         }
     }
 
-    /// Closes a secondary's session. No further frames of it are applied or acknowledged.
+    /// Closes a secondary's replication session. No further frames of that session are applied or
+    /// acknowledged.
     pub(super) fn end_session(&mut self, node: usize) {
         let Some(engine) = self.engine(node) else {
             return;

@@ -12,7 +12,7 @@ const DELAY: Duration = Duration::from_millis(300);
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 impl World {
-    /// Enables fencing for a request of `node` if the cluster uses it.
+    /// Enables fencing for an arbitration request of `node` if the cluster uses it.
     pub(super) fn add_fencing_to_request(
         &self,
         node: usize,

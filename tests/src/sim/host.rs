@@ -66,14 +66,15 @@ impl Data {
     }
 }
 
-/// The content of a disk. The replica's identity is always stored synchronously.
+/// The content of a disk. The replica's metadata (`identity`) is always stored synchronously.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
-    /// Changed only by the engine's own transitions.
+    /// The replica's metadata (generation and sync state). It changes only through the real
+    /// engine's state transitions.
     pub identity: Option<Identity>,
     /// The daemon's summary of `identity`.
     pub replica: Replica,
-    /// The number of the latest session, which is the same on both nodes.
+    /// The number of the latest replication session, which is the same on both nodes.
     pub session: u32,
     pub data: Data,
     /// True if the operator has started the module on this node.
@@ -97,10 +98,10 @@ pub(super) struct App {
     pub hangs: bool,
 }
 
-/// The point at which the host loses power during its next write of the replica's identity.
+/// The point at which the host loses power during its next write of the replica's metadata.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CrashPoint {
-    /// Before the write, so the record is lost.
+    /// Before the write, so the metadata update is lost.
     Before,
     /// After the write, but before any action that depends on it.
     After,
@@ -163,7 +164,8 @@ impl Host {
         self.boot.to_string()
     }
 
-    /// Derives the summary from the identity. `durable` is true for `ack = "disk"`.
+    /// Recomputes `disk.replica`, the daemon's summary of the replica's metadata. `durable` is true
+    /// for `ack = "disk"`.
     pub fn refresh_replica_summary(&mut self, durable: bool) {
         let summary = |identity| Replica::from_identity(identity, &self.boot_id(), durable);
         self.disk.replica = self.disk.identity.as_ref().map(summary).unwrap_or_default();

@@ -40,19 +40,21 @@ pub(super) struct Ledger {
     pub excused: Ops,
     /// The operations that were saved in a conflict copy when a split brain was resolved.
     pub in_conflict_copy: Ops,
-    /// The valid copies on each node.
+    /// For each node, the operations of which it holds a copy that is guaranteed to survive.
     valid_copies: [Ops; 2],
     is_current: [bool; 2],
     /// For each node, the operations applied since its last power cut.
     applied_since_boot: [Ops; 2],
-    /// For each node, whether an operator has continued without it.
+    /// For each node, whether an operator has forced the promotion of its peer and given up this
+    /// node's data.
     abandoned: [bool; 2],
     /// For each node, whether its copy is being overwritten by a resync.
     pub torn: [bool; 2],
 }
 
 impl Ledger {
-    /// Returns the operations that every history in which writes are acknowledged must contain.
+    /// Returns the acknowledged operations that a node must have before it may acknowledge further
+    /// writes.
     pub fn required_operations(&self) -> Ops {
         self.acknowledged & !self.excused
     }
@@ -97,8 +99,8 @@ impl Ledger {
         (missing != 0 && !present && !may_diverge).then_some((Rule::SplitBrain, missing))
     }
 
-    /// Records that `node` starts a degraded generation, so that only its copies are valid. Returns
-    /// any violation.
+    /// Records that `node` continues without its peer in a new generation, so that only its own
+    /// copies of operations count. Returns any violation.
     pub fn record_degraded_generation(
         &mut self,
         node: usize,

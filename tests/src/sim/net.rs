@@ -16,9 +16,10 @@ pub(super) const BOTH: u8 = TO_SECOND | TO_FIRST;
 #[derive(Clone, Debug)]
 pub(super) struct Net {
     pub networks: usize,
-    /// The cut directions of each network.
+    /// For each network, a bit mask of the directions that are cut.
     pub cut: [u8; NETWORKS],
-    /// For each node, the cut directions to (1) and from (2) the quorum host.
+    /// For each node, a bit mask of the cut directions: 1 is towards the quorum host, and 2 is from
+    /// it.
     pub quorum_cut: [u8; 2],
     /// The packet loss rate, per thousand.
     pub loss: u64,
@@ -123,7 +124,8 @@ impl World {
             if let Body::Stream { session, .. } = packet.body
                 && self.has_session(from, session)
             {
-                // Retransmit until the connection is closed. The receiver restores the order.
+                // Model TCP: retransmit until the connection is closed. The receiver restores the
+                // order.
                 self.queue.push(self.now + 40, SimEvent::Packet(packet));
             }
             return;

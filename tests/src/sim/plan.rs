@@ -99,11 +99,11 @@ pub enum Fault {
         /// The affected node.
         node: usize,
     },
-    /// The machine loses power at its next write of the replica's identity.
+    /// The machine loses power at its next write of the replica's metadata file.
     CrashAtRecord {
         /// The affected node.
         node: usize,
-        /// True if the identity write reaches the disk before the power is lost.
+        /// True if the metadata write reaches the disk before the power is lost.
         after: bool,
         /// The time until the machine boots, in addition to a fixed second.
         downtime: Ms,
@@ -204,7 +204,9 @@ impl Config {
         }
     }
 
-    /// Returns a configuration with the product's real timings, for transcripts.
+    /// Returns a configuration with the real timings of the `lan` profile instead of the
+    /// scaled-down ones. The hand-written scenarios use it, so that their logs show realistic
+    /// times.
     pub fn with_lan_timings(kind: QuorumKind) -> Config {
         let policy = Policy {
             start_timeout: ms(60_000),
@@ -233,8 +235,8 @@ pub struct Plan {
     pub faults: Vec<(Ms, Fault)>,
 }
 
-/// Returns the cluster configurations that plans choose from. Most use a witness, because it gives
-/// the strongest guarantees.
+/// Returns the cluster configurations that fault plans choose from. Most use a witness, because it
+/// gives the strongest guarantees.
 pub(super) fn build_cluster_configs() -> Vec<Config> {
     let witness = Config::with_short_timings(QuorumKind::Witness);
     let failback = Policy {
@@ -321,7 +323,7 @@ impl Plan {
         }
     }
 
-    /// Generates the plan for a seed.
+    /// Generates the fault plan for a seed.
     pub fn from_seed(seed: u64) -> Plan {
         let mut rng = Rng::new(seed ^ 0x51_7e);
         let config = match rng.pick(&[0, 0, 0, 1, 1, 2, 3, 4, 5]) {

@@ -1,5 +1,5 @@
 //! Hand-written simulation scenarios that run with the product's real timings and produce a full
-//! transcript.
+//! event log (the transcript).
 
 use super::defects::Defects;
 use super::log::Verbosity;
@@ -38,7 +38,7 @@ impl Transcript {
         Transcript::with_config(config)
     }
 
-    /// Includes the first start in the transcript: two nodes without data, and an operator who
+    /// Includes the first start in the scenario's log: two nodes without data, and an operator who
     /// chooses the initial copy.
     pub fn from_first_start(kind: QuorumKind) -> Transcript {
         Transcript {
@@ -77,7 +77,7 @@ impl Transcript {
         self
     }
 
-    /// Returns the transcript, followed by the final state.
+    /// Returns the scenario's log, followed by the final state.
     pub fn render_text(&self, title: &str) -> String {
         let world = &self.world;
         let (acknowledged, missing) = (

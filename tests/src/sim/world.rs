@@ -237,7 +237,7 @@ impl World {
         }
         data.flush();
         // A node cannot know whether anything was lost, so operations that were not fsynced no
-        // longer count as valid copies.
+        // longer count as safely stored on it, even if they survived.
         let surviving = data.applied;
         self.ledger.record_power_cut(node, surviving);
         if roll_back && let Some((identity, session, data)) = self.hosts[node].snapshot.clone() {
@@ -262,7 +262,8 @@ impl World {
         self.last_fault_at = self.now;
     }
 
-    /// Records that the node's engine has started a degraded generation, and checks its data.
+    /// Records that the node's engine has started a new generation to continue without its peer,
+    /// and checks its data.
     pub fn on_generation_started(&mut self, node: usize) {
         let may_diverge = self.may_split_brain();
         self.log.detail(self.now, node_name(node), || {

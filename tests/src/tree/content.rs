@@ -5,8 +5,8 @@ use rustix::fs::{SeekFrom, fstat, seek};
 use rustix::io::{Errno, pread};
 use std::os::fd::{AsFd, OwnedFd};
 
-/// The granularity in bytes at which holes are compared. Aligned holes of this size must be
-/// preserved.
+/// The granularity in bytes at which holes are compared. Replication must preserve aligned holes of
+/// this size.
 const HOLE_GRANULARITY: u64 = 64 * 1024;
 
 pub fn compare_file_content(

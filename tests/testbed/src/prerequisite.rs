@@ -18,7 +18,8 @@ enum Tier {
     Full,
 }
 
-/// Returns the tier that `tests/run` selected. Plain `cargo test` runs everything.
+/// Returns the test tier (quick, default or full) that `tests/run` selected. Plain `cargo test`
+/// runs everything.
 fn selected_test_tier() -> Tier {
     match std::env::var("UNDERSTUDY_TIER").as_deref() {
         Ok("quick") => Tier::Quick,

@@ -158,7 +158,7 @@ fn user_roles_are_enforced_and_anonymous_requests_rejected() {
                 "{response}"
             );
         }
-        // Users exist on both nodes, and a session from one node is valid on the other.
+        // Users exist on both nodes, and a login session from one node is valid on the other.
         let (other, _) = create_login_link(&site, 1);
         let (status, vera) = log_in(&other, json!({ "name": "vera", "password": "long enough" }));
         assert_eq!(status, 200, "{vera}");
@@ -441,7 +441,7 @@ impl Browser<'_> {
         browser
     }
 
-    /// Opens a browser on the hub, logged in with a root link of the given node.
+    /// Opens a browser on the hub, logged in with a login link that root created on the given node.
     pub fn open_as_root(site: &Site, node_index: usize) -> Browser<'_> {
         let (base, token_from_link) = create_login_link(site, node_index);
         Browser::open(&site.hub, &format!("{base}/#{token_from_link}"))

@@ -18,8 +18,8 @@ fn module_file(node: &Node) -> PathBuf {
     modules.join(MODULE).join("module.toml")
 }
 
-/// Returns a stopped module with two directories, and its configuration with three. The third
-/// directory has a file on node 0, which was the primary.
+/// Returns a stopped module with two directories, and a configuration for it that adds a third
+/// directory. The third directory has a file on node 0, which was the primary.
 fn create_stopped_module(lab: &Arc<Lab>) -> (Site, String) {
     let setup = Setup {
         directories: 3,

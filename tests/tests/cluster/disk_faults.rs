@@ -1,5 +1,5 @@
 //! A module with two directories on separate disks, of which one stalls, fails, is missing or is
-//! rolled back. The directories must stay at one point in the history.
+//! rolled back. The directories must always reflect the same point in the write history.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::Value;
@@ -79,8 +79,8 @@ fn shut_down_secondary(rig: &mut Rig) {
     rig.site.nodes[0].wait_phase("Alone", REACTION_TIMEOUT);
 }
 
-/// The disk stalls first while the new primary is still the secondary, and in the switchover back
-/// while it is being promoted.
+/// Runs two switchovers. In the first, the target node's disk stalls while that node is still the
+/// secondary. In the second, it stalls while the target node is being promoted.
 #[test]
 fn swap_waits_for_a_stalled_disk_of_the_new_primary() {
     const STALL: Duration = Duration::from_secs(2);
@@ -158,7 +158,8 @@ fn primary_waits_for_its_missing_second_disk() {
     assert_primary_waits_for_missing_disk("c-disk-missing-1", 1);
 }
 
-/// Regression test: without an identity, the node consented to the promotion of its stale peer.
+/// Regression test: with its disk missing, the node could not read its replica's metadata, and
+/// consented to the promotion of its outdated peer.
 #[test]
 fn stale_secondary_is_not_promoted_while_the_only_disk_of_the_primary_is_missing() {
     run_scenario("c-disk-missing-only", SCENARIO_TIMEOUT, |lab| {
@@ -253,7 +254,7 @@ fn all_directories_roll_back_to_one_point_after_an_interrupted_resync() {
         b.send_local_module_request("start");
         let replicas = rig.replica_paths(1);
         poll_until_some(REACTION_TIMEOUT, || {
-            // Each poll reads all files.
+            // Poll slowly, because each poll reads all files.
             std::thread::sleep(Duration::from_millis(50));
             read_files(&replicas)
                 .iter()

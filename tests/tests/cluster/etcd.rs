@@ -1,5 +1,5 @@
-//! Tests etcd as the quorum. It must grant a generation only once, regardless of member failures,
-//! and must grant nothing after being restored from an old snapshot.
+//! Tests etcd as the quorum. It must let only one node start the successor of a data generation,
+//! regardless of member failures, and must grant nothing after being restored from an old snapshot.
 //!
 //! Tests of whole clusters with etcd are in `host_gone.rs`, `witness_down.rs` and `paused.rs`.
 
@@ -190,8 +190,8 @@ fn etcd_restored_from_snapshot_grants_no_claim() {
             [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(1)));
         register_pair(&nodes[0]);
         let snapshot = etcd.save_snapshot(&host);
-        // Record etcd's counter, which later reveals a restore from a snapshot. A daemon does this
-        // at startup and every 30 seconds.
+        // Record the counter in etcd that later reveals a restore, because a snapshot has an older
+        // value. A daemon does this at startup and every 30 seconds.
         for (client, name) in nodes.iter().zip(["1", "2"]) {
             client.enable_rollback_detection().expect("start a thread");
             let recorded = || {
@@ -210,8 +210,8 @@ fn etcd_restored_from_snapshot_grants_no_claim() {
             &nodes[1],
             &build_claim_request(2, 2)
         )));
-        // Negative control: a client without a recorded etcd counter is granted a successor of the
-        // same generation again.
+        // Negative control: a client that has not recorded etcd's counter cannot detect the
+        // restore, so etcd grants a second successor of the same data generation.
         etcd.restore_snapshot(&host, &snapshot);
         assert!(is_granted(&request_with_retry(
             &create_client(&host, "forgetful", config_without_tls(1)),

@@ -1,7 +1,7 @@
 //! Tests a farm created from the nginx template, with real daemons and nginx on both nodes.
 //!
-//! Each client of the shared address must be served by the node that the share function selects,
-//! also when a server is drained, stopped or dead.
+//! Each client of the shared address must be served by the node that the farm's client hash
+//! selects, also when a server is drained, stopped or dead.
 
 use crate::SCENARIO_TIMEOUT;
 use crate::console::{Browser, ENTER};
@@ -42,7 +42,8 @@ fn write_nginx_config(lab: &Lab) -> String {
 }
 
 fn create_module(node: &Node, address: Ipv4Addr, file: &str) {
-    // The distribution's paths would otherwise be shared by all hosts of the test.
+    // Give each host its own directories. The distribution's paths would otherwise be shared by all
+    // hosts of the test.
     node.host.run(["mount", "-t", "tmpfs", "tmpfs", "/run"]);
     let settings = [
         "nodes=a,b".to_owned(),
@@ -77,7 +78,7 @@ fn start_farm(lab: &std::sync::Arc<Lab>) -> (Site, Ipv4Addr) {
 }
 
 /// For each new client, returns the node that served it (empty if none did) and the node that the
-/// share function selects.
+/// farm's client hash selects.
 fn sample_actual_and_expected_servers(
     site: &Site,
     address: Ipv4Addr,

@@ -155,8 +155,8 @@ fn primary_fences_without_daemon_and_again_after_peer_rejoins() {
 #[test]
 fn mutual_fencing_leaves_one_survivor_even_after_reboot() {
     run_fencing_scenario("c-fence-two", |lab, switch| {
-        // With `ack = "disk"`, a power cut loses no acknowledged write, so the power cut alone does
-        // not keep the fenced primary from starting again after its reboot.
+        // Use `ack = "disk"`, with which a node that lost power still has all acknowledged writes
+        // and could become primary again. The test thus shows that fencing is what prevents this.
         let setup = Setup {
             modules: 2,
             ack: "disk",
@@ -223,7 +223,7 @@ fn no_write_is_acknowledged_while_fence_agent_hangs_or_fails() {
         assert!(text.contains("timed out after 2s"), "{text}");
         let (_, text) = site.nodes[0].try_run_cli(["status", MODULE]);
         assert!(text.contains("fence confirm"), "{text}");
-        // The third run of the fence agent begins only after the second has failed.
+        // Wait for the third run of the fence agent, which proves that the second has failed.
         assert!(
             poll_until_some(REACTION_TIMEOUT, || (switch.fenced_targets().len() >= 3)
                 .then_some(()))

@@ -167,7 +167,8 @@ fn nodes_join_cluster_by_invitation() {
         site.set_links_up(0, false);
         site.nodes[1].wait_state("ALONE", REACTION_TIMEOUT);
         site.set_links_up(0, true);
-        // If the isolated node had continued without a grant, there would be a split brain now.
+        // If the isolated node had continued without the witness's permission, there would be a
+        // split brain now.
         site.wait_in_sync_with_primary(1);
         assert!(
             !site.nodes[0]

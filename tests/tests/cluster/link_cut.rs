@@ -20,8 +20,8 @@ fn assert_link_cut_causes_no_failover(name: &'static str, cut: fn(&Site, bool)) 
         cut(&site, true);
         site.nodes[0].wait_phase("Alone", WORK_TIMEOUT);
         clients.wait_for_acks_from("a", 300, WORK_TIMEOUT);
-        // The secondary waits instead of taking over, because the primary was granted the new
-        // generation.
+        // The secondary waits instead of taking over, because the witness has allowed the primary
+        // to continue alone in a new data generation.
         site.nodes[1].wait_state("WAIT", WORK_TIMEOUT);
         cut(&site, false);
         site.wait_in_sync_with_primary(0);

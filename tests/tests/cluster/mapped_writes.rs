@@ -1,5 +1,5 @@
-//! Unflushed stores to shared mappings in a module with two directories: `understudy sync` covers
-//! them with and without a daemon, and a swap keeps them.
+//! Unflushed stores to shared mappings in a module with two directories: `understudy sync`
+//! replicates them with and without a daemon, and they survive a switchover.
 
 use crate::SCENARIO_TIMEOUT;
 use rustix::process::Signal;

@@ -25,7 +25,7 @@ const STATE: &str = "/var/lib/nfs/nfsdcld";
 /// The pause between records. An emulated guest that never idles makes all its other work very
 /// slow.
 const PACE: Duration = Duration::from_millis(50);
-/// The number of records written after each event.
+/// The number of records written after each failure or switchover.
 const RECORDS_PER_STEP: usize = 10;
 
 /// A boot script that puts the share's parent path on a different file system on each node, as on
@@ -60,8 +60,8 @@ fn build_record(number: usize) -> Vec<u8> {
     format!("{number:15}\n").repeat(256).into_bytes()
 }
 
-/// Connects a host to the network as number `number`, mounts the share with default options, and
-/// returns the path of the record file.
+/// Connects a host to the network with `number` as the host part of its address, mounts the share
+/// with default options, and returns the path of the record file.
 fn connect_and_mount_share(lab: &Lab, site: &Site, (host, number): &(Host, u8)) -> PathBuf {
     let [port, client_port] = lab.create_veth_pair(&site.hub, host);
     site.hub.run([

@@ -22,7 +22,7 @@ fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
     site.nodes[0].start_daemon();
     site.nodes[0].send_local_module_request("start");
     site.wait_in_sync_with_primary(1);
-    // Both nodes run the same configuration, including the one that learned of the new server
+    // Both nodes run the same configuration, including the node that learned of the new server
     // without a restart.
     let same = || {
         site.nodes.iter().all(|node| {
@@ -37,7 +37,8 @@ fn rejoin_as_secondary(site: &mut Site, watch: &VipMonitor) {
             .send_daemon_request("status", &json!({}))
             .unwrap_or_default()
     );
-    // `config check` reports this comparison, which must agree with the status.
+    // The comparison of the nodes' configurations that `config check` reports must agree with the
+    // status.
     for node in &site.nodes {
         let comparison = node
             .send_daemon_request("config-facts", &json!({}))

@@ -1,5 +1,6 @@
-//! Regression test: a node was refused once, later became primary again, and is now the only one
-//! left. Its engine is killed. It has the newest data and must resume serving on its own.
+//! Regression test: a node's engine was once refused the primary role. The node later became
+//! primary again, and is now the only one left. Its engine is killed. It has the newest data and
+//! must resume serving on its own.
 //!
 //! Previously, the exit cause of an earlier engine was attributed to the new one. The node marked
 //! its own data as outdated, and both nodes waited for each other.

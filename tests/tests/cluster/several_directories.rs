@@ -302,9 +302,9 @@ fn find_primary_at_new_generation(site: &Site, previous: &str) -> Option<usize> 
     (0..2).find(|&node| is_new && has_phase(node, "Prim") && has_phase(1 - node, "Second"))
 }
 
-/// Crashes the primary's engine at each of `steps` while it starts a generation under load. It
-/// writes the identity twice to each of three directories: counts 1 to 3 belong to the intent, and
-/// 4 to 6 to the new generation.
+/// Crashes the primary's engine at each of `steps` while it starts a generation under load. The
+/// engine writes the replica's metadata file twice in each of three directories: writes 1 to 3
+/// record the intent to start the generation, and writes 4 to 6 record the new generation itself.
 fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u32)>) {
     let limit = SCENARIO_TIMEOUT + REACTION_TIMEOUT * steps.len() as u32;
     run_scenario(name, limit, move |lab| {
@@ -337,7 +337,8 @@ fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u3
                 panic!("no recovery from {fault}: {a:#}, {b:#}")
             });
             site.wait_in_sync_with_primary(primary);
-            // Counted failures would eventually stop the module.
+            // Reset the failure counter, because the repeated crashes would eventually stop the
+            // module.
             site.nodes[primary].run_cli(["reset", MODULE]);
         }
         clients.wait_for_acks_from(site.nodes[primary].name, 30, WORK_TIMEOUT);

@@ -62,7 +62,7 @@ fn surviving_node_serves_when_run_directory_is_full() {
     });
 }
 
-/// Returns the epoch of a daemon's last start, as stored on its disk.
+/// Returns the number that identifies a daemon's last start, as stored in its state directory.
 fn read_daemon_epoch(site: &Site, which: usize) -> u64 {
     let host = &site.nodes[which].host;
     std::fs::read_to_string(host.path_from_test_process(&host.dir.join("state/epoch")))

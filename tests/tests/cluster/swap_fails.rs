@@ -1,6 +1,6 @@
-//! A switchover to a node on which the application cannot start. The module returns to the original
-//! node once, as soon as that node is in sync, and the operator is given the reason. After the
-//! cause is fixed, the next switchover succeeds.
+//! A switchover to a node on which the application cannot start. The module is handed back to the
+//! original node (only once), as soon as that node is in sync, and the operator is given the
+//! reason. After the cause is fixed, the next switchover succeeds.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;

@@ -132,7 +132,8 @@ fn contents_with_record_ids(ids: &[u64]) -> Contents {
     }
 }
 
-/// Checks `acks` after faults with `impacts` hit a synchronised pair at second 10.
+/// Checks that the acknowledged records `acks` were durable enough, given that faults with
+/// `impacts` hit an in-sync pair at second 10.
 fn check_durability_after_faults(
     mode: AckMode,
     acks: &[Ack],

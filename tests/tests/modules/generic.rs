@@ -243,9 +243,9 @@ fn every_script_has_valid_sh_syntax() {
     assert!(checked > 45, "only {checked} scripts");
 }
 
-/// The paths cleared before a start are in a directory where the application's user can plant
-/// symlinks. Also a regression test: a newline in the name of any process made the scripts find
-/// nothing to stop.
+/// The files that the scripts delete before a start are in a directory where the application's user
+/// can plant symlinks. Also a regression test: a newline in the name of any process made the
+/// scripts find nothing to stop.
 #[test]
 fn hostile_symlinks_and_process_names_are_harmless() {
     for template in ["mirror", "farm", "service"] {

@@ -262,7 +262,8 @@ fn user_cannot_become_root(database: Database<'_>) {
     attacker.plant_malicious_state_files();
     attacker.assert_attack_failed(&database.start().text);
     attacker.assert_attack_failed(&rig.run_script("stop").assert_success().text);
-    // If this name is read line by line, its second line is the path of the secret.
+    // This directory name contains a newline. A script that reads paths line by line would take the
+    // second line for the path of the root-only secret file.
     attacker.run_as_application_user(&format!(
         "d='{data}/x\n'; mkdir -p \"$d${{SECRET%/*}}\"; ln -s q \"$d$SECRET\"; \
          ln -s \"$SECRET\" {data}/s.isl"

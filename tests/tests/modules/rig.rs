@@ -197,7 +197,7 @@ impl<'a> Rig<'a> {
     }
 
     /// Returns the PIDs, within the host, of the live processes with this name. A process that is
-    /// reaped between the two reads is omitted, because its state must have been read successfully.
+    /// reaped after its name was read, but before its state was read, is omitted.
     pub fn find_pids_by_name(&self, name: &str) -> Vec<i32> {
         let script = format!(
             "for p in /proc/[0-9]*; do read -r n < $p/comm && [ \"$n\" = {name} ] && grep -qs \

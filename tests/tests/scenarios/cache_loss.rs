@@ -81,9 +81,9 @@ fn a_cache_loss_just_after_degrading_causes_a_conflict_copy() {
     });
 }
 
-/// A secondary that a resync has made inconsistent makes no conflict copy. The resync must
-/// therefore not begin until the degraded primary has flushed the writes that it acknowledged while
-/// in sync.
+/// Once a resync has made the secondary inconsistent, it no longer saves conflict copies. The
+/// resync must therefore not begin until the degraded primary has flushed the writes that it
+/// acknowledged while in sync.
 #[test]
 fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
     run_scenario("cache-loss-slow-flush", LIMIT, |lab| {
@@ -109,7 +109,7 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
 }
 
 fn assert_unflushed_file_is_preserved(pair: &Pair) {
-    // The primary is also empty, which must not cause a second copy.
+    // The primary's directory is also found empty, which must not cause a second conflict copy.
     let copies = list_conflict_copies(&pair.dir_b);
     assert_eq!(copies.len(), 1, "{copies:?}");
     let content = fs::read_to_string(copies[0].join("unflushed"));
@@ -157,8 +157,8 @@ fn a_cache_loss_on_both_nodes_causes_a_conflict_copy() {
     });
 }
 
-/// Mounts an ext4 file system on `disk` whose image is on a tmpfs, `pool`, that [`FILL_POOL`]
-/// fills.
+/// Mounts an ext4 file system on `disk`. Its image is on the tmpfs `pool`, so it behaves like a
+/// thin-provisioned disk that runs out of space when [`FILL_POOL`] runs.
 const CREATE_THIN_DISK: &str = "
     mkdir pool disk; mount -t tmpfs -o size=66m pool pool; truncate -s 64M pool/image
     mkfs.ext4 -q -b 4096 -E nodiscard,lazy_itable_init=0,lazy_journal_init=0 pool/image

@@ -1,5 +1,6 @@
-//! Only the content of a file changes while the secondary is disconnected, long after all names
-//! have reached both disks. The resync has no directory entries to send and must not wait for any.
+//! Only the content of a file changes while the secondary is disconnected, long after all directory
+//! entries have reached both disks. The resync has no directory entries to send and must not wait
+//! for any.
 
 use crate::LIMIT;
 use serde_json::Value;

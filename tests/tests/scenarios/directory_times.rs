@@ -22,7 +22,8 @@ fn directory_attributes_are_never_stale_after_change() {
         // Check the link count instead of the modification time. The kernel caches both together,
         // but the count differs after every change.
         let links = |dir: &Path| fs::metadata(dir).expect("stat").nlink();
-        // The count is 1 on file systems that do not count subdirectories.
+        // Measure the link count of an empty directory, because it is 1 on file systems that do not
+        // count subdirectories.
         let empty = links(&dir);
         let stale = (0..2000).filter(|round| {
             let (barrier, child) = (Barrier::new(2), dir.join("child"));

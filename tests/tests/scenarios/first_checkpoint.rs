@@ -1,6 +1,6 @@
-//! After an initial sync, the whole tree stays dirty until both disks are known to have it. The
-//! checkpoint that follows immediately must clear it, even under load, so that a later failure of
-//! the primary resyncs only the changes.
+//! After an initial sync, the whole tree stays marked as dirty until both disks are known to have
+//! it. The checkpoint that follows immediately must clear it, even under load, so that a later
+//! failure of the primary resyncs only the changes.
 
 use crate::{LIMIT, THREADS};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! Runs random fault histories on a pair; see `tests::history`.
+//! Runs a pair through random sequences of faults (histories). The runner is in `tests::history`.
 
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;

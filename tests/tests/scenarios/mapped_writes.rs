@@ -41,7 +41,7 @@ fn restart_primary(pair: &mut Pair) {
 /// fault in another mechanism.
 fn suspend_periodic_writeback(pair: &Pair) {
     let helper = wait_for_writeback_helpers(&pair.a, 1)[0];
-    // The helper changes its name when it has completed the setup that ties it to the engine.
+    // Wait for the writeback helper to rename itself, which shows that its setup is complete.
     let name = || fs::read_to_string(format!("/proc/{helper}/comm")).ok();
     poll_until_some(DEFAULT_TIMEOUT, || {
         name().filter(|name| name == "understudy-wb\n")

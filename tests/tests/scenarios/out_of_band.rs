@@ -1,5 +1,5 @@
-//! A replica is modified while no engine holds it. Its generation is then no evidence that it is
-//! the better copy, so the peer's files must survive the resync.
+//! A replica is modified while no engine is running on it. Its data generation is then no evidence
+//! that it is the better copy, so the peer's files must survive the resync.
 
 use crate::LIMIT;
 use std::fs;
@@ -125,7 +125,8 @@ fn conflict_copy_contains_only_modified_files() {
     });
 }
 
-/// A cluster starts every node as a secondary and elects the primary afterwards.
+/// A cluster starts every node as a secondary and elects the primary afterwards, so a modification
+/// that a secondary detected must still be known after its promotion.
 #[test]
 fn out_of_band_modification_is_remembered_across_role_change() {
     run_scenario("oob-promoted", LIMIT, |lab| {
@@ -225,7 +226,8 @@ fn reverted_out_of_band_edit_is_saved_despite_slow_scan() {
     });
 }
 
-/// Stops the scans of a pair after they have listed the root directory.
+/// Pauses both engines' scans for out-of-band modifications after they have listed the root
+/// directory.
 struct ScanHold(PathBuf);
 
 impl ScanHold {
@@ -246,7 +248,8 @@ impl ScanHold {
         Some(engine)
     }
 
-    /// Starts both engines. The pair gets in sync although neither scan has finished.
+    /// Starts both engines. The pair gets in sync although neither has finished its scan for
+    /// out-of-band modifications.
     fn start_pair(&self, pair: &mut Pair) {
         wait_for_fs_clock_tick(&pair.a.dir);
         pair.secondary = self.spawn(pair.secondary_engine_command());
@@ -285,7 +288,8 @@ fn rename(root: &Path, from: &str, to: &str) {
 
 type TreeChange = fn(&Path);
 
-/// Pairs of an out-of-band modification and a change by the application that hides it from a scan.
+/// Pairs of an out-of-band modification and a change by the application that hides it from the
+/// engine's startup scan for such modifications.
 const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
     ("write", edit_one, write_to_one),
     ("chmod", edit_one, |root| {
@@ -368,7 +372,8 @@ fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
     }
 }
 
-/// The next scan cannot find the edit, because the write has changed the ctime.
+/// The scan after the crash cannot find the out-of-band edit, because the application's write has
+/// changed the file's ctime since.
 #[test]
 fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
     run_scenario("oob-hide-crash", LIMIT, |lab| {
@@ -520,7 +525,8 @@ fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
         let exclude = ["--exclude", "/logs/**"];
         write_files_with_unique_content(&pair.dir_a, "primary", &["top", "logs/both", "logs/a"]);
         pair.start_with_mount_options(&exclude);
-        // Written through the backing directory, as in an earlier period as the primary.
+        // Write to the backing directory, to simulate excluded files that remain from a time when
+        // this node was the primary.
         write_files_with_unique_content(&pair.dir_b, "secondary", &["logs/both", "logs/b"]);
         let local = Versions::read_from_tree(&pair.replica_path());
         stop_both_engines(&mut pair);

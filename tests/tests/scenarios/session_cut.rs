@@ -6,9 +6,9 @@ use tests::engine::{DEFAULT_TIMEOUT, OutputEvent};
 use tests::lab::run_scenario;
 use tests::pair::Pair;
 
-/// Regression test: the primary recorded a session's number only after both connections were
-/// established. If it died between them, only the secondary had the number, which looks like a disk
-/// restored from an image.
+/// Regression test: the primary recorded a replication session's sequence number only after both
+/// connections were established. If it died between them, only the secondary had the number, which
+/// looks like a disk restored from an image.
 #[test]
 fn crash_between_connections_does_not_force_full_resync() {
     run_scenario("session-cut", LIMIT, |lab| {

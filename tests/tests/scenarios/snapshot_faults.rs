@@ -135,7 +135,8 @@ impl Rig {
         }
     }
 
-    /// Once the secondary is gone: copies its tree, changes the primary's, and stops the primary.
+    /// Copies the secondary's tree as the expected result, changes the primary's files, and stops
+    /// the primary. Call it only while the secondary is down.
     fn make_replicas_diverge(&mut self) {
         let _ = fs::remove_dir_all(&self.expected);
         copy_tree(&self.pair.replica_path(), &self.expected);
@@ -296,7 +297,7 @@ fn after_a_power_cut_the_snapshot_is_crash_consistent() {
         fs::write(rig.pair.mount_path().join("flushed"), "changed later").expect("write");
         rig.make_replicas_diverge();
 
-        // The second round is a full comparison that starts from the restored data.
+        // Run twice. The second resync compares all files and starts from the restored data.
         for _ in 0..2 {
             rig.interrupt_resync();
             rig.cut_secondary_power();
@@ -351,7 +352,7 @@ enum Outcome {
 /// Injects `fault` at each step of saving the pre-resync snapshot, and checks the outcome.
 fn check_fault_at_each_snapshot_step(name: &'static str, fault: Fault) {
     use Outcome::{Reported, Restorable, Untouched};
-    // The outcomes of a crash, ENOSPC and EIO.
+    // For each step, the expected outcomes of a crash, ENOSPC and EIO.
     let steps = [
         ("snapshot-create:1", [Untouched, Reported, Restorable]),
         ("snapshot-activate:1", [Restorable, Reported, Restorable]),

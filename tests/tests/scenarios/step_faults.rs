@@ -3,8 +3,8 @@
 //! A run without faults lists the steps that each process takes (`faults::inject_at_disk_step`).
 //! Each case then repeats the procedure in new directories with one fault, restarts whatever exits,
 //! and checks that no file version was lost and that the pair converges. The default tier runs a
-//! sample, which `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` restricts a sweep to the cases
-//! that contain TEXT.
+//! sample, which `UNDERSTUDY_SEED` selects. `UNDERSTUDY_STEP=TEXT` runs only the cases that contain
+//! TEXT.
 
 use crate::out_of_band::wait_for_fs_clock_tick;
 use rustix::process::Signal;
@@ -252,8 +252,8 @@ fn node_replacement(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let local = Versions::read_from_tree(&pair.dir_b);
 
     // This is the request that the daemon sends for `node replace`. It precedes the first
-    // replication session with the new disk, so it needs a separate engine run with its own step
-    // count.
+    // replication session with the new disk, so it needs a separate engine run whose disk steps are
+    // counted separately.
     let change = serde_json::from_value(json!("replace_peer")).expect("a change");
     let mut engine = pair
         .primary_engine_command()
@@ -405,7 +405,8 @@ fn run_fault_cases(name: &'static str, procedure: Procedure, sample: Option<usiz
             "{name}: {injected} faults injected in {} cases",
             cases.len()
         );
-        // A few steps depend on timing, such as those of a checkpoint that a stop overtakes.
+        // Some faults are never injected, because a few steps depend on timing. For example, a stop
+        // may cut a checkpoint short.
         assert!(injected * 2 > cases.len(), "most faults were not injected");
     });
 }

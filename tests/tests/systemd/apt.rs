@@ -71,7 +71,8 @@ pub fn check_installation(lab: &Arc<Lab>, image: &Path) {
     machine.run_shell_command("systemctl is-enabled memcached && systemctl is-active memcached");
     let before = machine.run_shell_command(SNAPSHOT);
 
-    // The installer leads a process group, as it would in a terminal. Returns its output.
+    // Runs the installer and returns its output. The installer leads a process group, as it would
+    // in a terminal.
     let install = |packages: &str| {
         machine.run_shell_command(&format!(
             "setsid -w sh -c 'echo $$ > /run/installer; exec /opt/apt/install {packages}' 2>&1

@@ -13,7 +13,8 @@ install -d -o redis -g redis -m 750 /srv/redis
 echo '/srv/redis /var/lib/redis none bind' >> /etc/fstab; mount /var/lib/redis
 printf 'bind 0.0.0.0\\nprotected-mode no\\n' >> /etc/redis/redis.conf";
 
-/// The service reads its data once. The directory's name needs quoting in the drop-in.
+/// Installs a socket-activated service that reads its data only once. The name of its directory
+/// needs quoting in the systemd drop-in.
 const INSTALL_SOCKET_SERVICE: &str = r#"set -e; mkdir -p '/srv/a 100%' /etc/understudy/modules/word
 cat > /opt/word <<'END'
 open(my $file, "<", "/srv/a 100%/value") or die $!; my $value = <$file>; close $file;
@@ -48,7 +49,8 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
     assert_primary_runs_without_daemon(one);
     pair.wait_in_sync(0);
 
-    // Without the drop-in, redis starts on the secondary and loads the data of this moment.
+    // Without the systemd drop-in that blocks the start, redis starts on the secondary and loads
+    // the data of this moment.
     two.run_shell_command(&format!("rm {DROP_IN}; systemctl daemon-reload"));
     two.run_shell_command("systemctl restart redis-server");
     wait_until(two, "[ $(redis-cli GET key) = first ]");
@@ -58,7 +60,7 @@ pub fn run_stale_redis_scenario(lab: &Arc<Lab>, image: &Path) {
     assert_eq!(send_redis_command(one, "GET key"), "second");
     two.run_shell_command("understudy log cache | grep 'started outside understudy'");
 
-    // The unit is enabled, and no daemon runs during the boot.
+    // Reboot with redis enabled and the Understudy daemon disabled.
     one.run_shell_command("systemctl enable redis-server; systemctl disable understudy");
     one.run_shell_command("touch /run/before-reboot; systemctl reboot");
     wait_until(

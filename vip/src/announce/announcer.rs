@@ -1,4 +1,4 @@
-//! The I/O layer around the announcement schedule and the claim decoder.
+//! The I/O layer around the announcement schedule and the detection of address conflicts.
 //!
 //! Each interface has one thread and two packet sockets. Each socket is bound to one protocol (ARP
 //! or IPv6), and sends and receives complete Ethernet frames.
@@ -53,7 +53,7 @@ pub type ConflictHandler = Box<dyn Fn(AddressConflict) + Send>;
 struct Identity {
     /// The MAC address that is announced for the virtual addresses.
     mac: MacAddr,
-    /// All MAC addresses of this node. Claims from them are not conflicts.
+    /// All MAC addresses of this node. Frames from them never count as address conflicts.
     local_macs: Vec<MacAddr>,
     /// The source address for IPv6 probes.
     link_local: Option<Ipv6Addr>,
@@ -444,7 +444,7 @@ fn bind_packet_socket(fd: &OwnedFd, interface: &Interface, kind: Kind) -> io::Re
     };
     match pnet_datalink::channel(&target, config)? {
         Channel::Ethernet(..) => Ok(()),
-        _ => Err(io::Error::other("not an Ethernet channel")),
+        _ => Err(io::Error::other("the socket does not use Ethernet")),
     }
 }
 

@@ -89,11 +89,11 @@ fn build_arp_frame(
     let mut bytes = vec![0; ETHERNET_LEN + ARP_LEN];
     let (head, body) = bytes.split_at_mut(ETHERNET_LEN);
     let mut ethernet =
-        MutableEthernetPacket::new(head).expect("the buffer fits an Ethernet header");
+        MutableEthernetPacket::new(head).expect("the buffer should fit an Ethernet header");
     ethernet.set_destination(MacAddr::broadcast());
     ethernet.set_source(mac);
     ethernet.set_ethertype(EtherTypes::Arp);
-    let mut arp = MutableArpPacket::new(body).expect("the buffer fits an ARP packet");
+    let mut arp = MutableArpPacket::new(body).expect("the buffer should fit an ARP packet");
     arp.set_hardware_type(ArpHardwareTypes::Ethernet);
     arp.set_protocol_type(EtherTypes::Ipv4);
     arp.set_hw_addr_len(6);
@@ -126,7 +126,7 @@ pub fn build_neighbor_advertisement(address: Ipv6Addr, mac: MacAddr) -> Vec<u8> 
     write_ipv6_headers(&mut bytes, (mac, address), (ALL_NODES_MAC, ALL_NODES));
     let message = &mut bytes[ETHERNET_LEN + IPV6_HEADER_LEN..];
     let mut advert =
-        MutableNeighborAdvertPacket::new(message).expect("the buffer fits the ICMPv6 message");
+        MutableNeighborAdvertPacket::new(message).expect("the buffer should fit the message");
     advert.set_icmpv6_type(Icmpv6Types::NeighborAdvert);
     advert.set_icmpv6_code(Icmpv6Code(0));
     advert.set_flags(NeighborAdvertFlags::Override);
@@ -176,7 +176,7 @@ pub fn build_neighbor_solicitation(
     );
     let message = &mut bytes[ETHERNET_LEN + IPV6_HEADER_LEN..];
     let mut solicit =
-        MutableNeighborSolicitPacket::new(message).expect("the buffer fits the ICMPv6 message");
+        MutableNeighborSolicitPacket::new(message).expect("the buffer should fit the message");
     solicit.set_icmpv6_type(Icmpv6Types::NeighborSolicit);
     solicit.set_icmpv6_code(Icmpv6Code(0));
     solicit.set_target_addr(address);
@@ -198,12 +198,12 @@ fn write_ipv6_headers(
 ) {
     let (head, rest) = bytes.split_at_mut(ETHERNET_LEN);
     let mut ethernet =
-        MutableEthernetPacket::new(head).expect("the buffer fits an Ethernet header");
+        MutableEthernetPacket::new(head).expect("the buffer should fit an Ethernet header");
     ethernet.set_destination(to);
     ethernet.set_source(mac);
     ethernet.set_ethertype(EtherTypes::Ipv6);
     let length = rest.len() - IPV6_HEADER_LEN;
-    let mut ip = MutableIpv6Packet::new(rest).expect("the buffer fits an IPv6 header");
+    let mut ip = MutableIpv6Packet::new(rest).expect("the buffer should fit an IPv6 header");
     ip.set_version(6);
     ip.set_payload_length(length as u16);
     ip.set_next_header(IpNextHeaderProtocols::Icmpv6);
@@ -214,12 +214,12 @@ fn write_ipv6_headers(
 
 fn set_icmpv6_checksum(message: &mut [u8], source: &Ipv6Addr, destination: &Ipv6Addr) {
     let sum = checksum(
-        &Icmpv6Packet::new(message).expect("the buffer fits the ICMPv6 message"),
+        &Icmpv6Packet::new(message).expect("the buffer should fit the message"),
         source,
         destination,
     );
     MutableIcmpv6Packet::new(message)
-        .expect("the buffer fits the ICMPv6 message")
+        .expect("the buffer should fit the message")
         .set_checksum(sum);
 }
 

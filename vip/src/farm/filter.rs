@@ -334,7 +334,8 @@ impl Loader {
     ) -> std::io::Result<Loader> {
         let (jobs, inbox) = channel();
         let (outbox, results) = channel();
-        // The watcher runs in the same namespace, and exits soon after the filter thread.
+        // The thread that watches for changes to the host's rules and addresses runs in the same
+        // network namespace, and exits soon after the filter thread.
         let (job_sender, table) = (jobs.clone(), filter.table().to_owned());
         let on_event = move |event| job_sender.send(Job::HostChanged(event)).is_ok();
         std::thread::Builder::new()
@@ -441,15 +442,16 @@ struct FilterWorker<'a> {
     filter: Filter,
     settings: &'a Settings,
     locals: &'a [LocalAddress],
-    /// For each server, the epoch in which its run (the time between two restarts) joined the farm.
-    /// Only that run's connections are tracked.
+    /// For each server, the membership epoch in which it joined the farm after its latest start.
+    /// Only connections since then are tracked.
     tracked_runs: BTreeMap<Member, u64>,
     /// The filter plan whose nftables rules are loaded, or `None` while the rules that block all
     /// traffic are loaded.
     plan: Option<Plan>,
-    /// The last reported error of a repair that is still outstanding.
+    /// The last reported error from restoring the rules or addresses. `None` unless they still have
+    /// to be restored.
     repair_error: Option<String>,
-    /// The time of the last repair.
+    /// The time at which the rules and addresses were last restored.
     last_repair: Option<Instant>,
 }
 

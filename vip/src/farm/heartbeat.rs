@@ -12,8 +12,8 @@ pub const VERSION: u8 = 1;
 /// A MAC address.
 pub type Mac = [u8; 6];
 
-/// The version of a membership map. Maps are ordered by epoch, and within one epoch the map of the
-/// lower-numbered server wins.
+/// The version of a membership map. Maps are ordered by epoch (a change counter), and within one
+/// epoch the map of the lower-numbered server wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 pub struct MapVersion {
     /// Incremented with every new membership map.
@@ -117,14 +117,14 @@ pub enum HeartbeatError {
     )]
     Version(u8),
     /// The content is inconsistent, or does not match this farm.
-    #[error("rejected a heartbeat from server {0}: {1}")]
+    #[error("rejected a heartbeat from farm server number {0}: {1}")]
     Rejected(Member, &'static str),
 }
 
 impl FarmHeartbeat {
     /// Encodes the heartbeat as MessagePack.
     pub fn encode(&self) -> Vec<u8> {
-        rmp_serde::to_vec(self).expect("encoding a heartbeat into memory cannot fail")
+        rmp_serde::to_vec(self).expect("encoding a heartbeat into memory should not fail")
     }
 
     /// Decodes a heartbeat from untrusted bytes.
@@ -167,13 +167,13 @@ impl FarmHeartbeat {
             return reject("it refers to an unknown server");
         }
         if self.macs.len() != addresses {
-            return reject("it has the wrong number of addresses");
+            return reject("it lists a different number of virtual addresses than this farm has");
         }
         if self.macs.iter().any(|mac| mac[0] & 1 == 1) {
             return reject("it contains a multicast MAC address");
         }
         if self.drains.len() > servers || self.drains.iter().any(|drain| !is_known(drain.member)) {
-            return reject("it drains an unknown server");
+            return reject("it contains a drain command for an unknown server");
         }
         match &self.map {
             Some(map) if !map.is_valid(servers) => reject("its membership map is inconsistent"),

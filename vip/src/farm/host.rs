@@ -82,7 +82,7 @@ pub fn resolve_local_address(
             })
             .ok_or_else(|| {
                 no_interface(
-                    "no interface has an address in the same subnet; specify one with `interface`"
+                    "no interface has an address in its subnet; set `interface` in module.toml"
                         .to_owned(),
                 )
             })?,
@@ -99,8 +99,8 @@ pub fn resolve_local_address(
         .copied();
     let node_ip = node_ip.ok_or_else(|| {
         no_interface(format!(
-            "{} has no non-virtual address of the same family, which the node needs to resolve \
-             the MAC addresses of clients",
+            "{} has no address of its own in the same family (IPv4 or IPv6); the node needs one \
+             to resolve the MAC addresses of clients",
             interface.name
         ))
     })?;
@@ -405,7 +405,7 @@ fn subscribe_to_netlink_groups(
         Ok::<_, Errno>(fd)
     };
     open()
-        .inspect_err(|cause| tracing::warn!(%cause, "failed to subscribe to kernel events for rules and addresses; falling back to polling"))
+        .inspect_err(|cause| tracing::warn!(%cause, "failed to subscribe to kernel notifications of packet filter and address changes; falling back to polling"))
         .ok()
 }
 

@@ -29,7 +29,7 @@ pub const MAX_PAST_DISTRIBUTIONS: usize = 16;
 /// that a delayed heartbeat from before a restart is not mistaken for another restart.
 pub const PAST_RUNS: usize = 4;
 /// Heartbeats from a restarted server are accepted only after none has arrived from its previous
-/// run for this long (two heartbeat intervals).
+/// daemon process for this long (two heartbeat intervals).
 pub const NEW_RUN_SILENCE: Duration = Duration::from_millis(200);
 /// The highest valid epoch of a membership map. The limit prevents the counter from overflowing.
 pub const MAX_EPOCH: u64 = 1 << 62;
@@ -50,8 +50,8 @@ pub const TCP_FLOW_TIMEOUT: &str = "1h";
 /// exceeds [`TCP_CLOSING_TIMEOUT`], so that traffic on a half-closed connection refreshes the entry
 /// in time.
 pub const TCP_TRANSIENT_TIMEOUT: &str = "60s";
-/// The time after a FIN or RST during which the remaining packets of the connection do not count as
-/// traffic.
+/// The time after a FIN or RST during which the remaining packets of the connection do not restore
+/// its long tracking timeout.
 pub const TCP_CLOSING_TIMEOUT: &str = "20s";
 /// The time for which a UDP sender is tracked after its last datagram.
 pub const UDP_FLOW_TIMEOUT: &str = "3m";

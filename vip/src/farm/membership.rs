@@ -96,8 +96,8 @@ pub struct Membership {
     /// The time at which `map` was adopted.
     adopted_at: Duration,
     past_distributions: Vec<PastDistribution>,
-    /// For each server and its current run ID, the epoch in which that run joined the farm: the
-    /// earliest that any membership map has reported.
+    /// The membership epoch in which each server joined the farm, by server and run ID (which
+    /// changes with every restart). If membership maps disagree, the earliest epoch is kept.
     joined: BTreeMap<(Member, u64), u64>,
     drains: BTreeMap<Member, DrainCommand>,
     up: bool,
@@ -360,8 +360,8 @@ impl Membership {
         let until = now + self.settings.lost_after;
         for entry in map.seats.iter().filter(|entry| entry.member != self.me) {
             let serving = map.serving.contains(entry.member);
-            // An older membership map may list an earlier run of the server, so it must not replace
-            // a newer presumption.
+            // An older membership map may describe the server as it was before a restart, so it
+            // must not replace an entry that came from a newer map.
             if self
                 .presumed
                 .get(&entry.member)
@@ -404,9 +404,9 @@ impl Membership {
             .peers
             .get(&member)
             .filter(|_| self.is_reachable(member, now));
-        // A heartbeat with a different run ID overrides the presumption that the server is alive
-        // only if it arrived after the presumption was made. An earlier one may predate a restart
-        // of the server.
+        // A heartbeat with a different run ID shows that the server has restarted. It overrides the
+        // presumed state only if it arrived after that state was recorded. An earlier heartbeat may
+        // itself date from before the restart.
         let later = |peer: &Peer, presumed: &PresumedMember| {
             peer.last_seen
                 .is_some_and(|last_seen| last_seen + self.settings.lost_after > presumed.until)
@@ -686,8 +686,9 @@ impl Membership {
 }
 
 impl Peer {
-    /// Returns true if the heartbeat is newer than the last one. While one run is active, a
-    /// heartbeat from a different run is treated as a delayed one from an earlier run.
+    /// Returns true if the heartbeat is newer than the last one. While heartbeats with the current
+    /// run ID keep arriving, one with a different run ID is treated as a delayed heartbeat from
+    /// before the peer's restart.
     fn is_newer_heartbeat(&self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
         if heartbeat.run == self.run {
             return heartbeat.number > self.heartbeat_number;
@@ -698,8 +699,8 @@ impl Peer {
         silent && !self.past_runs.contains(&heartbeat.run)
     }
 
-    /// Records the heartbeat. Returns true if it is the first of its run, which requires an
-    /// immediate heartbeat in response.
+    /// Records the heartbeat. Returns true if it is the first one received since the peer started,
+    /// which requires an immediate heartbeat in response.
     fn record_heartbeat(&mut self, heartbeat: &FarmHeartbeat, now: Duration) -> bool {
         let is_new_run = self.last_seen.is_none() || heartbeat.run != self.run;
         if heartbeat.run != self.run && self.last_seen.is_some() {

@@ -50,14 +50,14 @@ pub struct Plan {
 /// The local view of the farm's servers at the time a filter plan is computed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerKnowledge {
-    /// True if the membership map lists this server as it has been running since its last restart.
-    /// Otherwise it accepts no connections and does not respond to ARP, whatever the map assigns to
-    /// its number.
+    /// True if the membership map has an entry for this server that dates from after its last
+    /// restart. Otherwise it accepts no connections and does not respond to ARP, whatever the map
+    /// assigns to its number.
     pub is_in_map: bool,
     /// The MAC addresses of the live servers.
     pub macs: BTreeMap<Member, Vec<Mac>>,
     /// The servers that have loaded the rules for the current membership map and have therefore
-    /// released the buckets that they no longer own.
+    /// stopped accepting new connections in the hash buckets that they no longer own.
     pub released: Members,
 }
 
@@ -304,8 +304,8 @@ mod tests {
         );
     }
 
-    /// A dead server has no connections, so its share is taken over immediately and unknown packets
-    /// get RST.
+    /// A dead server has no connections, so its share is taken over immediately and packets of
+    /// unknown connections get RST.
     #[test]
     fn dead_servers_share_has_no_previous_owner() {
         let history = [PastDistribution {

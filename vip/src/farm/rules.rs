@@ -683,10 +683,10 @@ impl RulesetBuilder<'_> {
                 self.add_chain(&format!("{name}_new"), &new_connection_rules);
                 lines.push(format!("{IS_SYN} goto {name}_new"));
                 lines.push(established_rule);
-                // Pass an unknown packet to the kernel only in buckets where no other server can
-                // have its connection; a reset is correct there. This must be an allow list: with a
-                // deny list, a lookup that finds nothing during a rule change would cause a wrong
-                // RST.
+                // Pass a packet of an untracked connection to the kernel only in buckets where no
+                // other server can have its connection; a reset is correct there. This must be an
+                // allow list: with a deny list, a lookup that finds nothing during a rule change
+                // would cause a wrong RST.
                 let uncontested: Vec<_> = find_ranges_without_previous_owners(plan)
                     .into_iter()
                     .map(|(from, to)| (from, to, format!("goto {accept_chain}")))

@@ -35,7 +35,8 @@ pub struct Farm {
     loader: Option<Loader>,
     schedule: FarmSchedule,
     retry_at: Duration,
-    /// The time at which the ARP lease must be renewed in the kernel.
+    /// The time at which this server's expiring permission to respond to ARP must be renewed in the
+    /// kernel.
     renew_at: Duration,
     last_error: Option<String>,
     /// Messages for the operator that have not been collected yet.
@@ -137,7 +138,7 @@ impl Farm {
             if let Err(err) = farm.remove_addresses_and_rules() {
                 warn!(
                     module = farm.settings.module,
-                    "cleanup after a failed start also failed: {err}"
+                    "failed to clean up after the farm could not be started: {err}"
                 );
             }
             farm.stopped = true;
@@ -195,7 +196,7 @@ impl Farm {
         if heartbeat.from != from {
             return Err(HeartbeatError::Rejected(
                 from,
-                "the server name in it does not match its sender",
+                "it names a different server as its sender",
             )
             .into());
         }
@@ -241,7 +242,7 @@ impl Farm {
                 JobResult::Loaded(_, Err(err)) => {
                     warn!(
                         module = self.settings.module,
-                        "failed to update the farm's rules (will retry): {err}"
+                        "failed to update the farm's nftables rules (will retry): {err}"
                     );
                     self.last_error = Some(err.to_string());
                     self.retry_at = now + limits::RETRY_DELAY;
@@ -307,7 +308,7 @@ impl Farm {
         if changed && plan.answers_arp {
             info!(
                 module = self.settings.module,
-                epoch, "this node answers ARP for the farm's addresses"
+                epoch, "this node now answers ARP requests for the farm's addresses"
             );
             self.schedule.start(now);
         } else if !plan.answers_arp {

@@ -194,7 +194,7 @@ impl Settings {
             if address.prefix == 0 || address.prefix > bits {
                 return Err(self.make_settings_error(
                     format!("the prefix length {} for {}", address.prefix, address.ip),
-                    "the prefix length of its network",
+                    "1 to 32 for IPv4, or 1 to 128 for IPv6",
                 ));
             }
             if address.ip.is_multicast() || address.ip.is_unspecified() || address.ip.is_loopback()
@@ -247,7 +247,7 @@ impl Settings {
             }
             if !seen.insert((rule.protocol, rule.port)) {
                 let found = format!("two rules for {} port {}", rule.protocol.name(), rule.port);
-                return Err(self.make_settings_error(found, "one"));
+                return Err(self.make_settings_error(found, "one rule per protocol and port"));
             }
         }
         Ok(())

@@ -87,8 +87,8 @@ impl Shares {
         let length = buckets.len() as u64;
         let pseudo_random =
             scramble_bits(u64::from(from) << 40 | length << 8 | members.len() as u64);
-        // The first server and the rounding are pseudo-random; otherwise the same server would
-        // always get the remainder.
+        // Choose the first server and the rounding pseudo-randomly. Otherwise, the same server
+        // would always get the buckets that are left over after the division.
         let first = (pseudo_random % members.len() as u64) as usize;
         let fraction = (pseudo_random >> 20) % total;
         let (mut cumulative_weight, mut at) = (0, 0);

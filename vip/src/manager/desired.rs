@@ -150,8 +150,8 @@ impl DesiredAddress {
         }
         if self.ip.is_unspecified() || self.ip.is_multicast() || self.ip.is_loopback() {
             return Some(
-                "it is unspecified, multicast or loopback: choose an address in the network that \
-                 clients use"
+                "it is an unspecified (all-zero), multicast or loopback address: choose an address \
+                 in the network that clients use"
                     .into(),
             );
         }
@@ -170,7 +170,7 @@ impl DesiredAddress {
                 "it is IPv4-mapped: use IPv4 notation"
             }
             IpAddr::V6(ip) if self.interface.is_none() && is_link_local(ip) => {
-                "a link-local address is valid on every interface: specify the interface"
+                "a link-local address does not identify a network: specify the interface"
             }
             _ => return None,
         };

@@ -50,11 +50,11 @@ pub enum Event {
         module: String,
         /// The virtual address.
         ip: IpAddr,
-        /// The interface on which the claim was received.
+        /// The interface on which the conflict was detected.
         interface: String,
         /// The MAC address of the other host.
         mac: MacAddr,
-        /// False if the claim was seen before this node acquired the address.
+        /// False if the conflict was detected before this node acquired the address.
         held: bool,
     },
     /// The address has disappeared from its interface. With [`LossPolicy::Restore`], it will be
@@ -109,7 +109,7 @@ pub enum VipError {
         err: std::io::Error,
     },
     /// Adding or removing the address failed.
-    #[error("{ip} on {interface}: {err}")]
+    #[error("failed to add or remove {ip} on {interface}: {err}")]
     Address {
         /// The virtual address.
         ip: IpAddr,
@@ -124,8 +124,9 @@ pub enum VipError {
     ListInterfaces(#[source] AddressError),
     /// The file that records the held addresses could not be read or written.
     #[error(
-        "failed to access the record of virtual addresses {path}: {reason}; manually remove any \
-         addresses left by a dead daemon (ip address del), then delete this file"
+        "failed to access {path}, which lists this node's virtual addresses: {reason}; if the file \
+         is damaged, manually remove any addresses left by a dead daemon (ip address del), then \
+         delete the file"
     )]
     Record {
         /// The path of the file.
@@ -134,7 +135,7 @@ pub enum VipError {
         reason: String,
     },
     /// A thread or its runtime could not be started, or has exited.
-    #[error("the virtual address thread failed: {0}")]
+    #[error("the thread that manages the virtual addresses failed: {0}")]
     Thread(String),
 }
 

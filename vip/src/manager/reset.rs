@@ -187,7 +187,9 @@ fn parse_socket_id(body: &[u8]) -> Option<SocketId> {
 }
 
 fn source_address(family: u8, id: &SocketId) -> IpAddr {
-    let bytes: [u8; 16] = id[SOURCE].try_into().expect("the range is 16 bytes long");
+    let bytes: [u8; 16] = id[SOURCE]
+        .try_into()
+        .expect("the source address should be 16 bytes long");
     match family {
         INET => Ipv4Addr::new(bytes[0], bytes[1], bytes[2], bytes[3]).into(),
         _ => Ipv6Addr::from(bytes).to_canonical(),

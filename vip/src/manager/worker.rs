@@ -433,7 +433,10 @@ impl Worker {
             &self.record,
             self.entries.iter().map(HeldAddress::to_record).collect(),
         ) {
-            tracing::warn!("{err}: if the daemon crashes, the addresses must be removed manually");
+            tracing::warn!(
+                "{err}. The virtual addresses keep working, but must be removed manually if the \
+                 daemon crashes"
+            );
         }
     }
 
@@ -593,7 +596,7 @@ impl Worker {
 /// Sends an event without blocking, because a hung listener must not delay a takeover.
 fn send_event(events: &SyncSender<Event>, event: Event) {
     if let Err(err) = events.try_send(event) {
-        tracing::warn!("dropped a virtual address event: {err}");
+        tracing::warn!("failed to report a virtual address event to the daemon: {err}");
     }
 }
 

@@ -383,7 +383,7 @@ fn externally_removed_rules_and_addresses_are_restored() {
         }
         assert_new_connections_served(&servers, 3, 4);
     }
-    // The farm's own changes must not produce a notice.
+    // The farm's own rule changes must not produce a message for the operator.
     assert!(
         servers
             .with_farm(3, |farm, _| farm.take_operator_messages())

@@ -107,7 +107,7 @@ impl Connection {
 /// The observations of one long-lived connection.
 #[derive(Clone, Default, Debug)]
 pub struct ConnectionStats {
-    /// All servers that have responded.
+    /// The names of all servers that have responded on this connection.
     pub servers: Vec<String>,
     /// True if the connection has broken.
     pub broken: bool,

@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use testbed::net::Namespace;
 
 const SERVERS: usize = 3;
-/// The index of the clients' host, which follows those of the servers.
+/// The index of the host that runs the clients. The servers' hosts have the lower indices.
 const CLIENT: usize = SERVERS;
 const LONG_CONNECTIONS: usize = 40;
 
@@ -222,8 +222,8 @@ fn measure_connection_distribution(
     ])
 }
 
-/// Returns the number of connections that broke or moved, among those that were not served by
-/// `dead`.
+/// Returns the number of connections that broke or moved to another server although they did not
+/// start on the failed server `dead`.
 fn count_disrupted_connections(stats: &[ConnectionStats], dead: &str) -> f64 {
     stats
         .iter()
@@ -318,7 +318,7 @@ fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize>
     Ok(index + 1)
 }
 
-/// Returns the client ports that are assigned to `server`.
+/// Returns client source ports whose connections the farm assigns to `server`.
 fn find_ports_assigned_to(
     servers: &Servers,
     queried_server: usize,

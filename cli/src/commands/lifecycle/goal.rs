@@ -17,8 +17,8 @@ use std::time::Duration;
 /// after a switchover, for the old primary to become secondary.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reason codes of a waiting node that only an operator, or the return of the other node, can
-/// resolve.
+/// The reason codes of a waiting node that cannot proceed until an operator intervenes or the other
+/// node returns.
 const BLOCKING_REASON_CODES: [&str; 16] = [
     "first_start",
     "split",
@@ -127,7 +127,8 @@ impl Goal {
             };
         }
         match overall {
-            // While any node is in transition, the others may only be waiting for it.
+            // Do not report the command as blocked while a node is still changing state, because
+            // the blocked nodes may only be waiting for that node.
             Progress::Blocked(_)
                 if status.nodes.iter().any(|node_status| {
                     node_status.is_in_transition() && node_status.trouble.is_none()
@@ -191,7 +192,7 @@ impl Goal {
             )
         };
         match node_status.state.as_str() {
-            // The node keeps retrying and failing for the same reason.
+            // `trouble` is set when the node keeps retrying and failing for the same reason.
             "WAIT" | "SECOND" if node_status.trouble.is_some() => Progress::Blocked(reason()),
             _ if node_status.is_in_transition() => Progress::Pending,
             "STOP" if self.has_changed_state(node_status) => Progress::Failed(reason()),

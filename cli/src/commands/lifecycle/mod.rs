@@ -138,7 +138,8 @@ impl<'a> Invocation<'a> {
         let before = node::fetch_module_status(global, self.module)?;
         let mut loss = None;
         match self.accept {
-            // If replicas already exist, the daemon rejects `--accept first`.
+            // Compare the nodes' data only before the first sync. After it, the daemon rejects
+            // `--accept first`.
             Some(Accept::First) if before.is_mirror_before_first_sync() => {
                 print_initial_sync_report(&before, self.node, self.replace, global)?
             }

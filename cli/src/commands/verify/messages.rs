@@ -91,7 +91,7 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
     let effect = if subject.is_module {
         "swaps the roles"
     } else {
-        "prints the steps"
+        "prints the manual steps for swapping the roles"
     };
     let inspect = if status.conflict_copies.is_empty() {
         let command = subject.format_verify_command("--preserve");
@@ -119,9 +119,10 @@ pub fn describe_next_steps(subject: &Subject, status: &VerifyStatus) -> String {
 /// Returns the steps that repair a stand-alone pair from its secondary.
 pub fn describe_manual_switchover_steps(subject: &Subject) -> String {
     format!(
-        "(1) on the primary, run `{}`; (2) stop the application, then `understudy mount`, then \
-         `understudy receive`; (3) start `understudy receive` on the previous primary and \
-         `understudy mount` on the other node; (4) when `status` shows PRIM there, run `{}` there",
+        "(1) on the primary, run `{}`; (2) stop the application, then stop `understudy mount`, \
+         then stop `understudy receive`; (3) start `understudy receive` on the previous primary \
+         and `understudy mount` on the other node; (4) when `status` shows PRIM on the new \
+         primary, run `{}` there",
         subject.format_verify_command("--preserve"),
         subject.format_verify_command("--repair"),
     )
@@ -157,8 +158,8 @@ pub fn build_incomplete_error(operation: String, status: &VerifyStatus) -> Failu
              again; {waiver}"
         ),
         Some(PreserveFailure::Changed) => "run the command again".to_owned(),
-        Some(PreserveFailure::Interrupted) => "check the secondary's log, wait until both nodes \
-            are in sync and run the same version, and run the command again"
+        Some(PreserveFailure::Interrupted) => "check the secondary's log, make sure that both \
+            nodes are in sync and have the same version, and run the command again"
             .to_owned(),
         None => "see `understudy status`, and run the command again".to_owned(),
     };
@@ -218,7 +219,7 @@ pub fn verify_status_to_result(
             ),
         ),
         Some(remaining) => (
-            format!("the repair from {source} left {remaining} of {differences}"),
+            format!("the repair from {source} left {remaining} of {differences} unrepaired"),
             "check the logs and the disks of both nodes".to_owned(),
         ),
     };

@@ -135,7 +135,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
     let operation = format!("cannot repair {} from {source}", subject.name);
     let fail = |kind, cause: &str, hint: &str| Err(Failure::new(kind, &operation, cause, hint));
     if subject.is_module && subject.nodes.is_none() {
-        let hint = "start it, and wait until both nodes are in sync";
+        let hint = "start the module, and wait until both nodes are in sync";
         return fail(FailureKind::Refused, "the module has no primary", hint);
     }
     let [primary, secondary] =
@@ -150,22 +150,24 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
             &hint,
         )
     } else if !subject.is_module {
-        let cause = "the source must be the primary, and there is no cluster to swap the roles";
+        let cause = "a repair can only copy from the primary, and without a cluster the roles \
+                     cannot be swapped automatically";
         fail(
             FailureKind::Refused,
             cause,
             &messages::describe_manual_switchover_steps(subject),
         )
     } else if args.no_wait {
-        let cause = "this command has to wait for the swap before it can repair";
+        let cause = "a repair from the secondary has to swap the roles first and wait for that";
         fail(FailureKind::Usage, cause, "leave out --no-wait")
     } else {
         Ok(Side::Secondary)
     }
 }
 
-/// Sets the name of the node that stores each conflict copy. Roles may have been swapped since
-/// `subject` was looked up, so `ran_on` gives the role that the verifying node had at that time.
+/// Fills in the name of the node that stores each conflict copy. `subject` holds the roles at the
+/// start of the command, which may have been swapped since. `ran_on` is the role that the node that
+/// ran this verify had at the start.
 fn fill_conflict_copy_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
     for copy in &mut status.conflict_copies {
         let side = if copy.side == ran_on {
@@ -191,7 +193,8 @@ struct Primary<'a> {
 }
 
 impl<'a> Primary<'a> {
-    /// Addresses the node that had the role `side` when `subject` was looked up.
+    /// Creates a client for the engine on the node that had the role `side` at the start of the
+    /// command.
     fn new(replica: &'a Replica, subject: &'a Subject, side: Side, global: &'a Global) -> Self {
         Primary {
             replica,
@@ -247,7 +250,7 @@ fn new_progress_bar() -> ProgressBar {
     ProgressBar::new(0).with_style(style)
 }
 
-/// One execution of the command.
+/// The state of one run of `understudy verify`.
 struct Verification<'a> {
     args: &'a VerifyArgs,
     global: &'a Global,
@@ -329,9 +332,8 @@ impl Verification<'_> {
         } else if args.preserve {
             Preserve::Both
         } else if self.source == Side::Secondary {
-            // Preserve the current primary's version now. After the swap, the application writes on
-            // the other node, and the resync overwrites those regions here before the repair could
-            // preserve them.
+            // Save the current primary's version as a conflict copy before the roles are swapped.
+            // After the swap, the resync may overwrite that version before the repair can save it.
             Preserve::Primary
         } else {
             Preserve::Overwritten
@@ -375,7 +377,8 @@ impl Verification<'_> {
         self.started.elapsed() > self.args.timeout
     }
 
-    /// Requests a swap from the node that was the primary, which refuses if it no longer is.
+    /// Requests a switchover from the original primary. That node refuses if it has lost the
+    /// primary role in the meantime.
     fn request_switchover(&self, dry_run: bool) -> EngineResult {
         let request = api::Request::Swap(api::ModuleCommand {
             module: self.subject.name.clone(),

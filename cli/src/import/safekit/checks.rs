@@ -245,7 +245,7 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
         if interval.is_some() || timeout.is_some() {
             let interval = interval.unwrap_or(DEFAULT_INTERVAL);
             check.interval = Some(format_duration(interval));
-            // A check must finish before its next run.
+            // Limit the timeout to the interval, because a check must finish before its next run.
             check.timeout = Some(format_duration(
                 timeout.unwrap_or(DEFAULT_TIMEOUT).min(interval),
             ));
@@ -295,7 +295,7 @@ fn add_notes_for_local_address_check<'a>(
             .unwrap_or_default();
         attrs.ignore_attributes(&["interval"]);
         reader.report_unused_attributes(attrs);
-        // The module's own virtual addresses are always monitored.
+        // No check is needed for the module's own virtual addresses, which are always monitored.
         if draft
             .virtual_ip
             .iter()

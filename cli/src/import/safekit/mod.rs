@@ -106,7 +106,7 @@ fn read_service<'a>(
     reader.report_replaced_attributes(
         &mut attrs,
         &["boot_delay"],
-        "there is no start delay; use `depends_on` to wait for another module",
+        "understudy has no start delay; use `depends_on` to wait for another module",
     );
     reader.report_replaced_attributes(
         &mut attrs,
@@ -228,12 +228,12 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
         }
         reader.report_replaced_attributes(&mut attrs, &["pulse", "timeout"], timing_note);
         reader.report_unused_attributes(attrs);
-        // Before version 7.2, the addresses were listed here.
+        // SafeKit versions before 7.2 listed the server addresses as children of this element.
         reader.report_children_as_unknown(child);
     }
 }
 
-/// Reads `<user>`, without which SafeKit calls no scripts.
+/// Reads the `<user>` element, which enables and configures SafeKit's start and stop scripts.
 fn read_user_scripts<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
     let stop = reader
@@ -416,7 +416,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
 fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
     let (line, directory) = (attrs.line, attrs.take("dir").unwrap_or_default());
-    // The secondary's copy is always readable and never writable.
+    // Ignore `mode`, because in understudy the secondary's copy is always read-only.
     attrs.ignore_attributes(&["mode"]);
     reader.report_unused_attributes(attrs);
     if !directory.starts_with('/') {
@@ -483,7 +483,7 @@ fn escape_pattern(path: &str) -> String {
 /// if in doubt, because a file that is excluded by mistake is lost with its node.
 fn regex_to_pattern(expression: &str) -> Option<String> {
     let end = |text: &str| text.strip_suffix('$').and_then(literal_regex_to_pattern);
-    // A suffix match in any directory.
+    // `.*SUFFIX$` matches files with that suffix in any directory.
     if let Some(end) = expression
         .trim_start_matches('^')
         .strip_prefix(".*")
@@ -520,14 +520,14 @@ fn literal_regex_to_pattern(expression: &str) -> Option<String> {
 // call those that started and stopped the application, with `safekit.sh` emulating the `safekit`
 // command. Script lines that need SafeKit features beyond that emulation get an import note.
 
-/// Variables that SafeKit set and whose paths do not exist after the migration.
+/// SafeKit's environment variables for directories that no longer exist after the migration.
 const PATH_VARIABLES: [&str; 4] = ["SAFEVAR", "SAFEUSERVAR", "SAFEUSERCONF", "SAFEBIN"];
 
-/// The SafeKit scripts that are never called, each with its replacement.
+/// The SafeKit scripts that understudy never calls, each with advice on how to replace it.
 const UNUSED_SCRIPTS: [(&str, &str); 13] = [
     (
         "prestart",
-        "it stopped leftover processes before the start. Move anything else that it did into \
+        "SafeKit ran it to stop leftover processes before the start. Move any other actions into \
          `start`",
     ),
     ("poststop", "move its actions to the end of `stop`"),
@@ -549,7 +549,7 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
         "run its commands once on both nodes, such as `systemctl disable` for units that the \
          module starts",
     ),
-    ("deconfig", "there is nothing to undo"),
+    ("deconfig", "understudy has no configuration step to undo"),
     (
         "state",
         "a check of kind `script` reports the application's health",
@@ -598,8 +598,8 @@ fn convert_scripts(
         new_notes.add_action_required_note(
             0,
             "start_both",
-            "it ran on both nodes: create a module of kind `farm` for anything that must keep \
-             doing so",
+            "it ran on both nodes: create a module of kind `farm` for anything that must still run \
+             on both",
         );
     }
     notes.append(&mut new_notes.notes);
@@ -715,7 +715,7 @@ fn suggest_replacement(word: &str) -> (bool, &'static str) {
             true,
             "it refers to SafeKit's directories or tools, which are removed with SafeKit",
         ),
-        _ => (true, "it has no known replacement"),
+        _ => (true, "understudy has no known replacement for it"),
     }
 }
 

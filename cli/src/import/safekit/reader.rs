@@ -26,7 +26,7 @@ pub(super) fn parse_xml<'a>(
     if text.contains("<!ENTITY") {
         return Err(import_error(
             format!("{file} defines entities"),
-            "expand them manually and remove their definitions",
+            "expand the XML entities manually and remove their definitions",
         ));
     }
     let options = ParsingOptions {
@@ -249,7 +249,7 @@ impl<'a> Reader<'a> {
             self.notes.add_info(
                 attrs.line,
                 &*attrs.element,
-                format!("{name} = \"{value}\" is not a usable duration, so the default applies"),
+                format!("{name} = \"{value}\" is not a positive duration, so the default applies"),
             );
         }
         time
@@ -270,7 +270,7 @@ impl<'a> Reader<'a> {
             self.notes.add_action_required_note(
                 attrs.line,
                 &*attrs.element,
-                format!("{name} = \"{value}\" is not a usable number"),
+                format!("{name} = \"{value}\" is not an integer in the allowed range"),
             );
         }
         number

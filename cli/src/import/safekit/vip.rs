@@ -16,8 +16,8 @@ pub(super) fn read_virtual_ips<'a>(
     let mut attrs = reader.read_attributes(node);
     let reset = attrs.take_and_compare("tcpreset", "off").then_some(false);
     if attrs.take_and_compare("scriptcontrol", "on") {
-        let text = "scripts enabled and disabled the address: use `understudy undrain` and \
-             `understudy drain` instead; see docs/farm.md";
+        let text = "in SafeKit, scripts enabled and disabled the address: use \
+             `understudy undrain` and `understudy drain` instead; see docs/farm.md";
         reader
             .notes
             .add_action_required_note(attrs.line, "<vip>", text);
@@ -233,7 +233,7 @@ fn read_load_balancing_rule<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dra
         reader.notes.add_info(
             line,
             element,
-            "on_ipid: clients are distinguished by address and port instead",
+            "on_ipid is not supported: clients are distinguished by address and port instead",
         );
     }
     match port.parse::<u16>() {

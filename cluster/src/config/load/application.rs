@@ -427,8 +427,8 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
     })
 }
 
-/// Returns the check's interval without reporting errors. The default timeout is capped at this
-/// value.
+/// Returns the check's interval without reporting parse errors. The caller needs it to cap the
+/// check's default timeout.
 fn read_check_interval_silently(section: &Section<'_>) -> Duration {
     let set = section
         .get("interval")

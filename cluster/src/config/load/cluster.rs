@@ -101,8 +101,8 @@ fn read_timing_profile(root: &Section<'_>) -> Option<Profile> {
         }
     }
     times.report_unknown_keys();
-    // Skip the consistency check after a parse error, because it would use profile defaults that
-    // the operator did not write.
+    // After a parse error, do not check the timings against each other: the invalid value was
+    // replaced by the profile's default, which the operator did not write.
     if is_valid && let Some(fault) = profile.validation_error() {
         times.report_error(
             format!("inconsistent timings ({fault})"),
@@ -245,8 +245,8 @@ fn check_networks_match(
         || !networks.iter().any(|network| network.replication)
     {
         value.report_error(
-            "networks that lack a role",
-            "at least one with the role heartbeat and one with replication",
+            "no heartbeat network or no replication network",
+            "at least one network with the role \"heartbeat\" and one with \"replication\"",
         );
         return false;
     }

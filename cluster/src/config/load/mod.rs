@@ -302,8 +302,8 @@ fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -
     is_unique
 }
 
-/// Combines an optional setting with its validation result. Returns `None` only if the setting is
-/// present and invalid.
+/// Converts the result of parsing an optional setting: absent (`None`) becomes `Some(None)`,
+/// invalid (`Some(None)`) becomes `None`, and a valid value is unchanged.
 fn transpose_optional_setting<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }

@@ -358,8 +358,8 @@ fn build_module_problem(
     )
 }
 
-/// Takes the first quoted string in `found` and returns the number of the first line of `text` that
-/// contains it, or 0 if there is none.
+/// Returns the number of the first line of `text` that contains the offending value, or 0 if there
+/// is none. The value is the first quoted string in the error description `found`.
 fn find_line_of_value(text: &str, found: &str) -> usize {
     let needle = found.split('"').nth(1).unwrap_or_default();
     let is_match = |line: &str| {
@@ -487,7 +487,7 @@ fn check_dependencies_run_on_same_nodes(valid: &[&Module], problems: &mut Vec<(S
     }
 }
 
-// Parsing of `[[replicate]]`.
+// Parses the `[[replicate]]` tables.
 
 pub(super) fn read_replicated_dirs(
     root: &Section<'_>,
@@ -543,7 +543,8 @@ fn check_directory_is_distinct(
         );
         return false;
     }
-    // `--directory` takes a name or a path, so a name among several must not look like a path.
+    // The `--directory` option accepts a name or a path, so if a module has several directories,
+    // their names must not look like paths.
     if !taken.is_empty()
         && (replicate.name.contains('/') || replicate.name.len() > limits::MAX_DIRECTORY_NAME_LEN)
     {

@@ -88,7 +88,7 @@ fn unreadable_files_are_rejected() {
         "cluster.toml",
         &"#".repeat(limits::MAX_FILE_BYTES as usize + 1),
     );
-    assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("a larger file"));
+    assert!(dir.format_problem_lines(load_cluster(dir.path()))[0].contains("larger than"));
 }
 
 #[test]

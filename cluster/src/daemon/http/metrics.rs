@@ -161,7 +161,7 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
     ];
     out.write_gauge(
         "node_info",
-        "Identity of this node; always 1",
+        "Information about this node, in the labels; always 1",
         [(node, 1.0)],
     )?;
     let port = |port: &'static str| vec![("port", port.to_owned())];

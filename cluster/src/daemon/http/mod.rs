@@ -299,9 +299,9 @@ async fn reload_tls_files_periodically(mut protected: TlsEndpoint) {
 #[derive(Clone)]
 struct LimitingAcceptor {
     pub slots: Arc<PortSlots>,
-    /// Whether the connection limiter trusts a client, and so protects its connections from
-    /// eviction, once it has been sent a response. Over TLS every client gets a response, so it
-    /// must authenticate instead.
+    /// If true, a client counts as trusted once it has been sent a response, and the connection
+    /// limiter then does not evict its connections. False for TLS ports: the handshake sends data
+    /// to every client, so a client must authenticate to be trusted.
     pub trust_on_response: bool,
 }
 

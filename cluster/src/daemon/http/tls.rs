@@ -199,7 +199,7 @@ fn load_server_config(settings: &Tls) -> Result<ServerConfig, Failure> {
         build_file_error(
             &settings.certificate,
             err,
-            "use a different build of understudy",
+            "this build of understudy cannot set up TLS; install a different build",
         )
     })?;
     let hint = format!(

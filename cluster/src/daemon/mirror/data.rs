@@ -34,7 +34,7 @@ use uuid::Uuid;
 #[derive(Debug)]
 pub struct LocalReplica {
     directories: Vec<DirectoryOptions>,
-    /// The last known identity.
+    /// The replica's last known metadata (generation and sync state).
     identity: Option<Identity>,
     state: PathBuf,
     run: PathBuf,
@@ -112,7 +112,8 @@ impl LocalReplica {
             .is_none_or(|identity| identity.current.is_nil())
     }
 
-    /// Updates the identity from the engine's status. Returns true if it has changed.
+    /// Updates the cached replica metadata from the engine's status. Returns true if it has
+    /// changed.
     pub fn update_from_engine_status(&mut self, view: &EngineView) -> bool {
         let has_changed = view.identity.is_some() && self.identity != view.identity;
         if has_changed {
@@ -121,8 +122,8 @@ impl LocalReplica {
         has_changed
     }
 
-    /// Reads the replica from disk. No engine may be running. If no directory can be read, the last
-    /// known identity remains.
+    /// Reads the replica's metadata from disk. No engine may be running. If no directory can be
+    /// read, the last known metadata is kept.
     pub fn read_from_disk(&mut self) {
         let copies = (self.directories.iter())
             .filter_map(|directory| conflict_commands::list_copies_offline(&directory.path).ok())
@@ -209,7 +210,8 @@ impl LocalReplica {
         }
     }
 
-    /// Records the holder of the failover lease. Fails unless the given session is the current one.
+    /// Records the holder of the failover lease. Fails unless the given replication session is the
+    /// current one.
     pub fn record_lease_holder(
         &mut self,
         holder: LeaseHolder,
@@ -225,8 +227,8 @@ impl LocalReplica {
         self.record_identity_change(&change, engine_running, app_running)
     }
 
-    /// Records consent to the peer's generation `next`. Fails if the engine has started a
-    /// generation that the daemon has not seen yet.
+    /// Records that this node allows the peer to continue alone with data generation `next`. Fails
+    /// if the local engine has started a generation that the daemon has not seen yet.
     pub fn record_consent_to_peer_generation(
         &mut self,
         next: Generation,
@@ -235,7 +237,8 @@ impl LocalReplica {
     ) -> Result<(), Failure> {
         let from = match (&self.identity, &self.unavailable) {
             (Some(identity), _) => identity.current,
-            // The missing disk may hold the newest data, and nothing can be recorded on it.
+            // Do not consent: the unavailable disk may hold the newest data, and the consent cannot
+            // be recorded on it.
             (None, Some(reason)) if OfflineReplica::may_exist(&self.directories, &self.state) => {
                 let operation = "cannot update the replication metadata";
                 return Err(Failure::new(FailureKind::Failed, operation, reason, ""));
@@ -250,8 +253,8 @@ impl LocalReplica {
         )
     }
 
-    /// Durably records a change to the replica's identity, through the engine if it is running and
-    /// directly on disk otherwise.
+    /// Durably records a change to the replica's metadata (generation and sync state), through the
+    /// engine if it is running and directly on disk otherwise.
     ///
     /// It is never recorded directly while the application is running. That would remove the mounts
     /// left by a dead engine, and the application would continue on the backing directories.
@@ -263,8 +266,8 @@ impl LocalReplica {
     ) -> Result<(), Failure> {
         if engine_running {
             match engine::record_identity_change(&self.run, &self.module, change) {
-                // Apply the change to the cached identity, which the engine's next status update
-                // replaces.
+                // Also apply the change to the cached metadata, so that it is current until the
+                // engine's next status update replaces it.
                 Ok(()) => {
                     if let Some(identity) = self
                         .identity
@@ -280,13 +283,13 @@ impl LocalReplica {
             }
         }
         if app_running {
-            let reason = "the application is still running on the directory of a replication \
-                 engine that has exited";
+            let reason = "the replication engine has exited, but the application is still using \
+                          the replicated directory";
             return Err(Failure::new(
                 FailureKind::Refused,
                 "cannot update the replication metadata",
                 reason,
-                "wait until the application has been stopped",
+                "wait until the daemon has stopped the application",
             ));
         }
         let recorded = OfflineReplica::open(&self.directories, &self.state)
@@ -294,7 +297,8 @@ impl LocalReplica {
         match recorded {
             Ok(identity) => self.identity = Some(identity),
             Err(failure) => {
-                // Without a durable intent, this node cannot be promoted.
+                // This node may be promoted only after it has recorded that intent on disk, so
+                // treat the replica as unavailable.
                 if matches!(change, IdentityChange::RecordIntent(_)) && self.is_replica() {
                     self.set_unavailable(Some(&failure));
                 }

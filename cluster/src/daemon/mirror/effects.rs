@@ -274,8 +274,9 @@ impl Mirror {
         if self.view.as_ref().is_some_and(|view| view.is_primary()) {
             return self.begin_unmounting_directories(engine);
         }
-        // Kill any application instance on this secondary, because the directory is writable
-        // between this engine's exit and the mount by the engine that starts as primary.
+        // Kill any application instance on this secondary. It could otherwise write to the
+        // unprotected directory after this engine exits and before the new primary engine mounts
+        // it.
         if self.disk.is_replica() {
             self.stale.kill_application_on_secondary();
         }
@@ -315,7 +316,8 @@ impl Mirror {
     ) {
         self.persist_identity_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
         if self.disk.unavailable.is_some() {
-            // The controller withdraws the request. The local data is still as current as it was.
+            // The intent could not be recorded, so send nothing. The controller withdraws the
+            // promotion request, and the local data is not marked as outdated.
             return;
         }
         candidate.replica = self
@@ -426,7 +428,7 @@ impl Mirror {
                 module = self.module.name,
                 %failure,
                 ?change,
-                "failed to update the replication metadata"
+                "failed to record a change of the replica's state"
             );
         }
         self.make_directories_read_only_if_idle();
@@ -482,9 +484,9 @@ impl Mirror {
         self.node.outboxes.send(self.peer, message);
     }
 
-    /// Feeds the cached quorum response to the controller, but only while the failover lease is
-    /// armed (held by the quorum, so that either node may fail). A recent response is sufficient
-    /// then.
+    /// Feeds the quorum poller's cached response to the controller, but only while the quorum holds
+    /// the failover lease, so that either node may fail. In that state, a recent response is
+    /// sufficient and no new query is needed.
     pub(super) fn poll_quorum(&mut self) {
         let armed = self
             .controller
@@ -511,8 +513,8 @@ impl Mirror {
         let (mailbox, timeout) = (self.mailbox.clone(), self.node.cluster.profile.witness_away);
         self.node.outboxes.spawn_job(move || {
             if let Ok(reply) = witness.send_request(set, &request, timeout) {
-                // The reply reflects the record that was just written, so use the current time
-                // instead of the request time.
+                // The reply shows the witness's record as this request has just written it, so
+                // timestamp it with the current time instead of the time of the request.
                 let _ = mailbox.send(ModuleMessage::Quorum(
                     QuorumResponse::Witness(reply),
                     Instant::now(),

@@ -39,7 +39,8 @@ impl Mirror {
         }
     }
 
-    /// Reports the result of the fencing that this module waits for, whichever process runs it.
+    /// Reports the result of the fencing that this module waits for, whether the daemon or an
+    /// engine runs the fence agent.
     pub(super) fn poll_fence_result(&mut self) {
         let Some(fencer) = &self.fencer else {
             return;

@@ -161,8 +161,9 @@ impl Mirror {
         Ok(())
     }
 
-    /// Records which dependency is not serving, if any. The controller gets an event only on a
-    /// change, because a repeated `ChecksPassed` could end a wait that another check requires.
+    /// Records which required module is not serving, if any. The controller gets an event only on a
+    /// change, because a repeated `ChecksPassed` could resume a module that is waiting for a
+    /// different, still failing check.
     fn set_missing_dependency(&mut self, missing: Option<String>) {
         if self.missing_dependency == missing {
             return;
@@ -266,8 +267,8 @@ impl Mirror {
             }
         };
         let descriptions: Vec<String> = steps.iter().map(describe).collect();
-        // `start` only begins to determine this node's role, so its outcome is that of the last
-        // step.
+        // The first step of `start` only begins to determine this node's role, so report the last
+        // step as the outcome. For other commands, the first step is the outcome.
         let deciding_step = if command == Command::Start {
             steps.last()
         } else {

@@ -78,7 +78,8 @@ pub struct Mirror {
     controller: Controller,
     disk: LocalReplica,
     engine: Option<(u64, Engine)>,
-    /// The engine's PID, which is spared when the users of the directories are killed.
+    /// The engine's PID, so that it is not killed along with the processes that use the
+    /// directories.
     engine_pids: Arc<Mutex<Vec<u32>>>,
     /// True if the engine runs a different executable than this daemon.
     engine_outdated: bool,
@@ -305,7 +306,8 @@ impl Mirror {
 
     /// Logs and publishes a transition, unless it repeats the previous one.
     fn publish_transition(&mut self, step: &Step, serves: bool) {
-        // Fail the health check first, so that clients are redirected before anything is stopped.
+        // Make the HTTP health URL fail first, so that load balancers redirect clients before
+        // anything is stopped.
         if !serves {
             self.status_store.mark_not_serving(&self.module.name);
         }
@@ -367,7 +369,7 @@ impl Mirror {
         {
             let quorum_name = self.node.quorum().description();
             snapshot.can_fail_over = CanFailOver::not_possible(
-                &format!("it cannot query {quorum_name}: {cause}"),
+                &format!("the secondary cannot query {quorum_name}: {cause}"),
                 CanFailOver::CANNOT_REQUEST,
             );
         }
@@ -402,8 +404,8 @@ pub fn build_failover_policy(node: &Node, module: &Module) -> Policy {
 
 /// The tick interval while a timer is pending.
 pub const TICK: Duration = Duration::from_millis(50);
-/// The minimum and maximum tick interval of an idle module, whose thread is woken by every event.
-/// Within these limits, it is twice the quorum's poll interval.
+/// The minimum and maximum tick interval of an idle module, whose thread is also woken by every
+/// event. Within these limits, the tick interval is twice the quorum's poll interval.
 pub const IDLE_TICK: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(2));
 /// The time allowed for a secondary's engine to exit. It has no pending writes, but must close its
 /// session and release its file system.
@@ -491,8 +493,8 @@ fn build_module_status(
     add_last_failure(status, machine)
 }
 
-/// Adds the last failure to a status that would otherwise look healthy or show only its
-/// consequence.
+/// Adds the last failure to the status, if the status would otherwise look healthy or show only the
+/// failure's consequence and not its cause.
 fn add_last_failure(mut status: ModuleSnapshot, machine: &Machine) -> ModuleSnapshot {
     let Some(failure) = status.trouble.clone() else {
         return status;

@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A promotion within this time after stale application instances were killed does not search for
-/// them again. This only shortens failovers: the inspection after the mount is never skipped.
+/// If application instances that predate the mount were killed less than this long ago, a promotion
+/// skips the search for them before mounting. This only shortens failovers: the search after the
+/// mount is never skipped.
 const EVICTION_VALIDITY: Duration = Duration::from_secs(1);
 
 /// Kills instances of one module's application that were started before the mount, and maintains
@@ -25,7 +26,7 @@ pub(super) struct StaleGuard {
     status_store: Arc<StatusStore>,
     /// `None` if the module has no application.
     inspector: Option<Inspector>,
-    /// `None` if this node must not change the machine's units.
+    /// `None` if this node must not change the machine's systemd units.
     drop_ins: Option<DropIns>,
     is_system_node: bool,
     /// Whether the systemd drop-ins should exist; `None` until that is first decided.
@@ -70,8 +71,8 @@ impl StaleGuard {
         }
     }
 
-    /// Kills stale application instances before a replica is mounted. An error cancels the
-    /// promotion.
+    /// Kills application instances that are already running before a replica is mounted, because
+    /// they would keep using outdated data. An error cancels the promotion.
     pub(super) fn kill_stale_application_before_mount(&mut self) -> Result<(), String> {
         self.is_mount_verified = false;
         let evicted_at = self.evicted_at.take();
@@ -80,8 +81,9 @@ impl StaleGuard {
         }
         match self.kill_stale_application_instances() {
             Ok(()) => Ok(()),
-            // A failed search for stale instances does not cancel the promotion: it is repeated
-            // before the application starts, and a failure at that point fails the start.
+            // A failed search for running application instances does not cancel the promotion: it
+            // is repeated before the application starts, and a failure at that point fails the
+            // start.
             Err(err @ StaleError::Inspection(_)) => {
                 self.log_failure(&err);
                 Ok(())

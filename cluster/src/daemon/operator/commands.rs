@@ -131,8 +131,8 @@ fn run_command_on_node(
     })
 }
 
-/// Starts the module on the other node once the source of the first start has been chosen, so that
-/// the initial resync needs no further command.
+/// Starts the module on the other node once the operator has chosen which node provides the initial
+/// data, so that the initial resync needs no further command.
 fn start_module_on_other_node(
     node: &Arc<Node>,
     handle: &ModuleHandle,
@@ -144,7 +144,7 @@ fn start_module_on_other_node(
     });
     let others = handle.module.nodes.iter().filter(|&&id| id != first);
     let results = others.map(|&id| (id, run_command_on_node(node, id, &start)));
-    // A refusal means that the node had already been started.
+    // Ignore a refusal: it means that the module was already started on that node.
     let failed = results.filter_map(|(id, results)| {
         Some((
             id,

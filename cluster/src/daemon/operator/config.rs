@@ -153,7 +153,8 @@ pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
     let facts =
         config::compare::gather_node_facts(&node.cluster, &modules, node.name(), &node.version);
     NodeFacts {
-        // `node.cluster` has the digest from the daemon's start, which `node replace` outdates.
+        // Do not use the digest in `node.cluster`: it dates from the daemon's start, and
+        // `understudy node replace` may have edited `cluster.toml` since.
         cluster: node.digest.read().clone(),
         ..facts
     }
@@ -310,7 +311,7 @@ pub fn replace_node(
         .find(|&&id| have_common_mirror_module(node, id, target))
     {
         let err = format!(
-            "{} holds the other replicas of its data and is unreachable",
+            "its mirror peer {} has the remaining copy of the data and is unreachable",
             node.cluster.node_name(id)
         );
         return Err(build_refusal_failure(
@@ -399,8 +400,9 @@ pub fn record_node_replacement(
             "fix the cause and repeat the command",
         )
     };
-    // Update the digest of the applied `cluster.toml` only if the file had no other unapplied
-    // changes, so that those still show as a difference.
+    // Setting the serial number changes the digest of `cluster.toml`. Record the new digest as
+    // applied only if the file had no other unapplied changes, so that such changes still show as a
+    // difference.
     let current =
         config::load_cluster(&node.config).is_ok_and(|file| file.digest == *node.digest.read());
     let cluster = config::edit::set_node_serial(&node.config, name, serial)

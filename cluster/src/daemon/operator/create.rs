@@ -227,7 +227,7 @@ fn disable_application_services(
     let failed = |unit: &str, err| {
         build_refusal_failure(format!("cannot stop {unit} on {}", node.name()), err, "")
     };
-    // Disable the distribution's main unit without stopping it, because on Debian that would stop
+    // Disable the distribution's main unit, but do not stop it: on Debian, stopping it would stop
     // all instances of the application.
     if let Some(unit) = find_enabled_unit(template).filter(|_| checked.facts.is_some()) {
         run_systemctl(&["disable"], &unit).map_err(|err| failed(&unit, err))?;
@@ -390,8 +390,9 @@ fn find_template_key_mentioned_in(text: &str, values: &Values) -> Option<String>
         .map(|(key, _)| key.clone())
 }
 
-/// Returns the system unit in `cgroups` if it belongs to the application. A backup job that reads
-/// the files is no reason to disable cron.
+/// Returns the systemd unit named in a process's `cgroups` if that unit belongs to the application.
+/// Other units are ignored: for example, cron must not be disabled because a backup job reads the
+/// files.
 fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str> {
     let path = cgroups.lines().find_map(|line| {
         line.splitn(3, ':')

@@ -29,11 +29,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The minimum difference for one node's data to count as newer. Clocks differ, and servers are set
 /// up one after the other.
 const MIN_AGE_DIFFERENCE: Duration = Duration::from_secs(3600);
-/// Differences below one part in this many are ignored, to allow for logs, caches and another
-/// version's files.
+/// Two nodes' file counts or sizes are treated as equal if they differ by less than
+/// 1/`TOLERANCE_DIVISOR`, to allow for logs, caches and another version's files.
 const TOLERANCE_DIVISOR: u64 = 20;
 
-/// The reason why the chosen source looks wrong.
+/// The reason why the node chosen as the source of the initial sync looks like the wrong one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SourceProblem {
     Empty,
@@ -68,8 +68,8 @@ impl SourceProblem {
     }
 }
 
-/// Compares two counts, each with a flag that it is complete. Returns `Equal` unless one is clearly
-/// smaller.
+/// Compares two counts. Each has a flag that is false if counting stopped early, which makes the
+/// count a lower bound. Returns `Equal` unless one is clearly smaller.
 fn compare_possibly_incomplete_counts(one: (u64, bool), other: (u64, bool)) -> Ordering {
     let less = |(count, complete): (u64, bool), than: u64| {
         complete && count + count / TOLERANCE_DIVISOR < than
@@ -271,8 +271,9 @@ pub fn compare_node_data_for_first_start(
     })
 }
 
-/// Refuses a source for the first start that looks wrong, unless `replace` names the other node. If
-/// replicas exist already, the module's state machine rejects `--accept first` instead.
+/// Refuses `target` as the source of the initial sync if it looks like the wrong node, unless
+/// `replace` confirms that the other node's files may be overwritten. If replicas exist already,
+/// the module's state machine rejects `--accept first` instead.
 pub fn validate_first_start_source(
     node: &Arc<Node>,
     handle: &ModuleHandle,

@@ -619,7 +619,8 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
             .filter(|on| on.is_serving())
             .map(|on| on.node.as_str())
             .collect();
-        // For a farm, a change in the set of running servers is not a move.
+        // Only a mirror has a location. When a farm's set of running servers changes, do not notify
+        // that the service has moved.
         let location = if module.is_mirror() {
             serving.join(" ")
         } else {

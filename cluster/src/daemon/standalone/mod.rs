@@ -233,7 +233,8 @@ impl Standalone {
     }
 
     fn handle_service_event(&mut self, event: ServiceEvent) {
-        // A replaced server must never resume.
+        // A server that `node replace` has retired must never resume serving, even if the condition
+        // that suspended the service has cleared.
         if self.replaced.is_some() && event == ServiceEvent::WaitCleared {
             return;
         }
@@ -331,8 +332,8 @@ fn command_to_event(command: Command) -> Result<ServiceEvent, Refusal> {
     }
 }
 
-// This node's share of a farm. The module's thread drives `vip::farm`, whose datagrams use the
-// heartbeat sockets.
+// Farm membership: this node's part in sharing a farm's traffic. The module's thread drives
+// `vip::farm`, whose datagrams use the heartbeat sockets.
 
 /// This node's membership in a farm, shared with the threads that report its status.
 struct FarmMembership {

@@ -76,7 +76,7 @@ pub(super) struct Actor {
     running: Arc<AtomicBool>,
     output: OutputReader,
     stage: ApplicationStage,
-    /// The leader of the application's session.
+    /// The leader of the application's process session (`setsid`).
     leader: Option<ProcessIdentity>,
     watched: Vec<MonitoredProcess>,
     next_token: u64,
@@ -86,8 +86,8 @@ pub(super) struct Actor {
     stop_issued: bool,
     sweeping: bool,
     unit_query_pending: bool,
-    /// Whether to query systemd after the remaining processes have been killed, because only
-    /// systemd knows if the unit has stopped.
+    /// Whether to query the unit's state after the remaining processes have been killed, because
+    /// only systemd knows if the unit has stopped.
     verify_unit_after_sweep: bool,
     wake_at: Option<Instant>,
     poll_interval: Duration,
@@ -445,7 +445,8 @@ impl Actor {
             return;
         }
         if !self.has_running_processes() {
-            // Processes that left the session are still in the systemd scope.
+            // Processes that left the application's process session may still be running in its
+            // systemd scope.
             let scoped = self.spec.systemd.is_some() && !self.is_systemd_unit();
             return if scoped {
                 self.start_killing_remaining_processes(false)

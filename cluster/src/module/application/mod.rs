@@ -45,8 +45,8 @@ pub struct ApplicationSpec {
     /// The application to run. With `None`, the module has only data and addresses, and starting
     /// and stopping complete immediately.
     pub application: Option<config::Application>,
-    /// The directory for the start record and the output (`MODULE.app.json`, `MODULE.out`). It must
-    /// exist and must not survive a reboot.
+    /// The directory for the record of the started processes (`MODULE.app.json`) and for their
+    /// output (`MODULE.out`). It must exist and must not survive a reboot.
     pub run: PathBuf,
     /// The systemd interface, if systemd is running.
     pub systemd: Option<Systemd>,
@@ -141,9 +141,9 @@ impl ApplicationRunner {
     /// Kills the application and every process that holds the module's directories. Reports
     /// [`AppEvent::Stopped`] or [`AppEvent::StillHeld`].
     ///
-    /// A stop script that has not yet been called with force first gets
-    /// [`super::limits::FORCE_STOP_TIMEOUT`] to run, because the application may not be a local
-    /// process at all.
+    /// If no forced stop has been tried yet, the stop script is first run with force for up to
+    /// [`super::limits::FORCE_STOP_TIMEOUT`], because the application may not be a local process
+    /// that signals can reach.
     pub fn kill(&self, context: CallContext) {
         self.send(ActorMessage::Kill(context));
     }
@@ -300,7 +300,7 @@ fn kill_sessions_and_directory_users_once(
         .flat_map(|directory| find_processes_using_dir(directory))
         .filter(is_killable)
     {
-        // A process that has already exited holds nothing.
+        // A process that has already exited no longer uses the directories.
         let Some(stat) = ProcessStat::read(holder.pid).filter(|stat| !stat.has_exited()) else {
             continue;
         };

@@ -180,10 +180,12 @@ impl Drop for Checks {
     }
 }
 
-/// The values printed by the drift check script, by name.
+/// The `NAME = VALUE` pairs printed by the drift check script: unreplicated settings that must be
+/// equal on both nodes.
 pub type DriftValues = BTreeMap<String, String>;
 
-/// Runs the drift check script periodically until dropped.
+/// Periodically runs the script that prints the unreplicated settings that must be equal on both
+/// nodes. Dropping this stops it.
 pub struct DriftCheck {
     _stop_sender: Sender<()>,
 }

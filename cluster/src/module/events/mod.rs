@@ -88,16 +88,16 @@ pub struct Entry {
     pub time: String,
     pub node: String,
     pub module: String,
-    /// See [`LogEvent::kind`].
+    /// The kind of the event.
     pub kind: EventKind,
-    /// See [`LogEvent::state`].
+    /// The module state after the event, or empty if it is not relevant.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub state: String,
-    /// See [`LogEvent::reason`].
+    /// The cause as text for the operator. For output events, the line of output.
     pub reason: String,
-    /// See [`LogEvent::reason_code`].
+    /// The cause as a stable code.
     pub reason_code: String,
-    /// See [`LogEvent::consequence`].
+    /// The consequence as text for the operator. May be empty.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub consequence: String,
 }
@@ -251,7 +251,8 @@ pub fn read_log_tail(path: &Path, count: usize) -> io::Result<Vec<Entry>> {
 }
 
 fn truncate_text(mut text: String) -> String {
-    // Two texts of this length still fit within the line limit, even if every byte is escaped.
+    // An event has two such texts (reason and consequence). Both must fit within the reader's line
+    // limit, even if JSON escapes every byte.
     let max_bytes = limits::MAX_EVENT_BYTES / 4;
     if text.len() > max_bytes {
         let end = (0..=max_bytes)

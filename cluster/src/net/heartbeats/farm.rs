@@ -19,7 +19,7 @@ const HEADER_LEN: usize = 18;
 pub struct Packet<'a> {
     /// The sender.
     pub from: NodeId,
-    /// The epoch of the sender's daemon.
+    /// The number that identifies the current run of the sender's daemon.
     pub epoch: u64,
     /// The sequence number within the epoch, counted across all destinations.
     pub seq: u64,
@@ -104,8 +104,8 @@ pub struct SerialTracker {
     local_serial: u32,
     /// The last server serial number received from each node.
     last_seen: BTreeMap<NodeId, u32>,
-    /// For each node, the serial number that was current when its replaced server was reported as
-    /// having reappeared. This prevents repeated reports.
+    /// For each node whose retired server has reappeared, the serial number of the node's current
+    /// server at the time of that report. This prevents repeated reports.
     stale: BTreeMap<NodeId, u32>,
     replaced: u32,
 }

@@ -117,10 +117,10 @@ struct HeartbeatShared {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub me: NodeId,
-    /// The result of [`allocate_daemon_run_epoch`], which must be durable before the first
-    /// heartbeat.
+    /// The number that identifies this daemon run, from [`allocate_daemon_run_epoch`]. It must be
+    /// durable before the first heartbeat.
     pub epoch: u64,
-    /// The result of [`read_boot_id`].
+    /// The kernel's boot ID, from [`read_boot_id`].
     pub boot: Uuid,
 }
 
@@ -167,7 +167,7 @@ impl HeartbeatService {
         })
     }
 
-    /// Returns the epoch of this run of the daemon.
+    /// Returns the number that identifies this run of the daemon. It increases with every start.
     pub fn epoch(&self) -> u64 {
         self.shared.epoch
     }
@@ -332,7 +332,7 @@ impl HeartbeatSockets {
         let routes = self.routes.get(&to).map_or(&[][..], |routes| routes);
         let mut outcome = Err(io::Error::new(
             io::ErrorKind::NotFound,
-            "no heartbeat network connects to this node",
+            "no heartbeat network leads to the destination node",
         ));
         for route in routes.iter().flatten() {
             match self.send(kind, to, *route, plain) {
@@ -563,8 +563,9 @@ impl HeartbeatThread {
                 let Some(other) = self.peers.get_mut(&packet.from) else {
                     return Err(DatagramError::UnknownProtocol);
                 };
-                // The replay window is empty after a restart, so only the epoch confirmed by
-                // heartbeats distinguishes a live node from a replay.
+                // The replay window is empty after a restart and would accept old datagrams. So
+                // also require the sender's daemon run (epoch) to be the one that its heartbeats
+                // confirm.
                 if other.peer.peer_daemon_epoch() == Some(packet.epoch)
                     && other
                         .window

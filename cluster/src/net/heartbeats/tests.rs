@@ -312,7 +312,7 @@ fn replayed_altered_misrouted_and_foreign_heartbeats_are_ignored() {
     peer.send(&peer.sealer.seal(KIND_HEARTBEAT, 0, b"no beat").unwrap());
     peer.send(&peer.sealer.seal(77, 0, &beat.encode()).unwrap());
     peer.send(b"rubbish");
-    // This acknowledges an earlier epoch of the receiver.
+    // This heartbeat echoes one from an earlier run of the receiver's daemon, as a replay would.
     let old = Heartbeat {
         echoes: vec![HeartbeatId {
             network: 0,

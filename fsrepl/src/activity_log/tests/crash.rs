@@ -5,10 +5,11 @@ use super::*;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Marks and changes an object. The fields are aspect (content, directory entries or
-    /// attributes), object ID and extent.
+    /// Marks an object dirty and changes it. The fields select what is changed (content, directory
+    /// entries or attributes), the object ID and the extent.
     Change(u8, u64, u64),
-    /// Marks and changes an object, but gets no sequence number until `FinishPending`.
+    /// Marks an object dirty and changes it, but the operation gets no sequence number until
+    /// `FinishPending`.
     BeginPending(u64),
     FinishPending,
     /// All operations so far are durable on both nodes.
@@ -48,7 +49,7 @@ struct Run {
     expected: Vec<ExpectedDirty>,
 }
 
-/// Runs the history against a recording disk. The model of the required dirty regions is
+/// Runs `steps` against a disk that records every write. The model of the required dirty regions is
 /// independent of the log's slots and epochs.
 fn run_steps_on_recording_disk(steps: &[Step], slots: usize, high_water: u64) -> Run {
     let (activity_log, recorder) = create_recording_log(slots, high_water);
@@ -239,7 +240,8 @@ fn torn_multi_record_write_is_not_corruption() {
         mark_attrs_and_finish(&activity_log, 300 * (n * 1597 % 4096 + 1), 0);
     }
     let before = recorder.write_count();
-    // The table is full, so one more mark merges many entries and writes several records at once.
+    // The slot table is full, so marking one more object merges many regions and writes several
+    // records at once.
     mark_attrs_and_finish(&activity_log, 7, 0);
     assert!(
         recorder.0.lock().writes[before..]

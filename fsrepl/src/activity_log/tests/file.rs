@@ -207,8 +207,8 @@ fn log_works_without_direct_io() {
     );
 }
 
-/// Measures the cost of marking. Run it with `cargo test --release -p fsrepl activity_log --
-/// --ignored --nocapture benchmark_marking`.
+/// Measures the cost of marking regions dirty. Run it with `cargo test --release -p fsrepl
+/// activity_log -- --ignored --nocapture benchmark_marking`.
 #[test]
 #[ignore = "benchmark"]
 #[allow(clippy::print_stdout)]

@@ -8,7 +8,7 @@
 use super::disk::{SeededRng, SimDisk, SkippedFlush, split_into_blocks};
 use super::*;
 
-/// Cases in the full tier. `UNDERSTUDY_SOAK=N` multiplies them by N.
+/// The number of cases in the full test tier. `UNDERSTUDY_SOAK=N` multiplies it by N.
 const FULL_TIER_CASES: u64 = 2000;
 /// The seed used when `UNDERSTUDY_SEED` is not set. It is fixed so that failures are reproducible.
 const DEFAULT_SEED: u64 = 20_261_123;
@@ -396,7 +396,8 @@ fn dirty_regions_survive_random_lifecycles() {
         .unwrap_or(1);
     let first = choose_seed();
     let count = testbed::scale_case_count_to_tier(FULL_TIER_CASES);
-    // A few cases check a power cut at every call; the others check a sample of the calls.
+    // A few cases simulate a power cut during every disk call; the others do so for a sample of the
+    // calls.
     let (failure, checks) = run_crash_cases_in_parallel(first, count / 40 * soak, None, 1);
     assert_eq!(failure, None, "the case with this seed failed");
     let (failure, sampled_checks) =

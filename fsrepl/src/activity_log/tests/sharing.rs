@@ -181,9 +181,9 @@ fn attribute_burst_marks_neighbours_together() {
     assert!((1..=100_000).all(|n| recovered.covers(attrs_key(n))));
 }
 
-/// Unlike attributes, the content of neighbouring objects is not marked together, because a
-/// neighbour may be large. However, a workload that writes to one file after another needs only one
-/// flush for several files, and marks only a few files beyond the last one.
+/// Writing to one file after another marks a few following files dirty in advance, so that one
+/// flush serves several files. Unlike for attributes, whole groups of objects are not marked,
+/// because a resync would have to read neighbours that may be large.
 #[test]
 fn sequential_writes_premark_following_files_dirty() {
     let write = |activity_log: &ActivityLog, n| {

@@ -75,8 +75,8 @@ pub struct UndoHeader {
     pub source_generation: Uuid,
     /// When the snapshot was taken (RFC 3339).
     pub since: String,
-    /// The ID of the boot whose page cache may hold part of the snapshot in [`Stage::Prepared`];
-    /// empty if the snapshot is known to be on disk.
+    /// The boot ID of the kernel whose page cache may still hold unflushed snapshot data in
+    /// [`Stage::Prepared`]. Empty if the snapshot is known to be on disk.
     pub boot: String,
     /// The maximum space in bytes that the snapshot may use.
     pub budget: u64,
@@ -87,7 +87,8 @@ pub struct UndoHeader {
 }
 
 impl UndoHeader {
-    /// Returns the consistency of the snapshot as seen in the current boot, `boot`.
+    /// Returns the consistency of the snapshot, taking into account that a reboot may have lost its
+    /// unflushed data. `boot` is the current boot ID.
     pub fn consistency_given_boot_id(&self, boot: &str) -> Consistency {
         let unflushed = self.stage == Stage::Prepared && !self.boot.is_empty();
         if unflushed && self.boot != boot {
@@ -143,7 +144,7 @@ pub enum UndoRecord {
         inode: u64,
         offset: u64,
     },
-    /// A range that was a hole.
+    /// A byte range of a file that was a hole before the resync changed it.
     Hole {
         inode: u64,
         offset: u64,
@@ -271,7 +272,8 @@ impl UndoLog {
         self.write_header()
     }
 
-    /// Like [`Self::set_stage`], after the caller has flushed the tree in the current boot, `boot`.
+    /// Like [`Self::set_stage`], for use after the caller has flushed the replicated tree. `boot`
+    /// is the current boot ID.
     pub fn set_stage_after_flush(&mut self, stage: Stage, boot: &str) -> io::Result<()> {
         self.header.consistency = self.header.consistency_given_boot_id(boot);
         self.header.boot.clear();
@@ -364,8 +366,8 @@ impl UndoLog {
         let flushed_end = self.find_last_flush_marker(length)?;
         let mut at = BLOCK as u64;
         while let Some((record, payload, next)) = self.read_record_at(at, length)? {
-            // For a flushed record, a valid head is enough. A later record may be torn, so its
-            // payload must be valid too.
+            // For a flushed record, a valid record header is enough. A later record may be torn, so
+            // its payload must be valid too.
             if at >= flushed_end && !self.is_payload_valid(at, payload)? {
                 break;
             }

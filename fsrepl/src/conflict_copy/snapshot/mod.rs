@@ -68,9 +68,9 @@ struct OriginalFile {
 impl OriginalFile {
     /// Records a change of the range `from..to` and returns the offset up to which to save.
     ///
-    /// A sequential rewrite would otherwise need one flush per chunk, so the length of the current
-    /// sequential run is saved in advance, like readahead. These bytes count against the budget
-    /// even if they are never overwritten.
+    /// A sequential rewrite would otherwise need one flush per chunk, so data beyond `to` is saved
+    /// in advance, like readahead: as many bytes as have just been rewritten sequentially. These
+    /// bytes count against the snapshot's size limit even if they are never overwritten.
     fn extend_save_range(&mut self, from: u64, to: u64) -> u64 {
         let run = if from == self.sequential_run.0 {
             self.sequential_run.1 + (to - from)
@@ -321,7 +321,8 @@ impl PreResyncSnapshot {
             replayed.replay_record(&record, payload)
         })?
         else {
-            // The log was removed to abandon the snapshot, but that may not be durable yet.
+            // An earlier attempt abandoned the snapshot by removing its undo log, but the removal
+            // may not be durable yet.
             rustix::fs::fsync(&snapshot_dir)?;
             spawn_abandoned_snapshot_cleanup(&snapshot_dir);
             return Ok(None);

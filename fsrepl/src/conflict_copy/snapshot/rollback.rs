@@ -103,7 +103,8 @@ impl SavedState {
     /// original location.
     ///
     /// A later resync session may have saved a second entry for the same directory, under a parent
-    /// that the session did not know was created after the snapshot.
+    /// that was created after the snapshot, because that session could not tell that the parent was
+    /// new.
     fn deduplicate_directories(&mut self) {
         let mut placed = FxHashSet::default();
         self.names.retain(|entry| match &entry.was {
@@ -302,7 +303,7 @@ impl Rollback<'_> {
     fn move_out_of_tree(&mut self, dir: &OwnedFd, name: &CStr) -> Sys<()> {
         self.number += 1;
         let temp_name =
-            CString::new(format!("x{}", self.number)).expect("the name contains no NUL");
+            CString::new(format!("x{}", self.number)).expect("the name should contain no NUL");
         let object_fd = open_file_or_dir(dir.as_fd(), name)?;
         let fds: Vec<_> = object_fd
             .iter()
@@ -436,7 +437,7 @@ impl Rollback<'_> {
 
 /// Returns the temporary name of a directory that is being moved.
 fn temporary_name(object: &ObjectRef) -> CString {
-    CString::new(format!("d{}", object.inode)).expect("the name contains no NUL")
+    CString::new(format!("d{}", object.inode)).expect("the name should contain no NUL")
 }
 
 fn apply_attributes(fd: BorrowedFd<'_>, saved: &Attributes) -> Sys<()> {

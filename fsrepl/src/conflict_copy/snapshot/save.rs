@@ -28,11 +28,11 @@ use std::sync::atomic::Ordering::SeqCst;
 /// The reason why the previous state could not be saved.
 #[derive(Debug, thiserror::Error)]
 enum SaveError {
-    #[error("it would need more than {0} bytes")]
+    #[error("the snapshot would need more than {0} bytes")]
     Budget(u64),
-    #[error("it would need more than {SNAPSHOT_MAX_RECORDS} records")]
+    #[error("the snapshot would need more than {SNAPSHOT_MAX_RECORDS} undo records")]
     Records,
-    #[error("failed to save the previous state: {0}")]
+    #[error("failed to save data that the resync is about to overwrite: {0}")]
     Io(#[from] io::Error),
 }
 
@@ -60,8 +60,8 @@ impl Inner {
         if self.records > SNAPSHOT_MAX_RECORDS {
             return Err(SaveError::Records);
         }
-        // Check the budget before writing, so that an oversized record does not use up space that
-        // the resync needs.
+        // Check the snapshot's size limit before writing, so that an oversized record does not use
+        // up space that the resync needs.
         self.consume_space_budget(payload.len() as u64)?;
         let bytes = self.log.append_record(record, payload, self.used_bytes)?;
         self.consume_space_budget(bytes - payload.len() as u64)
@@ -215,7 +215,8 @@ impl PreResyncSnapshot {
         if cloned
             || inner.supports_reflink != Some(false) && self.save_as_reflink(inner, file, inode)?
         {
-            // With a reflink, the snapshot costs only the blocks that the change has to allocate.
+            // A reflink uses no space at first, so count only the blocks that the change will
+            // unshare against the snapshot's size limit.
             return inner.consume_space_budget(missing.iter().map(|(from, to)| to - from).sum());
         }
         let mut unflushed = 0;
@@ -280,8 +281,8 @@ impl SnapshotWriter for PreResyncSnapshot {
             let trash_name = allocate_trash_name(inner);
             inject_at_disk_step("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
-                // The file is immutable, so the unlink fails too. The caller then clears the flag
-                // and calls this hook again.
+                // The file is immutable, so it cannot be linked into the snapshot. The caller's
+                // unlink fails too; it then clears the flag and calls this hook again.
                 Err(Errno::PERM) => Ok(()),
                 other => Ok(other?),
             }
@@ -409,7 +410,7 @@ impl SnapshotWriter for PreResyncSnapshot {
 
 fn allocate_trash_name(inner: &mut Inner) -> CString {
     inner.last_removed_number += 1;
-    CString::new(inner.last_removed_number.to_string()).expect("digits")
+    CString::new(inner.last_removed_number.to_string()).expect("a number should contain no NUL")
 }
 
 /// Returns the inode flags, reopening `object` if it is an `O_PATH` descriptor.

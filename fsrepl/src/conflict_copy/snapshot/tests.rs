@@ -82,14 +82,14 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     }
 }
 
-/// The result of one random history.
+/// The result of one random sequence of changes, interrupted resyncs and a rollback.
 struct Outcome {
     differences: Vec<String>,
     /// The number of times that the snapshot attempted to save previous state.
     saves: u64,
 }
 
-/// Runs one random history and rolls it back.
+/// Runs one random sequence of changes and resyncs, and rolls back to the pre-resync snapshot.
 ///
 /// The replicas disconnect and one or both change. The resync is then interrupted one or more
 /// times, with optional restarts of the secondary. Save number `skipped_save` is omitted, unless it
@@ -248,7 +248,8 @@ fn file_removed_during_resync_is_not_left_pending() {
     create_file_with_content(&pair.primary, "dir/file", b"new").unwrap();
     let _snapshot = take_snapshot(&pair, u64::MAX);
     let (replicated_dir, calls) = (pair.primary.clone(), std::cell::Cell::new(0));
-    // The callback runs after the entries of the root, then after those of the directory.
+    // The resync calls this after it has sent the entries of the root, and again after those of
+    // the subdirectory.
     let between = || {
         calls.set(calls.get() + 1);
         if calls.get() == 2 {
@@ -261,8 +262,8 @@ fn file_removed_during_resync_is_not_left_pending() {
     assert!(calls.get() >= 2 && pair.diff_replicas().is_empty());
 }
 
-/// Negative control: omitting one save must cause a difference in some histories. It need not in
-/// all, because the unsaved object may never change.
+/// Negative control: if the snapshot skips saving one object's old state, the rollback must differ
+/// from the original tree in some random runs. Not in all, because that object may never change.
 #[test]
 fn checker_detects_skipped_snapshot_save() {
     let (mut tried, mut found) = (0, 0);
@@ -285,8 +286,8 @@ fn checker_detects_skipped_snapshot_save() {
     );
 }
 
-/// When the budget is exceeded, the snapshot is abandoned permanently and its space is freed. The
-/// resync still completes.
+/// When the snapshot's size limit is exceeded, the snapshot is abandoned permanently and its space
+/// is freed. The resync still completes.
 #[test]
 fn resync_completes_after_snapshot_exceeds_budget() {
     let mut pair = Pair::new(1024);

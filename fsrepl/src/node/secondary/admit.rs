@@ -1,5 +1,5 @@
-//! Admits a primary: checks its greeting, records the session durably before accepting it, and
-//! preserves the local data that the primary's data will replace.
+//! Admits a primary: checks its handshake message, records the session durably before accepting it,
+//! and preserves the local data that the primary's data will replace.
 
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
@@ -29,7 +29,8 @@ struct Accepted {
 }
 
 impl Secondary {
-    /// Decides whether to accept a connection, and returns the encoded response to its greeting.
+    /// Decides whether to accept a connection, and returns the encoded response to its handshake
+    /// message.
     pub(super) fn respond_to_handshake(
         &self,
         from: SocketAddr,
@@ -138,7 +139,7 @@ impl Secondary {
             return Err(build_refusal(
                 "sealed",
                 "the secondary is changing roles and no longer accepts data from this primary",
-                "make that node the primary, or wait until it is a secondary again",
+                "let the secondary take over as the primary, or wait until it accepts data again",
             ));
         }
         if self.restoring.load(SeqCst) {
@@ -344,12 +345,13 @@ impl Secondary {
                 .register(&self.options.name, &directory.path, sender.set))
             .map_err(|failure| record_failed(failure.to_string()))?;
         }
-        // The most expensive comparison explains the duration of the resync.
+        // Report the directory with the most expensive comparison, because it determines how long
+        // the resync takes.
         let widest = accepted
             .iter()
             .rev()
             .max_by_key(|accepted| accepted.compare)
-            .expect("there is at least one directory");
+            .expect("a replica should have at least one directory");
         tracing::debug!(
             reason = widest.reason,
             code = widest.reason_code,
@@ -427,7 +429,8 @@ fn record_admission(
         if !accepted.is_same_set {
             (member.set, member.state) = (sender.directories[index].set, MemberState::Receiving);
         }
-        // In any other state, the directory's own record forces the full comparison.
+        // Only a `Current` directory needs this, because any other `MemberState` already forces a
+        // full comparison.
         if member.state == MemberState::Current && accepted.compare != Compare::Changed {
             identity.require_full_resync();
         }

@@ -97,7 +97,8 @@ impl SecondaryDirectory {
             Objects::open(self.root.try_clone()?, &self.meta_dir)?
                 .with_shared_file_limit(self.count),
         );
-        // This only removes the leftovers of a primary that was killed.
+        // On a secondary, this only removes the unlinked files that a killed primary engine left
+        // behind.
         objects.init_unlinked_files_dir(&self.meta_dir)?;
         self.start_ctime_checks(&objects);
         *cached = Some(objects.clone());
@@ -128,7 +129,8 @@ impl SecondaryDirectory {
         let mut out_of_band_keys = self.out_of_band_keys.lock();
         let dirty = self.activity_log.dirty_regions();
         if from == 0 {
-            // The current session is now receiving the out-of-band dirty regions.
+            // The primary is now fetching the regions that were modified out of band, so this
+            // session's resync covers them.
             out_of_band_keys.clear();
         }
         drop(out_of_band_keys);

@@ -138,7 +138,7 @@ impl Secondary {
         let module = &self.options.name;
         let (cause, hint) = match err.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
-                "not enough free space (a copy may use half of it)".to_owned(),
+                "not enough free space (a copy may use at most half of it)".to_owned(),
                 "free some space",
             ),
             _ => (err.to_string(), "repair the file system"),

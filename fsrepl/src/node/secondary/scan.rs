@@ -1,8 +1,8 @@
 //! The secondary's scan for out-of-band modifications (ADR 67).
 //!
-//! Sessions run during the scan. From the first finding until the conflict copy has been made, the
-//! secondary refuses every change. A modified object thus keeps its content and its ctime, and the
-//! scan of this or a later run finds it.
+//! Replication continues during the scan. From the first modification found until the conflict copy
+//! has been made, the secondary refuses every change. A modified object thus keeps its content and
+//! its ctime, and the scan of this or a later run finds it.
 
 use super::{Secondary, SecondaryDirectory};
 use crate::activity_log::RegionKey;
@@ -39,8 +39,8 @@ impl Secondary {
 
     fn run_startup_scan(&self, directory: &SecondaryDirectory, spans: &[Span]) {
         let found = self.find_modifications(directory, spans, true);
-        // The next start repeats an interrupted scan, possibly as the primary. The checks stay
-        // enabled, because the session may still be applying operations.
+        // The next start repeats an interrupted scan, possibly as the primary. The ctime checks
+        // before each change stay enabled, because the session may still be applying operations.
         if self.stopping.load(SeqCst) {
             return;
         }
@@ -145,7 +145,8 @@ impl Secondary {
                      reverted them",
             };
             let budget = Budget::from_free_space(&directory.root)?;
-            // Select by inode number, because a session that begins may discard IDs.
+            // Select by inode number, because a new replication session may discard the object IDs
+            // meanwhile.
             let inodes = findings.iter().map(|finding| (finding.inode, finding.kind));
             conflict_copy::preserve_inodes(
                 &objects,
@@ -176,7 +177,8 @@ impl Secondary {
 }
 
 impl SecondaryDirectory {
-    /// Checks `objects` before each change, if the startup scan is running.
+    /// While the startup scan is running, checks each object's ctime before it is changed, and
+    /// refuses all changes once an out-of-band modification has been found.
     pub(super) fn start_ctime_checks(&self, objects: &Objects) {
         let Some(spans) = self.scan.running_spans() else {
             return;

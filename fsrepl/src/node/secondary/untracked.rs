@@ -37,7 +37,8 @@ impl Secondary {
         if *preserved == Some(request) || self.is_first_copy(directory) {
             return Ok(());
         }
-        // The copy that the identity requires comes first, because it may contain the same files.
+        // Wait for any conflict copy that is already pending for this resync, because it may
+        // contain the same files.
         while self
             .identity()
             .is_some_and(|local| local.needs_conflict_copy())

@@ -102,8 +102,8 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     both_flushed
 }
 
-/// Waits until the operations that were in flight when this checkpoint ended the activity logs'
-/// epoch have sequence numbers, so that the following flush covers them.
+/// Waits until all operations that began before this checkpoint (in the activity logs' previous
+/// epoch) have sequence numbers, so that the following flush covers them.
 ///
 /// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. That is
 /// costly after an initial sync, when the whole tree is dirty.

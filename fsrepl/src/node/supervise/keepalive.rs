@@ -61,8 +61,8 @@ fn monitor_session(
             keepalive.schedule_next_check(now, last_received, last_sent),
             |pause, detector| detector.cap_delay_to_stall_deadline(now, pause),
         ));
-        // Hold the progress lock, so that the resync cannot complete and set `PRIM` before `ALONE`
-        // is reported below.
+        // Hold the progress lock, so that the resync cannot complete and report `PRIM` (in sync)
+        // before `ALONE` (degraded) is reported below.
         let running = shared.progress.lock();
         let progress = running.clone();
         if progress.is_some()

@@ -51,7 +51,7 @@ fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
     let _ = rustix::thread::set_name(c"understudy-wb");
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = openat(io::stdout(), ".", flags, Mode::empty())
-        .map_err(|err| io::Error::other(format!("cannot open the mount: {err}")))?;
+        .map_err(|err| io::Error::other(format!("cannot open the FUSE mount: {err}")))?;
     mode(root.as_fd())
 }
 

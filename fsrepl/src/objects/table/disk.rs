@@ -107,7 +107,7 @@ impl Table {
     }
 
     /// Drops objects whose inode numbers were reused. They had been deleted, but a crash lost the
-    /// record.
+    /// record of their removal.
     pub(super) fn drop_replaced_objects(&self, replaced: &[ObjectId]) {
         for id in replaced {
             let changes = self.changes.lock();
@@ -190,8 +190,8 @@ impl Table {
                 self.forget_inode(inode, id);
             }
         }
-        // Entries that the kernel references cannot be evicted, so try again only after substantial
-        // growth.
+        // Entries that the kernel references cannot be evicted, so attempt the next eviction only
+        // after the number of entries has grown substantially.
         self.evict_threshold.store(
             OBJECTS_IN_MEMORY.max(self.count.load(Relaxed) + OBJECTS_IN_MEMORY / 4),
             Relaxed,

@@ -1,8 +1,9 @@
 //! The thread that reads the secondary's acknowledgements and completes the requests they cover.
 //!
-//! It is the only reader of the ordered connection, so its receive request can stay armed. It also
-//! reports every connection failure, including a failed send: the send queue then shuts the socket
-//! down, and this thread first reads what has already arrived, which may name the cause.
+//! It is the only reader of the ordered connection, so its io_uring receive request can stay
+//! pending between reads. It also reports every connection failure, including a failed send: the
+//! send queue then shuts the socket down, and this thread first reads what has already arrived,
+//! which may name the cause.
 
 use super::Primary;
 use crate::apply::Completion;
@@ -111,8 +112,8 @@ impl Primary {
     ///
     /// The keepalive thread bounds the wait: it disconnects a secondary that makes no progress.
     pub fn wait_applied(&self, seq: Seq) -> bool {
-        // `acked` and the connection change before `in_flight` is locked, and the notification
-        // follows, so checking them under that lock cannot miss one.
+        // No wakeup can be lost: other threads first update `acked` or the connection, then lock
+        // `in_flight`, and only then notify.
         let mut in_flight = self.in_flight.lock();
         while self.acked.load(SeqCst) < seq {
             if !self.is_connected() {

@@ -20,7 +20,7 @@ impl DirectoryStream {
     /// # Panics
     /// `index` is not below [`MAX_DIRECTORIES`].
     pub fn new(primary: Arc<Primary>, index: usize) -> DirectoryStream {
-        assert!(index < MAX_DIRECTORIES, "too many directories");
+        assert!(index < MAX_DIRECTORIES, "directory index is out of range");
         DirectoryStream {
             primary,
             directory: index as u16,

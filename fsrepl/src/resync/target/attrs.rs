@@ -106,9 +106,9 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Restores the immutable and append-only flags that were cleared to apply an application's
-    /// operation. The primary did not send the attributes of these objects, so the original flags
-    /// were correct.
+    /// At the end of the resync, restores the immutable and append-only flags that are still
+    /// temporarily cleared. The saved flags are correct: if they differed from the primary's, the
+    /// resync would have sent new attributes and removed the object from `cleared_flags`.
     pub(super) fn restore_immutable_and_append_flags(
         &self,
         objects: &Objects,

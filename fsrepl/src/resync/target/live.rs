@@ -2,9 +2,9 @@
 //!
 //! The primary sends operations on objects that it considers in sync. That can be briefly wrong: an
 //! object that had to be recreated is empty until the primary learns of it. An operation that does
-//! not match the local tree therefore does not close the session, as it would in a mirror. Instead,
-//! its objects are durably marked as suspect and are sent again from the beginning. The primary
-//! closes the session if the same object is reported repeatedly.
+//! not match the local tree therefore does not close the session, as it would while the pair is in
+//! sync. Instead, its objects are durably marked as suspect and are sent again from the beginning.
+//! The primary closes the session if the same object is reported repeatedly.
 
 use super::{ResyncTarget, decode_body, id_of_entry, stat_entry};
 use crate::apply::remote::{
@@ -108,7 +108,8 @@ impl ResyncTarget {
                 let at_end = |size: u64| op.offset == size;
                 let live = objects.get_or_open(op.object).ok();
                 let appends = live.filter(|live| live.is_append_only());
-                // An append-only file is written at its end, regardless of the offset.
+                // Writes to an append-only file go to its end, so clear the flag to write at any
+                // other offset.
                 if let Some(live) = appends
                     && !rustix::fs::fstat(&*live).is_ok_and(|stat| at_end(stat.st_size as u64))
                 {
@@ -194,7 +195,7 @@ impl ResyncTarget {
             .iter()
             .any(|dir| self.pending.lock().is_content_unknown(*dir));
         if is_suspect {
-            // The entries of a suspect directory may differ from the primary's, so the name may
+            // This directory's entries are not confirmed to match the primary's, so the name may
             // refer to a different object on this node. After the rename, that object would be
             // mistaken for the one that the primary moved.
             return Err(ApplyError::System {
@@ -239,7 +240,7 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         for name in names {
             self.clear_immutable_and_append_flags(objects, name.parent)?;
-            let dir = with_context("unlock", objects.get_or_open(name.parent))?;
+            let dir = with_context("clearing inode flags", objects.get_or_open(name.parent))?;
             let path = validate_name_in(dir.id, &name.name)?;
             let Some(stat) = stat_entry(&*dir, &path)? else {
                 continue;
@@ -247,7 +248,7 @@ impl ResyncTarget {
             if let Some(id) = id_of_entry(objects, dir.as_fd(), &path, stat.st_ino) {
                 self.clear_immutable_and_append_flags(objects, id)?;
             } else if let Some(object) =
-                with_context("unlock", open_file_or_dir(dir.as_fd(), &path))?
+                with_context("clearing inode flags", open_file_or_dir(dir.as_fd(), &path))?
             {
                 with_context(
                     "pre-resync snapshot",
@@ -262,16 +263,16 @@ impl ResyncTarget {
         Ok(())
     }
 
-    /// Moves a directory whose surplus entries have not been compared yet to the parking directory,
-    /// so that an UNLINK or RENAME can succeed.
+    /// Moves a directory that is empty on the primary but not yet on this node to the parking
+    /// directory, so that an UNLINK or RENAME can succeed.
     fn displace_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
         let dir = with_context(
-            "move to the staging directory",
+            "moving a misplaced entry aside",
             objects.get_or_open(name.parent),
         )?;
         let path = validate_name_in(dir.id, &name.name)?;
         let stat = with_context(
-            "park",
+            "moving a misplaced entry aside",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
         self.displace_entry(objects, &dir, &path, stat.st_ino)?;

@@ -120,7 +120,7 @@ fn decode_body<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ApplyE
 }
 
 fn displaced_entry_name(id: ObjectId) -> CString {
-    CString::new(format!("i{}", id.0)).expect("the name contains no NUL byte")
+    CString::new(format!("i{}", id.0)).expect("a generated name should contain no NUL byte")
 }
 
 fn stat_entry(dir: impl AsFd, path: &CStr) -> Result<Option<Stat>, ApplyError> {
@@ -234,8 +234,8 @@ impl ResyncTarget {
         op: &Incoming<'_>,
     ) -> Result<(), ApplyError> {
         match op.kind {
-            // A missing directory is handled like any other unconfirmed object: the primary resends
-            // it, or reports that it has been removed there too.
+            // If the directory is missing on this node, it is reported to the primary, which
+            // resends it or replies that it has been removed.
             kind::SYNC_NAMES => {
                 self.run_tolerating_tree_mismatch(objects, &[op.object], |target| {
                     target.apply_directory_listing(objects, op)
@@ -257,7 +257,7 @@ impl ResyncTarget {
                 Ok(())
             }
             other => Err(ApplyError::ProtocolError(format!(
-                "{other} is not a resync operation"
+                "frame kind {other} is not a resync operation"
             ))),
         }
     }
@@ -285,7 +285,7 @@ impl ResyncTarget {
         };
         if let Some(id) = still_pending.iter().find(|id| exists(id)) {
             return Err(ApplyError::ProtocolError(format!(
-                "the primary completed the resync without sending {id}"
+                "the primary completed the resync without sending object {id}"
             )));
         }
         if self.mismatches > 0 {
@@ -546,7 +546,7 @@ impl ResyncTarget {
                 objects.snapshot_before_clearing_flags(fds.iter().copied()),
             )?;
             with_context(
-                "place",
+                "move into place",
                 retry_with_immutable_and_append_cleared(&fds, || {
                     rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
@@ -568,7 +568,7 @@ impl ResyncTarget {
                         objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
                     )?;
                     with_context(
-                        "place",
+                        "move into place",
                         retry_with_immutable_and_append_cleared(
                             &[opened.as_fd(), dir.as_fd()],
                             link,
@@ -599,7 +599,7 @@ impl ResyncTarget {
             Err(Errno::INVAL) if misplaced_ancestor != 0 => {
                 self.displace_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
                 with_context(
-                    "place",
+                    "move into place",
                     self.rename_directory(objects, id, dir.as_fd(), path),
                 )
             }
@@ -638,13 +638,13 @@ impl ResyncTarget {
         id: ObjectId,
     ) -> Result<(), ApplyError> {
         with_context(
-            "park",
+            "moving a misplaced entry aside",
             self.rename_directory(objects, id, self.parked.as_fd(), &displaced_entry_name(id)),
         )
     }
 
-    /// Adopts the existing entry as object `id` if it has the right type and no other ID. Returns
-    /// true if it was adopted.
+    /// Assigns `id` to the object that already has this name, if it has the right type and no other
+    /// ID. Returns true if the ID was assigned.
     fn try_adopt_existing_entry(
         &self,
         objects: &Objects,
@@ -698,11 +698,12 @@ impl ResyncTarget {
 
     fn next_anonymous_displaced_name(&mut self) -> CString {
         self.name_counter += 1;
-        CString::new(format!("x{}", self.name_counter)).expect("the name contains no NUL byte")
+        CString::new(format!("x{}", self.name_counter))
+            .expect("a generated name should contain no NUL byte")
     }
 
-    /// Renames a parked entry to an anonymous name, because its current name belongs to another
-    /// object.
+    /// Gives an entry of the parking directory a name without an object ID, because the ID in its
+    /// current name belongs to another object.
     fn rename_displaced_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
         let other = self.next_anonymous_displaced_name();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
@@ -720,22 +721,22 @@ impl ResyncTarget {
         parked_as: &CStr,
     ) -> Result<(), ApplyError> {
         let inode = with_context(
-            "park",
+            "moving a misplaced entry aside",
             rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW),
         )?
         .st_ino;
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
             with_context(
-                "move to the staging directory",
+                "moving a misplaced entry aside",
                 self.rename_displaced_to_anonymous(parked_as),
             )?;
         }
         with_context(
-            "move to the staging directory",
+            "moving a misplaced entry aside",
             objects.check_subtree_ctimes(dir.as_fd(), path),
         )?;
         let entry = with_context(
-            "move to the staging directory",
+            "moving a misplaced entry aside",
             open_file_or_dir(dir.as_fd(), path),
         )?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
@@ -757,14 +758,14 @@ impl ResyncTarget {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
-        with_context("move to the staging directory", moved)?;
+        with_context("moving a misplaced entry aside", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
         match retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::unlinkat(dir, path, AtFlags::empty())
         }) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
-            Err(err) => with_context("move to the staging directory", Err(err)),
+            Err(err) => with_context("moving a misplaced entry aside", Err(err)),
         }
     }
 
@@ -777,7 +778,7 @@ impl ResyncTarget {
         let name: Name = decode_body(op.body)?;
         self.run_tolerating_tree_mismatch(objects, &[name.parent], |target| {
             let dir = with_context(
-                "move to the staging directory",
+                "moving a misplaced entry aside",
                 objects.get_or_open(name.parent),
             )?;
             target.displace_entry_as(

@@ -1,5 +1,5 @@
 //! Tracks the objects that the primary still has to send: those that this session recreated or
-//! whose content is suspect.
+//! whose content is unknown.
 
 use crate::id::{IdSet, ObjectId};
 use crate::limits::RESYNC_CREATED_RANGES;
@@ -14,7 +14,7 @@ pub struct PendingObjects {
     /// Objects that were matched only by name, or on which an operation failed. Their content is
     /// unknown, and they may be missing.
     suspect: IdSet,
-    /// The objects of both sets that have not been reported to the primary yet.
+    /// The objects in `empty` or `suspect` that have not been reported to the primary yet.
     unreported: IdSet,
 }
 

@@ -123,7 +123,7 @@ fn renaming_excluded_directory_replicates_its_contents() {
     create_file(&v, "data/deep/new").unwrap();
     assert_equal_after_resync(&mut pair, "cache became data");
     assert!(pair.secondary_root.join("data/deep/new").exists());
-    // Rename it back, after a session has made the pair a mirror again.
+    // Rename it back, after a resync has brought the pair in sync again.
     pair.run_session(pair.build_resync_plan(), &|| (), None)
         .unwrap();
     rename(&v, "data", "cache", 0).unwrap();

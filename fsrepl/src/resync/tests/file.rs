@@ -253,7 +253,8 @@ impl Model {
             Replication::All
         };
         (self.examined, self.grown) = (0, 0);
-        // Queries are answered after all operations sent before the file was listed.
+        // As in the engine, the secondary applies all earlier operations before it responds to
+        // digest queries.
         self.deliver_queued_ops(usize::MAX);
         let (mut ahead, mut last) = (VecDeque::new(), false);
         loop {

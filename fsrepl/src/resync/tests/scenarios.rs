@@ -197,7 +197,7 @@ fn live_move_into_stale_descendant_succeeds() {
     pair.assert_equal("after the session");
 }
 
-/// Returns a pair whose secondary has lost a directory that the plan considers in sync.
+/// Returns a pair whose secondary has lost a directory that neither activity log marks as dirty.
 fn create_pair_with_lost_directory() -> Pair {
     let pair = create_disconnected_pair(|pair| {
         ["known", "known/below", "known/below/deep"]
@@ -474,8 +474,8 @@ fn live_unlink_removes_entry_immutable_on_secondary() {
 #[test]
 fn objects_created_under_stale_default_acl_are_resynced() {
     let mut pair = create_disconnected_pair(|pair| {
-        // This file is resynced first, so the directory is still stale when the application
-        // continues.
+        // This file is resynced first, so the directory's default ACL is still outdated on the
+        // secondary when the application continues.
         create_file_with_content(&pair.primary, "other", b"other").unwrap();
         mkdir(&pair.primary, "dir").unwrap();
         set_or_remove_xattr(&pair.primary, "dir", DEFAULT_ACL, Some(&encode_acl(1))).unwrap();

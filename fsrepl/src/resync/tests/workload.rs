@@ -446,7 +446,9 @@ impl Workload {
                 let (path, offset, data) =
                     (name(&mut rng), random_size(&mut rng), random_data(&mut rng));
                 let mut result = write_by_id(volume, id, offset, &data);
-                // Only the primary's state outlives a session, so only there may a file stay open.
+                // On the secondary (which has no `sink`), always link and close the file now,
+                // because the test rebuilds that replica's in-memory state between sessions. On the
+                // primary, sometimes leave it open.
                 let closes = volume.sink.is_none() || rng.one_in(2);
                 if closes {
                     result = result.and_then(|()| link_by_id(volume, id, &path));

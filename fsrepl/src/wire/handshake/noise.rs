@@ -167,15 +167,15 @@ impl Cipher for AesGcm {
     }
 
     fn set(&mut self, key: &[u8; 32]) {
-        let key = UnboundKey::new(&AES_256_GCM, key).expect("AES-256 takes a key of 32 bytes");
+        let key = UnboundKey::new(&AES_256_GCM, key).expect("the AES key should be 32 bytes");
         self.0 = Some(LessSafeKey::new(key));
     }
 
     fn encrypt(&self, counter: u64, aad: &[u8], plaintext: &[u8], out: &mut [u8]) -> usize {
-        let key = self.0.as_ref().expect("snow has set the key");
+        let key = self.0.as_ref().expect("snow should have set the key");
         let mut buffer = plaintext.to_vec();
         key.seal_in_place_append_tag(encode_nonce(counter), Aad::from(aad), &mut buffer)
-            .expect("a Noise message is within the size limit of AES-GCM");
+            .expect("a Noise message should be within the size limit of AES-GCM");
         out[..buffer.len()].copy_from_slice(&buffer);
         buffer.len()
     }

@@ -162,7 +162,8 @@ const FORMATS: &[(&str, RoundTrip)] = &[
     ("disk-users", reencode_json::<cluster::login::Users>),
 ];
 
-/// The samples of identity schemas that are read but no longer written.
+/// The samples of old schemas of the replica's metadata file (`Identity`), which are still read but
+/// no longer written.
 const OLD_IDENTITY_SCHEMAS: &[(&str, u64)] =
     &[("disk-identity-schema-1", 1), ("disk-identity-schema-2", 2)];
 
@@ -207,7 +208,7 @@ fn golden_samples_reencode_unchanged() {
     assert!(failures.is_empty(), "a format has changed:\n{failures}");
 }
 
-/// Writes `content` as the identity file of a directory, and loads that directory's replica.
+/// Writes `content` as a replica's metadata file (`Identity`) and loads it.
 fn load_identity_file(content: &Value) -> Identity {
     let temp = tempfile::tempdir().expect("create a directory");
     let meta_dir = temp.path().join(META_DIR);
@@ -237,7 +238,8 @@ fn identities_of_old_schemas_are_adopted() {
                 {"id": expected["node"], "name": "data", "set": expected["set"], "state": "current"}
             ]);
             if schema == 1 {
-                // The state is derived from flags, for which `fsrepl` has a unit test.
+                // Schema 1 stores flags instead of a replica state. `fsrepl` has a unit test for
+                // deriving the state from them.
                 assert_eq!(
                     json!(identity.data_state()),
                     expected["data"],
@@ -246,7 +248,8 @@ fn identities_of_old_schemas_are_adopted() {
                 expected["state"] = json!(identity.state);
                 expected["conflict_copy"] = "not_required".into();
             } else {
-                // The samples are from another boot.
+                // The samples carry a different boot ID, so loading them marks the page cache as
+                // lost.
                 let state: ReplicaState =
                     serde_json::from_value(expected["state"].take()).expect("a valid state");
                 expected["state"] = json!(state.mark_page_cache_lost());

@@ -1,5 +1,5 @@
-//! Recovery of a history's pair. Stopped engines are started, possibly with new fail points, until
-//! both nodes are in sync.
+//! Recovery of the pair after a round of random faults. Stopped engines are started, possibly with
+//! new fail points, until both nodes are in sync.
 
 use super::History;
 use crate::engine::{DEFAULT_TIMEOUT, OutputEvent, poll_until_some};

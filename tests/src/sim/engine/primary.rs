@@ -22,7 +22,7 @@ pub(in crate::sim) enum Mode {
     Mirror,
     /// The secondary is lost. Replies are suspended while arbitration runs.
     Suspended,
-    /// Arbitration has refused this node, because the peer's generation continues.
+    /// Arbitration has refused to let this node continue, because the peer takes precedence.
     Refused,
 }
 
@@ -31,7 +31,8 @@ pub(in crate::sim) enum Mode {
 pub(in crate::sim) struct Pending {
     pub op: u32,
     pub fsync: bool,
-    /// True if the operation was acknowledged early.
+    /// True if the operation was acknowledged to the application without waiting for the secondary
+    /// (write-behind).
     pub acked_early: bool,
 }
 
@@ -255,8 +256,8 @@ impl World {
         }
     }
 
-    /// Records that the secondary may have all acknowledged writes. This must be durable before the
-    /// secondary records that it is in sync.
+    /// Records in the primary's metadata that the secondary may from now on be up to date. This
+    /// must be durable before the secondary records that it is in sync.
     fn record_mirroring_and_finish_resync(&mut self, node: usize) {
         let boot = self.hosts[node].boot_id();
         let side = if self.config.durable {

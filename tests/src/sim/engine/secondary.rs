@@ -119,8 +119,8 @@ impl World {
                 .get_or_insert_with(|| Identity::for_joining_replica(sender, "simulated", &boot))
                 .begin_receiving(boot);
         };
-        // The deliberate defect `inconsistency_unrecorded` skips the update only for an existing
-        // replica. A new one must still be created, or no initial sync would ever finish.
+        // The deliberate defect `inconsistency_unrecorded` skips the metadata update only for an
+        // existing replica. A new one must still be created, or no initial sync would ever finish.
         let is_skipped =
             self.defects.inconsistency_unrecorded && self.hosts[node].disk.identity.is_some();
         if !is_skipped && !self.update_or_create_identity(node, follow) {

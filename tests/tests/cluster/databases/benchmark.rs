@@ -58,7 +58,8 @@ pub const SYSBENCH: Benchmark = Benchmark {
         command.args(["--threads=4", "--time=0", "run"]);
         command
     },
-    // The ledger clients use autocommit, which this counter does not include.
+    // The other clients, which record their acknowledged transactions, use autocommit. This counter
+    // does not include those commits.
     commits: "SHOW GLOBAL STATUS LIKE 'Com_commit';",
     invariant: "SELECT 10000; \
         SELECT COUNT(*) FROM sbtest1 FORCE INDEX (PRIMARY) WHERE id > 0; \

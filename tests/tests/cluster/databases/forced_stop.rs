@@ -11,8 +11,8 @@ use tests::mysql::run_if_mysql_installed;
 use tests::rng::{Rng, choose_and_print_seed};
 
 const NAME: &str = "c-mysql-hung";
-/// The template waits two minutes for a clean stop. A clean stop that is merely slow may be forced
-/// as well, which does not affect this test.
+/// Shortens the template's two-minute wait for a clean stop. A clean stop that is merely slow may
+/// then be forced as well, which does not affect this test.
 const SHORTER_WAITS: [(&str, &str); 2] = [
     (r#"stop_timeout = "2m""#, r#"stop_timeout = "3s""#),
     ("fall = 2", "fall = 1"),

@@ -64,7 +64,7 @@ struct Product {
     echo: fn(u32) -> String,
     /// A statement that succeeds when the database is available.
     probe_sql: &'static str,
-    /// A prefix for the `CREATE TABLE` statement that replaces any existing table.
+    /// A prefix for the `CREATE TABLE` statement, which makes it replace any existing table.
     recreate_prefix: &'static str,
     /// Runs the database's own integrity check from a client.
     check_integrity: fn(&Host, Ipv4Addr),
@@ -146,7 +146,7 @@ impl DatabaseCluster<'_> {
             .stdout(Stdio::piped())
             .spawn()
             .expect("run a shell");
-        // A shell that cannot connect reads nothing.
+        // Ignore a write error: a SQL shell that cannot connect exits without reading its input.
         let _ = child
             .stdin
             .take()
@@ -182,7 +182,7 @@ impl DatabaseCluster<'_> {
         started_at.elapsed()
     }
 
-    /// Recreates the ledger table and starts the clients.
+    /// Recreates the table into which the clients insert and starts the clients.
     fn start_clients(&self) -> Clients {
         self.run_sql(&format!("{}{CREATE_TABLE}", self.product.recreate_prefix));
         Clients::start(

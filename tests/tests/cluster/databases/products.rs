@@ -154,7 +154,7 @@ fn mysql_settings(flavor: Flavor, dirs: &[PathBuf]) -> Vec<String> {
         ),
     ];
     if flavor == Flavor::Mysql {
-        // The machine's own option files may be MariaDB's.
+        // Ignore the machine's own option files, which may belong to MariaDB.
         settings.push("config_file=/dev/null".to_owned());
         settings.push(format!("program_directory={}", flavor.server_dir()));
     }

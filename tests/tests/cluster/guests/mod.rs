@@ -27,7 +27,8 @@ use tests::tree::Ignore;
 
 /// Allows for three guest boots and the module's own timeouts.
 const LIMIT: Duration = Duration::from_secs(600);
-/// The number of lines that the guest writes between events.
+/// The number of lines that the guest writes between two steps of the test, such as a power cut and
+/// a switchover.
 const LINES_PER_STEP: u64 = 10;
 
 #[derive(Clone, Copy)]
@@ -126,7 +127,7 @@ fn start_guest(site: &mut Site, dir: &Path, launcher: Launcher) -> SerialMonitor
         site.nodes[0].mounted_dir(),
     );
     create_disk_image(&mounted.join("disk.raw"));
-    // Stored next to the hosts' logs, which are printed on failure.
+    // The guest's console log is stored next to the hosts' logs, which are printed on failure.
     let guest = Guest {
         image: &image,
         hub,

@@ -1,6 +1,6 @@
 //! Simulates a whole farm in one thread, with delayed heartbeats, broken links, server crashes and
-//! slow rule loading. The checker inspects the buckets that the loaded rules accept, not the state
-//! machines' own view.
+//! slow rule loading. The checker inspects the hash buckets (groups of clients) that the loaded
+//! filter rules accept, not the state machines' own view.
 
 use super::super::limits::BUCKETS;
 use super::super::settings::{Affinity, Protocol, Rule, VirtualAddress};
@@ -162,7 +162,8 @@ impl SimFarm {
         self.nodes.iter().flatten()
     }
 
-    /// Returns the total number of accepted buckets, and whether any bucket is accepted twice.
+    /// Returns the total number of accepted hash buckets (groups of clients), and whether any
+    /// bucket is accepted twice.
     fn count_accepted_hash_buckets(&self, nodes: &[&Membership]) -> (u32, bool) {
         let mut ranges: Vec<(u32, u32)> = nodes
             .iter()

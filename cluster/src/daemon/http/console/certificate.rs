@@ -32,9 +32,9 @@ pub struct Certificate {
     pub authority: String,
     certificate: CertificateDer<'static>,
     /// The node's host name and a separate certificate for it, presented only to clients that
-    /// request that name. A client that imported the certificate authority before the name was
-    /// added to its constraints rejects every certificate that contains the name, even when
-    /// connecting by address.
+    /// request that name (SNI). The main certificate omits the name because of clients that
+    /// imported the certificate authority before the name was in its name constraints: they reject
+    /// every certificate that contains the name, even when connecting by address.
     named: Option<(String, CertificateDer<'static>)>,
     key: Vec<u8>,
 }
@@ -126,8 +126,8 @@ pub fn issue_node_certificate(
         permitted_subtrees,
         excluded_subtrees,
     });
-    // Each signature differs, and browsers reject two different certificates with the same serial
-    // number.
+    // Use a random serial number: the signature differs each time the certificate is generated, and
+    // browsers reject two different certificates with the same serial number.
     authority.serial_number = Some(SerialNumber::from_slice(uuid::Uuid::new_v4().as_bytes()));
     // Use fixed dates, so that they are the same on all nodes and at every renewal.
     authority.not_before = rcgen::date_time_ymd(2026, 1, 1);

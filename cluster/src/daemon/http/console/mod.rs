@@ -206,8 +206,9 @@ fn list_reachable_host_names(node: &Node) -> BTreeSet<String> {
     all
 }
 
-/// Returns the virtual addresses in networks on which the console already listens. An address in
-/// another network, or one managed by a cloud, may be public although the nodes' addresses are not.
+/// Returns the virtual addresses on which the console may listen: those in the same network as one
+/// of this node's own addresses. Any other address, or one that a script moves in a cloud, may be
+/// public and would expose the console.
 fn select_console_virtual_addresses(node: &Node) -> BTreeSet<IpAddr> {
     let (local, modules) = (
         &node.cluster.nodes[usize::from(node.local_id.0)].networks,
@@ -376,7 +377,7 @@ impl Console {
         }
     }
 
-    /// Keeps the status up to date for open pages.
+    /// Keeps the cluster status up to date for browsers that have the console open.
     pub async fn run_status_feed(self: Arc<Console>) {
         self.feed.run(&self.node).await;
     }
@@ -562,7 +563,7 @@ fn build_api_routes() -> ApiRouter {
             "Validates a module from a template on all nodes, and creates it",
             create_module,
         )
-        // Configuration files contain secrets.
+        // Only administrators may see the differences, because configuration files contain secrets.
         .add_route(
             &Method::GET,
             "/api/v1/differences",
@@ -1266,9 +1267,9 @@ struct StatusFeed {
 
 impl Default for StatusFeed {
     fn default() -> StatusFeed {
-        // Start the status version number at the current time, so that it exceeds the numbers of
-        // the previous daemon and differs from those of another node that a browser may reach at
-        // the same virtual address.
+        // Start the status version number at the current time. A browser then cannot mistake it for
+        // a number that it got from the previous daemon, or from another node at the same virtual
+        // address.
         let began = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default()
@@ -1302,8 +1303,8 @@ impl StatusFeed {
 
     /// Runs forever, polling the status while any page is waiting.
     pub async fn run(&self, node: &Arc<Node>) {
-        // Keep the last status and its fingerprint between two polls of a browser page, which would
-        // otherwise receive the full status again.
+        // Keep the last status and its fingerprint even while no page is waiting. Otherwise, each
+        // new long poll would receive the full status again although it has not changed.
         let (mut sources, mut last) = (None, self.newest.borrow().clone());
         loop {
             self.wanted.notified().await;

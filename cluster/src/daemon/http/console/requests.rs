@@ -154,7 +154,8 @@ impl<S: SessionAuth> ApiRouter<S> {
                 .await?,
             )
         };
-        let filter = MethodFilter::try_from(method.clone()).expect("a standard HTTP method");
+        let filter = MethodFilter::try_from(method.clone())
+            .expect("the route should use a standard HTTP method");
         self.routes = self.routes.route(path, on(filter, handler));
         self
     }
@@ -242,7 +243,7 @@ impl<S: SessionAuth> ApiRouter<S> {
             .to_string()
             .replace("[`", "`")
             .replace("`]", "`");
-        serde_json::from_str(&text).expect("backticks occur only inside strings")
+        serde_json::from_str(&text).expect("removing rustdoc links should leave the JSON valid")
     }
 }
 

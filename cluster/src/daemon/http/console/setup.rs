@@ -1,7 +1,8 @@
 //! The setup console for a server that has no cluster yet.
 //!
-//! `understudy console` serves it directly, to the one browser that has its link, using a temporary
-//! key and certificate. It then releases the port to the daemon. See docs/adr/0054.
+//! `understudy console` serves it directly, to the one browser that has its login link, using a
+//! temporary key and certificate. When the setup is complete, it releases the port to the daemon.
+//! See docs/adr/0054.
 
 use super::super::{LimitingAcceptor, build_server, limits};
 use super::requests::{ApiRouter, Call, SessionAuth};
@@ -104,7 +105,7 @@ pub fn serve_setup_console(
     start: impl FnOnce(Option<Joined>) -> Result<SetupComplete, Failure>,
 ) -> Result<SetupComplete, Failure> {
     let keys: SharedKeys = KeyRing::new(vec![Key::generate().map_err(setup_failure)?])
-        .expect("a ring of one key is valid")
+        .expect("creating a key ring from one newly generated key should succeed")
         .into();
     let certificate = certificate::issue_node_certificate(
         &keys,
@@ -141,7 +142,7 @@ pub fn serve_setup_console(
     });
     let runtime = super::super::build_runtime().map_err(setup_failure)?;
     let _entered = runtime.enter();
-    // These two routes are described as part of the daemon's API.
+    // These two routes need no OpenAPI summary, because the daemon's API already documents them.
     let entry = ApiRouter::default()
         .add_route(&Method::POST, "/api/v1/login", None, "", log_in)
         .add_route(
@@ -388,7 +389,8 @@ async fn create_invitation(call: SetupCall<Invite>) -> Result<SetupProgress, Htt
         "invite",
         &[Step::Witness, Step::Other],
         |console, state, Invite { witness }| {
-            // Close the previous invitation, which holds the port.
+            // Close the previous invitation first, because it listens on the port that the new one
+            // needs.
             (
                 state.inviting,
                 state.progress_report.invitation,

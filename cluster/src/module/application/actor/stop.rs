@@ -250,7 +250,7 @@ impl Actor {
             return self.on_stopped();
         };
         self.enter_stage(ApplicationStage::Broken);
-        // The next attempt starts again with the forced stop.
+        // Let the next attempt to kill the application run the forced stop command again.
         self.forced = false;
         (self.report)(AppEvent::StillHeld(survivors));
     }
