@@ -160,7 +160,7 @@ fn format_performance_target(target: &Target, series: &Series) -> String {
     )) {
         None => format!("aim: {}, {subject} {bound}: not measured", target.metric),
         Some(summary) => {
-            let reached = if target.bound.is_met_by(target.select_statistic(summary)) {
+            let reached = if target.bound.is_met_by(target.select_median_or_p95(summary)) {
                 "yes"
             } else {
                 "no"
@@ -246,7 +246,7 @@ fn target_to_json(target: &Target, series: &Series) -> Value {
     };
     json!({
         "metric": target.metric, "column": target.configuration, "reference": reference, "comparison": comparison,
-        "bound": bound, "ratio": ratio, "statistic": if target.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| target.bound.is_met_by(target.select_statistic(summary))),
+        "bound": bound, "ratio": ratio, "statistic": if target.uses_p95 { "p95" } else { "median" }, "reached": ratio.map(|summary| target.bound.is_met_by(target.select_median_or_p95(summary))),
     })
 }
 

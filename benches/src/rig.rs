@@ -126,7 +126,7 @@ impl Rig {
             rig.add_latency_relay(echo::PORT, rig.hosts.b.socket_addr(echo::PORT))?;
         }
         if configurations.contains(&BenchConfig::Fuse) {
-            rig.fuse = Some(MountedEngine::start_passthrough(&rig)?);
+            rig.fuse = Some(MountedEngine::start_unreplicated_mount(&rig)?);
         }
         for config in pairs {
             if configurations.contains(&config.configuration) && !needs.no_engines {
@@ -153,7 +153,7 @@ impl Rig {
             self.settings
                 .options
                 .pages_seconds
-                .unwrap_or(self.select_full_or_quick(40, 10)),
+                .unwrap_or(self.value_for_full_or_quick_run(40, 10)),
         )
     }
 
@@ -163,7 +163,7 @@ impl Rig {
     }
 
     /// Returns `quick` if `--quick` was given, and `full` otherwise.
-    pub fn select_full_or_quick<T>(&self, full: T, quick: T) -> T {
+    pub fn value_for_full_or_quick_run<T>(&self, full: T, quick: T) -> T {
         if self.is_quick() { quick } else { full }
     }
 
@@ -391,7 +391,7 @@ pub struct Pair {
 
 impl MountedEngine {
     /// Mounts the FUSE layer without replication over the directory of the `fuse` configuration.
-    pub fn start_passthrough(rig: &Rig) -> Result<MountedEngine> {
+    pub fn start_unreplicated_mount(rig: &Rig) -> Result<MountedEngine> {
         let dir = rig.working_dir(BenchConfig::Fuse);
         let mut command = understudy_command(rig, "fuse");
         command.arg("mount").arg(&dir).arg("--passthrough");

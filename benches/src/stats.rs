@@ -133,7 +133,7 @@ impl Target {
 
     /// Returns the statistic that is checked against the bound. The maximum stands in for the 95th
     /// percentile if there are too few rounds.
-    pub fn select_statistic(&self, summary: Summary) -> f64 {
+    pub fn select_median_or_p95(&self, summary: Summary) -> f64 {
         if self.uses_p95 {
             summary.p95.unwrap_or(summary.max)
         } else {
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn round_without_reference_has_no_ratio() {
+    fn round_without_baseline_reading_has_no_ratio() {
         let mut series = Series::default();
         series.push(build_round(0.0, 5.0));
         assert!(

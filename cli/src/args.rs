@@ -375,7 +375,7 @@ fn parse_rate(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a size in bytes with the same units as [`parse_rate`]. It may be 0.
-fn parse_space_budget(text: &str) -> Result<u64, String> {
+fn parse_size_limit(text: &str) -> Result<u64, String> {
     match text.trim() {
         "0" | "0B" => Ok(0),
         text if text.ends_with("/s") => Err("expected a size, such as 10GiB or 500MB, or 0".into()),

@@ -55,7 +55,7 @@ pub fn render_replica(status: &Status, now: SystemTime) -> String {
     let mut lines = vec![format!(
         "{}  {}{role}",
         status.name,
-        format_state_and_data(status)
+        format_role_and_data_state(status)
     )];
     lines.push(format_row(
         "reason",
@@ -134,7 +134,7 @@ pub fn render_unreachable_replica(name: &str, error: &str) -> String {
 }
 
 /// Returns the replica's state and data state.
-pub fn format_state_and_data(status: &Status) -> String {
+pub fn format_role_and_data_state(status: &Status) -> String {
     format!(
         "{}  {}",
         state_name(status.state),

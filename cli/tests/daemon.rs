@@ -256,7 +256,7 @@ fn timeout_exits_with_4_and_blocked_start_with_3() {
 }
 
 #[test]
-fn node_that_missed_the_command_is_named() {
+fn error_names_the_node_that_missed_the_command() {
     let one = make_fake_daemon(
         &STOPPED,
         &[

@@ -110,7 +110,7 @@ fn a_key_file_is_private_and_never_overwritten() {
 }
 
 #[test]
-fn config_check_lists_all_errors_and_fails_once() {
+fn config_check_lists_all_errors_and_prints_one_failure_line() {
     let tmp = tempfile::tempdir().expect("a directory");
     let dir = tmp.path().to_str().expect("a name");
     std::fs::write(

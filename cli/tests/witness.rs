@@ -28,7 +28,7 @@ fn read_first_stdout_line(child: &mut Child) -> String {
 }
 
 #[test]
-fn witness_starts_stops_and_keeps_one_record_per_key() {
+fn witness_starts_stops_and_keeps_one_state_file_per_cluster_key() {
     let home = tempfile::tempdir().expect("a directory");
     std::fs::create_dir(home.path().join("keys")).expect("made");
     let key = home.path().join("keys/demo");

@@ -26,7 +26,7 @@ fn numbered_generation(number: u128) -> Generation {
 }
 
 /// Returns an in-sync primary that has lost its secondary and intends to begin generation 2.
-fn primary_candidate() -> Candidate {
+fn primary_that_lost_its_secondary() -> Candidate {
     let mut replica = Replica::first_primary(numbered_generation(1));
     replica.begin_mirroring();
     replica.lease_holder = LeaseHolder::Quorum;
@@ -84,10 +84,10 @@ fn bind_unresponsive_listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-fn request_generation_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
+fn request_new_generation_as_primary(settings: ArbiterSettings) -> ArbiterDecision {
     request_generation_for_candidate(
         &ClusterArbiter::new(settings),
-        primary_candidate(),
+        primary_that_lost_its_secondary(),
         numbered_generation(2),
     )
 }
@@ -109,7 +109,7 @@ fn request_generation_for_candidate(
 }
 
 #[test]
-fn peer_consent_over_any_working_network_suffices() {
+fn one_working_network_suffices_to_get_peer_consent() {
     let server = start_peer(|query| Message::ConsentResponse {
         next: query.next,
         answer: ConsentResponse::Yes {
@@ -117,7 +117,7 @@ fn peer_consent_over_any_working_network_suffices() {
         },
     });
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = request_generation_as_primary(arbiter_settings(
+    let decision = request_new_generation_as_primary(arbiter_settings(
         vec![dead, server.addresses()[0]],
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -139,7 +139,7 @@ fn peer_with_newer_data_refuses_consent() {
         answer: ConsentResponse::No(LeadRefusal::Newer),
     });
     // The tiebreaker is unreachable, so only the peer can decide, however late it responds.
-    let decision = request_generation_as_primary(arbiter_settings(
+    let decision = request_new_generation_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -163,7 +163,7 @@ fn request_is_retried_until_a_matching_response() {
             answer: ConsentResponse::Yes { abandoned: vec![] },
         },
     });
-    let decision = request_generation_as_primary(arbiter_settings(
+    let decision = request_new_generation_as_primary(arbiter_settings(
         server.addresses().to_vec(),
         QuorumClient::Tiebreaker {
             address: "240.0.0.1".parse().unwrap(),
@@ -200,7 +200,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
     let waits = AtomicUsize::new(0);
     let decision = arbiter.request_new_generation(
         SET,
-        primary_candidate(),
+        primary_that_lost_its_secondary(),
         numbered_generation(2),
         PeerLoss::default(),
         &|| false,
@@ -224,8 +224,11 @@ fn witness_decides_when_the_peer_is_unreachable() {
         in_sync,
     };
     witness.send_request(SET, &register, LONG).unwrap();
-    let decision =
-        request_generation_for_candidate(&arbiter, primary_candidate(), numbered_generation(2));
+    let decision = request_generation_for_candidate(
+        &arbiter,
+        primary_that_lost_its_secondary(),
+        numbered_generation(2),
+    );
     assert_eq!(
         decision,
         ArbiterDecision::Granted {
@@ -235,17 +238,17 @@ fn witness_decides_when_the_peer_is_unreachable() {
     );
     // Another node's request based on the same old generation is refused, because the first request
     // has superseded that generation.
-    let mut rival = primary_candidate();
+    let mut rival = primary_that_lost_its_secondary();
     rival.node = NodeId(2);
     let decision = request_generation_for_candidate(&arbiter, rival, numbered_generation(3));
     assert!(matches!(decision, ArbiterDecision::Refused { reason } if reason.contains("quorum")));
 }
 
 #[test]
-fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
+fn promotion_is_granted_only_if_tiebreaker_answers_pings() {
     testbed::require_root();
     let (_silent, dead) = bind_unresponsive_listener();
-    let decision = request_generation_as_primary(arbiter_settings(
+    let decision = request_new_generation_as_primary(arbiter_settings(
         vec![dead],
         QuorumClient::Tiebreaker {
             address: "127.0.0.1".parse().unwrap(),
@@ -266,22 +269,22 @@ fn reachable_tiebreaker_grants_and_unreachable_one_times_out() {
     );
     short.profile.suspend_timeout = Duration::from_millis(300);
     assert_eq!(
-        request_generation_as_primary(short),
+        request_new_generation_as_primary(short),
         ArbiterDecision::SuspendTimeout
     );
 }
 
 #[test]
-fn request_is_granted_locally_without_peer_or_quorum() {
+fn isolated_node_may_continue_if_no_quorum_is_configured() {
     let (_silent, dead) = bind_unresponsive_listener();
     assert_eq!(
-        request_generation_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
+        request_new_generation_as_primary(arbiter_settings(vec![dead], QuorumClient::None)),
         ArbiterDecision::Granted {
             by: Granter::NoQuorum,
             superseded: vec![]
         }
     );
-    let mut lease_holder = primary_candidate();
+    let mut lease_holder = primary_that_lost_its_secondary();
     lease_holder.replica.lease_holder = LeaseHolder::Here;
     let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], QuorumClient::None));
     assert_eq!(

@@ -180,7 +180,10 @@ pub fn hold(variable: &str, should_stop: impl Fn() -> bool) {
     let Some(path) = read_test_variable(variable) else {
         return;
     };
-    tracing::warn!(variable, "fault injection: blocked until the file is removed");
+    tracing::warn!(
+        variable,
+        "fault injection: blocked until the file is removed"
+    );
     while std::path::Path::new(&path).exists() && !should_stop() {
         std::thread::sleep(Duration::from_millis(5));
     }

@@ -203,7 +203,7 @@ impl Identity {
 
     /// Returns the replica's state given the current boot ID `boot`. If the host has rebooted since
     /// the state was recorded, the page cache counts as lost.
-    pub fn state_given_boot_id(&self, boot: &str) -> ReplicaState {
+    pub fn state_accounting_for_reboot(&self, boot: &str) -> ReplicaState {
         if self.boot_id == boot {
             self.state
         } else {
@@ -215,7 +215,7 @@ impl Identity {
     /// acknowledged from memory may be missing. `boot` is the current boot ID.
     pub fn has_lost_page_cache(&self, boot: &str) -> bool {
         matches!(
-            self.state_given_boot_id(boot).last_activity(),
+            self.state_accounting_for_reboot(boot).last_activity(),
             Some(Activity::Mirrored(side, Cache::Lost)) if side != Side::DiskPrimary
         )
     }
@@ -305,7 +305,7 @@ impl Identity {
         history.append(&mut self.history);
         history.truncate(IDENTITY_HISTORY);
         self.history = history;
-        self.prune_primary_generations();
+        self.forget_primary_generations_outside_history();
         self.state = self.state.begin_generation();
         // The activity log of a directory that was replaced or rolled back does not record its
         // differences from the peer.
@@ -346,7 +346,7 @@ impl Identity {
             .collect();
         self.history.splice(0..0, new);
         self.history.truncate(IDENTITY_HISTORY);
-        self.prune_primary_generations();
+        self.forget_primary_generations_outside_history();
         self.mark_force_promoted();
     }
 
@@ -371,7 +371,7 @@ impl Identity {
         if self.state.role() == Role::Primary && !self.current.is_nil() {
             self.primary_generations.push(self.current);
         }
-        self.state = self.state_given_boot_id(&boot).begin_receiving();
+        self.state = self.state_accounting_for_reboot(&boot).begin_receiving();
         self.conflict_copy = ConflictCopy::NotRequired;
         self.boot_id = boot;
     }
@@ -432,13 +432,13 @@ impl Identity {
         self.current = sender.current;
         self.history.clone_from(&sender.history);
         self.history.truncate(IDENTITY_HISTORY);
-        self.prune_primary_generations();
+        self.forget_primary_generations_outside_history();
         self.lease_holder = LeaseHolder::Peer;
         self.ban_replicas(&sender.replaced);
         self.clear_arbitration_state();
     }
 
-    fn prune_primary_generations(&mut self) {
+    fn forget_primary_generations_outside_history(&mut self) {
         let (history, current) = (&self.history, self.current);
         self.primary_generations.sort_unstable();
         self.primary_generations.dedup();

@@ -85,7 +85,7 @@ pub struct Engine {
 }
 
 /// Returns a log destination that behaves like a full disk.
-pub fn full_disk_output() -> Stdio {
+pub fn open_always_full_output() -> Stdio {
     File::options()
         .write(true)
         .open("/dev/full")
@@ -94,7 +94,7 @@ pub fn full_disk_output() -> Stdio {
 }
 
 /// Returns a log destination whose reader has exited.
-pub fn closed_pipe_output() -> Stdio {
+pub fn open_pipe_without_reader() -> Stdio {
     std::io::pipe().expect("create a pipe").1.into()
 }
 
@@ -483,7 +483,7 @@ impl Engine {
 
     /// Asserts that the engine does not replicate and reports the reason, in a state event or on
     /// standard error, with at least one of `keywords`. It may exit with 3 or keep waiting.
-    pub fn assert_explains_not_replicating(&mut self, keywords: &[&str]) {
+    pub fn assert_reports_reason_for_not_replicating(&mut self, keywords: &[&str]) {
         let has_keyword = |text: &str| {
             keywords
                 .iter()

@@ -49,7 +49,7 @@ fn checker_detects_ignored_flushes() {
     }
     run_scenario("lying", SETUP_TIMEOUT + TIMEOUT_PER_CUT, |lab| {
         let mut pair = PowerCutPair::start(lab, choose_and_print_seed("lying disks"));
-        let (flushed, missing) = pair.cut_power_with_ignored_flushes();
+        let (flushed, missing) = pair.cut_power_while_disks_ignore_flushes();
         eprintln!(
             "{flushed} flushed, {} missing, for example {:?}",
             missing.len(),

@@ -129,7 +129,7 @@ fn skipped_tests_are_grouped_by_reason_and_do_not_pass() {
 }
 
 #[test]
-fn under_ci_only_missing_prerequisites_become_failures() {
+fn in_ci_skips_fail_only_if_caused_by_missing_prerequisites() {
     Workspace::new()
         .run_test_runner(&["--quick", "good_"], &[("CI", "true")])
         .assert_result(1, "1 passed, 2 failed, 5 skipped")
@@ -188,7 +188,7 @@ fn a_filter_that_matches_nothing_fails() {
 }
 
 #[test]
-fn higher_tiers_run_setup_and_more_tests() {
+fn fuller_test_tiers_run_setup_and_more_tests() {
     testbed::require_root();
     let workspace = Workspace::new();
     let filters = ["good_", "fuzz", "doctests"];

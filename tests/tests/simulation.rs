@@ -12,7 +12,7 @@ mod transcripts;
 const HISTORIES: u64 = 30_000;
 
 #[test]
-fn no_history_violates_a_guarantee_in_simulation() {
+fn no_simulated_fault_sequence_violates_a_guarantee() {
     let first = rng::choose_and_print_seed("simulation");
     let soak: u64 = std::env::var("UNDERSTUDY_SOAK")
         .ok()
@@ -151,7 +151,7 @@ fn unpersisted_consent_to_degrade_is_caught() {
 }
 
 #[test]
-fn unrecorded_sync_transitions_are_caught() {
+fn unpersisted_sync_state_changes_are_caught() {
     assert_defect_caught(
         "start of mirroring is not recorded",
         Defects {
@@ -195,14 +195,14 @@ fn witness_that_loses_records_is_caught() {
 }
 
 #[test]
-fn faulty_failover_tables_are_caught() {
+fn faulty_failover_decisions_are_caught() {
     let with = |table| Defects {
         table: Some(table),
         ..Defects::default()
     };
     assert_defect_caught(
         "promotes with any data",
-        with(defects::inject_promotion_with_any_data),
+        with(defects::inject_promotion_ignoring_data_state),
         DATA_LOSS_RULES,
     );
     assert_defect_caught(

@@ -64,7 +64,10 @@ fn measure_takeovers() -> ExitCode {
         .map_or(Some(ROUNDS), |count| count.parse().ok())
         .filter(|rounds| *rounds > 0);
     let Some(rounds) = rounds else {
-        let _ = writeln!(std::io::stderr(), "usage: takeover [ROUNDS], with ROUNDS > 0");
+        let _ = writeln!(
+            std::io::stderr(),
+            "usage: takeover [ROUNDS], with ROUNDS > 0"
+        );
         return ExitCode::from(2);
     };
     let net = Net::new(2);

@@ -475,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn address_does_not_match_itself() {
+    fn virtual_address_itself_is_ignored_when_selecting_interface() {
         let mut node = make_sample_snapshot();
         node.addresses = vec![make_assigned_address("10.0.0.100", 24, 3)];
         assert_eq!(

@@ -243,7 +243,7 @@ impl TestCluster {
             let mut observed =
                 read_all_registers(&self.site.nodes[self.primary].mounted_dir(), self.threads);
             // The ledger records (registers) written in earlier rounds have already been checked.
-            observed.retain(|(register, _)| client_thread_of_register(*register) >= before);
+            observed.retain(|(register, _)| client_thread_of_ledger_record(*register) >= before);
             let result = check_final_state(&history, &observed);
             assert!(result.acknowledged > 0, "nothing was acknowledged");
             result.assert_no_problems();
@@ -258,7 +258,7 @@ impl TestCluster {
     }
 }
 
-fn client_thread_of_register(register: Register) -> usize {
+fn client_thread_of_ledger_record(register: Register) -> usize {
     match register {
         Register::Slot(thread, _) | Register::Log(thread) | Register::Name(thread, _) => thread,
     }
@@ -330,8 +330,8 @@ impl TestCluster {
             }
             Event::Swap => self.measure_switchover(clients),
             Event::SecondaryGone => self.measure_secondary_power_loss(clients),
-            Event::SecondaryStopped => self.measure_secondary_stop(clients),
-            Event::LinkCut => self.measure_link_cut(clients),
+            Event::SecondaryStopped => self.measure_stall_after_secondary_stop(clients),
+            Event::LinkCut => self.measure_stall_after_link_cut(clients),
             Event::WitnessAway => self.measure_secondary_loss_without_witness(clients),
             Event::HostGone => self.measure_primary_power_loss(clients),
         };
@@ -353,7 +353,7 @@ impl TestCluster {
     }
 
     /// Waits for a random time, and then starts measuring the gaps between acknowledged writes.
-    fn start_measuring_gaps(&mut self, clients: &Clients) {
+    fn start_measuring_write_gaps(&mut self, clients: &Clients) {
         self.sleep_random();
         clients.reset_ack_timing_stats();
         clients.wait_for_acks(3, LIMIT);
@@ -380,7 +380,7 @@ impl TestCluster {
         clients: &Clients,
         trigger: impl FnOnce(&mut TestCluster) -> Instant,
     ) -> Duration {
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         let next = 1 - self.primary;
         let started = trigger(self);
         clients.wait_for_acks_from(self.node_name(next), 1, LIMIT);
@@ -390,7 +390,7 @@ impl TestCluster {
     }
 
     /// Waits until the primary acknowledges writes again, and returns the longest gap since
-    /// `start_measuring_gaps`. Asserts that the secondary acknowledged nothing.
+    /// `start_measuring_write_gaps`. Asserts that the secondary acknowledged nothing.
     fn measure_write_stall(&self, clients: &Clients) -> Duration {
         clients.wait_for_acks_from(self.node_name(self.primary), ACKS_AFTER_STALL, LIMIT);
         let stats = clients.stats();
@@ -402,13 +402,13 @@ impl TestCluster {
     }
 
     fn measure_application_restart(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         self.kill_primary_process("application");
         self.measure_write_stall(clients)
     }
 
     fn measure_switchover(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         let (next, started) = (1 - self.primary, Instant::now());
         self.site.nodes[self.primary].send_module_request("swap", json!({}));
         clients.wait_for_acks_from(self.node_name(next), ACKS_AFTER_STALL, LIMIT);
@@ -421,7 +421,7 @@ impl TestCluster {
 
     fn measure_secondary_power_loss(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_write_stall(clients);
@@ -429,9 +429,9 @@ impl TestCluster {
         gap
     }
 
-    fn measure_secondary_stop(&mut self, clients: &Clients) -> Duration {
+    fn measure_stall_after_secondary_stop(&mut self, clients: &Clients) -> Duration {
         let secondary = 1 - self.primary;
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         self.site.nodes[secondary].send_local_module_request("stop");
         self.site.nodes[secondary].wait_state("STOP", LIMIT);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
@@ -440,8 +440,8 @@ impl TestCluster {
         gap
     }
 
-    fn measure_link_cut(&mut self, clients: &Clients) -> Duration {
-        self.start_measuring_gaps(clients);
+    fn measure_stall_after_link_cut(&mut self, clients: &Clients) -> Duration {
+        self.start_measuring_write_gaps(clients);
         self.site.set_network_cut(0, true);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_write_stall(clients);
@@ -459,7 +459,7 @@ impl TestCluster {
             LIMIT,
             is_witness_away,
         );
-        self.start_measuring_gaps(clients);
+        self.start_measuring_write_gaps(clients);
         self.site.power_off(secondary);
         self.site.nodes[self.primary].wait_phase("Alone", LIMIT);
         let gap = self.measure_write_stall(clients);
@@ -540,7 +540,7 @@ impl Load for Together {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
-        let modules = rig.select_full_or_quick(MODULES, QUICK_MODULES);
+        let modules = rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES);
         let (lab, site) = start_many_modules("together", modules, TOGETHER_LIMIT)?;
         self.cluster = Some((lab, site, modules));
         Ok(())

@@ -102,7 +102,7 @@ impl Load for Write4k {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.select_full_or_quick(20_000, 2_000);
+        let count = rig.value_for_full_or_quick_run(20_000, 2_000);
         let mut rng = XorShift::new(self.round);
         let latencies = match config {
             BenchConfig::Raw => write_blocks_to_echo_server(rig, SIZE, count, &mut rng)?,
@@ -189,7 +189,7 @@ impl Load for Writers4 {
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
-        let ops_per_job = rig.select_full_or_quick(20_000, 2_000);
+        let ops_per_job = rig.value_for_full_or_quick_run(20_000, 2_000);
         let dir = rig.working_dir(config);
         let per_second = measure_parallel_rate(JOBS, ops_per_job, |job| {
             let file = open_read_write(&dir.join(job.to_string()))?;
@@ -260,7 +260,7 @@ impl Load for SeqWrite {
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let data = XorShift::new(7).generate_bytes(LARGE);
-        let passes = rig.select_full_or_quick(2, 1);
+        let passes = rig.value_for_full_or_quick_run(2, 1);
         let start = Instant::now();
         for _ in 0..passes {
             for offset in (0..SEQ_SIZE).step_by(LARGE) {
@@ -343,7 +343,7 @@ impl Load for Fdatasync {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
-        for path in (0..JOBS).flat_map(|job| job_file_paths(rig, config, job)) {
+        for path in (0..JOBS).flat_map(|job| writer_thread_file_paths(rig, config, job)) {
             create_file(&path, SYNC_SIZE, BLOCK)?;
         }
         Ok(())
@@ -351,21 +351,22 @@ impl Load for Fdatasync {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.select_full_or_quick(2_000, 200);
+        let count = rig.value_for_full_or_quick_run(2_000, 200);
         let mut rng = XorShift::new(self.round);
         let write = match config {
             BenchConfig::Raw => write_blocks_to_echo_server(rig, SYNC_SIZE, count, &mut rng)?,
             _ => write_random_blocks(
-                &open_read_write(&job_file_paths(rig, config, 0)[0])?,
+                &open_read_write(&writer_thread_file_paths(rig, config, 0)[0])?,
                 SYNC_SIZE,
                 count,
                 &mut rng,
             )?,
         };
         rig.flush_file_system()?;
-        let one = measure_write_and_flush(&job_file_paths(rig, config, 0), count, self.round)?;
+        let one =
+            measure_write_and_flush(&writer_thread_file_paths(rig, config, 0), count, self.round)?;
         let files: Vec<_> = (0..JOBS)
-            .map(|job| job_file_paths(rig, config, job))
+            .map(|job| writer_thread_file_paths(rig, config, job))
             .collect();
         let four = measure_parallel_rate(JOBS, count, |job| {
             measure_write_and_flush(&files[job as usize], count, job + 1).map(drop)
@@ -392,7 +393,7 @@ impl Load for Fdatasync {
 
 /// Returns the file that writer thread `job` writes. The `raw` configuration (no replication) has
 /// two files per thread, which stand for the disks of the two hosts.
-fn job_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
+fn writer_thread_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
     match config {
         BenchConfig::Raw => vec![
@@ -532,7 +533,7 @@ impl Load for Rtt {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.select_full_or_quick(500, 50);
+        let count = rig.value_for_full_or_quick_run(500, 50);
         let mut readings = Readings::new();
         for (round_trip, metric) in RTT_METRICS {
             rig.set_round_trip(Duration::from_millis(round_trip));
@@ -629,8 +630,8 @@ impl Load for Read {
             Ok((passes * READ_SIZE) as f64 / start.elapsed().as_secs_f64() / 1e6)
         };
         read_sequentially(1)?; // Warm the cache.
-        let large = read_sequentially(rig.select_full_or_quick(8, 2))?;
-        let count = rig.select_full_or_quick(400_000, 40_000);
+        let large = read_sequentially(rig.value_for_full_or_quick_run(8, 2))?;
+        let count = rig.value_for_full_or_quick_run(400_000, 40_000);
         let mut rng = XorShift::new(3);
         let mut block = vec![0; BLOCK];
         let start = Instant::now();

@@ -116,7 +116,7 @@ impl Load for Pgbench {
 
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         let mut database = Database::start(rig, config)?;
-        database.run_pgbench(rig.select_full_or_quick(5, 1))?; // Warm the caches.
+        database.run_pgbench(rig.value_for_full_or_quick_run(5, 1))?; // Warm the caches.
         self.databases.insert(config, database);
         Ok(())
     }
@@ -131,7 +131,9 @@ impl Load for Pgbench {
         if !self.with_delay {
             return Ok(Readings::from([(
                 TPS,
-                database.run_pgbench(rig.select_full_or_quick(15, 3))?.tps,
+                database
+                    .run_pgbench(rig.value_for_full_or_quick_run(15, 3))?
+                    .tps,
             )]));
         }
         let mut readings = Readings::new();
@@ -140,7 +142,7 @@ impl Load for Pgbench {
             readings.insert(
                 metric,
                 database
-                    .run_pgbench_with_clients(clients, rig.select_full_or_quick(8, 2))?
+                    .run_pgbench_with_clients(clients, rig.value_for_full_or_quick_run(8, 2))?
                     .latency_ms,
             );
         }
@@ -248,7 +250,11 @@ impl Load for Recovery {
         Ok(Readings::from([(
             RECOVERY_TIME,
             database
-                .measure_recovery(rig, config, rig.select_full_or_quick(1_000_000, 100_000))?
+                .measure_recovery(
+                    rig,
+                    config,
+                    rig.value_for_full_or_quick_run(1_000_000, 100_000),
+                )?
                 .as_secs_f64(),
         )]))
     }

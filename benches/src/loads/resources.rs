@@ -12,7 +12,7 @@ use super::files::{
     BLOCK, LARGE, XorShift, create_file, measure_parallel_rate, open_read_write,
     write_random_blocks,
 };
-use super::resync::{create_tree, drop_caches, restart_pair_with_tree, tree_file_path};
+use super::resync::{create_tree, drop_caches, restart_pair_with_new_files, tree_file_path};
 use super::tree::stat_all_entries;
 use crate::options::BenchConfig;
 use crate::process;
@@ -89,7 +89,7 @@ impl Load for Resources {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (primary, secondary) = engine_pids(rig, config)?;
-        let count: u64 = rig.select_full_or_quick(50_000, 5_000);
+        let count: u64 = rig.value_for_full_or_quick_run(50_000, 5_000);
         let file = open_read_write(&rig.working_dir(config).join("file"))?;
         let before = read_engine_usage(rig, primary, secondary)?;
         write_random_blocks(&file, SIZE, count, &mut XorShift::new(5))?;
@@ -180,7 +180,7 @@ impl Load for Memory {
         if let Some(pid) = secondary {
             readings.insert(WRITES_SECONDARY, process::read_memory_usage(pid)?.current);
         }
-        let count = rig.select_full_or_quick(500_000, 5_000);
+        let count = rig.value_for_full_or_quick_run(500_000, 5_000);
         create_files(&dir.join("many"), count)?;
         let found = stat_all_entries(&dir.join("many"))?;
         ensure!(
@@ -221,8 +221,8 @@ pub fn engine_pids(rig: &Rig, config: BenchConfig) -> Result<(u32, Option<u32>)>
 }
 
 fn run_write_workload(rig: &Rig, dir: &Path) -> Result<()> {
-    let count = rig.select_full_or_quick(50_000, 1_000);
-    let size = rig.select_full_or_quick(1 << 30, 64 << 20);
+    let count = rig.value_for_full_or_quick_run(50_000, 1_000);
+    let size = rig.value_for_full_or_quick_run(1 << 30, 64 << 20);
     create_file(&dir.join("large"), size, LARGE)?;
     measure_parallel_rate(JOBS, count, |job| {
         let file = create_file(&dir.join(job.to_string()), 16 << 20, BLOCK)?;
@@ -322,11 +322,11 @@ impl Load for Tracking {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (files, count) = (
-            rig.select_full_or_quick(FILES, FILES / 100),
-            rig.select_full_or_quick(COUNT, COUNT / 10),
+            rig.value_for_full_or_quick_run(FILES, FILES / 100),
+            rig.value_for_full_or_quick_run(COUNT, COUNT / 10),
         );
         // Use two trees, so that neither workload finds regions that the other has marked dirty.
-        restart_pair_with_tree(rig, |root| {
+        restart_pair_with_new_files(rig, |root| {
             for name in ["modes", "data"] {
                 fs::create_dir(root.join(name))?;
                 create_tree(&root.join(name), files)?;
@@ -544,7 +544,7 @@ impl Load for Idle {
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
         let (_, site) = super::failover::start_many_modules(
             "idle",
-            rig.select_full_or_quick(MODULES, QUICK_MODULES),
+            rig.value_for_full_or_quick_run(MODULES, QUICK_MODULES),
             START_TIMEOUT,
         )?;
         self.site = Some(site);
@@ -571,7 +571,7 @@ impl Load for Idle {
             status["can_fail_over"]["now"] == true
         });
         readings.insert(READY, started.elapsed().as_secs_f64());
-        std::thread::sleep(rig.select_full_or_quick(SETTLE_TIME, SETTLE_TIME / 8));
+        std::thread::sleep(rig.value_for_full_or_quick_run(SETTLE_TIME, SETTLE_TIME / 8));
         let pids = [0, 1].map(|index| list_understudy_pids(&site.nodes[index]));
         let before = [
             read_cpu_time_and_context_switches(&pids[0])?,
@@ -581,7 +581,7 @@ impl Load for Idle {
             .daemon_pid()
             .context("the daemon has exited")? as u32;
         let (cpu_before, sample_start) = (process::read_cpu_seconds(daemon)?, Instant::now());
-        std::thread::sleep(rig.select_full_or_quick(SAMPLE_TIME, SAMPLE_TIME / 2));
+        std::thread::sleep(rig.value_for_full_or_quick_run(SAMPLE_TIME, SAMPLE_TIME / 2));
         let time = sample_start.elapsed().as_secs_f64();
         readings.insert(
             NO_PAGES,

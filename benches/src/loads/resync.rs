@@ -142,13 +142,13 @@ impl Load for Resync {
         let mut readings = Readings::new();
         let mut times = Vec::new();
         let (trees, changed) = (
-            rig.select_full_or_quick(&TREES[..], &TREES[..2]),
-            rig.select_full_or_quick(CHANGED, CHANGED / 10),
+            rig.value_for_full_or_quick_run(&TREES[..], &TREES[..2]),
+            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
         );
         let mut peaks = [0.0_f64; 2];
         for (files, time, wire) in trees {
-            let files = rig.select_full_or_quick(*files, files / 100);
-            restart_pair_with_tree(rig, |root| create_tree(root, files).map(drop))?;
+            let files = rig.value_for_full_or_quick_run(*files, files / 100);
+            restart_pair_with_new_files(rig, |root| create_tree(root, files).map(drop))?;
             let root = rig.working_dir(config).join("tree");
             let mut results = Vec::new();
             for iteration in 0..REPETITIONS {
@@ -187,7 +187,10 @@ pub struct ResyncCost {
 }
 
 /// Restarts the pair from scratch, with a tree that `populate` creates before anything is mounted.
-pub fn restart_pair_with_tree(rig: &mut Rig, populate: impl Fn(&Path) -> Result<()>) -> Result<()> {
+pub fn restart_pair_with_new_files(
+    rig: &mut Rig,
+    populate: impl Fn(&Path) -> Result<()>,
+) -> Result<()> {
     rig.pair = None;
     Pair::reset_replica(rig)?;
     let root = rig.working_dir(BenchConfig::Ours).join("tree");
@@ -334,10 +337,10 @@ impl Load for Rename {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (files, size) = (
-            rig.select_full_or_quick(FILES, FILES / 100),
-            rig.select_full_or_quick(10 << 30, 64 << 20),
+            rig.value_for_full_or_quick_run(FILES, FILES / 100),
+            rig.value_for_full_or_quick_run(10 << 30, 64 << 20),
         );
-        restart_pair_with_tree(rig, |root| {
+        restart_pair_with_new_files(rig, |root| {
             fs::create_dir_all(root.join("here/many"))?;
             fs::create_dir(root.join("there"))?;
             create_tree(&root.join("here/many"), files)?;
@@ -425,15 +428,15 @@ impl Load for Returns {
     }
 
     fn prepare_data(&mut self, rig: &mut Rig, _: BenchConfig) -> Result<()> {
-        let files = rig.select_full_or_quick(RETURN_FILES, RETURN_FILES / 100);
-        restart_pair_with_tree(rig, |root| create_tree(root, files).map(drop))
+        let files = rig.value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100);
+        restart_pair_with_new_files(rig, |root| create_tree(root, files).map(drop))
     }
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let root = rig.working_dir(config).join("tree");
         let (files, changed) = (
-            rig.select_full_or_quick(RETURN_FILES, RETURN_FILES / 100),
-            rig.select_full_or_quick(CHANGED, CHANGED / 10),
+            rig.value_for_full_or_quick_run(RETURN_FILES, RETURN_FILES / 100),
+            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
         );
         let mut readings = Readings::new();
         let mut max_wire_bytes = 0.0_f64;
@@ -583,11 +586,11 @@ impl Load for Sparse {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         let (size, changed, dense) = (
-            rig.select_full_or_quick(4 << 40, 4 << 30),
-            rig.select_full_or_quick(CHANGED, CHANGED / 10),
-            rig.select_full_or_quick(2 << 30, 64 << 20),
+            rig.value_for_full_or_quick_run(4 << 40, 4 << 30),
+            rig.value_for_full_or_quick_run(CHANGED, CHANGED / 10),
+            rig.value_for_full_or_quick_run(2 << 30, 64 << 20),
         );
-        restart_pair_with_tree(rig, |root| {
+        restart_pair_with_new_files(rig, |root| {
             File::create_new(root.join("sparse"))?.set_len(size)?;
             write_scattered_blocks(&root.join("sparse"), size, changed, 1)?;
             create_file(&root.join("dense"), dense, LARGE).map(drop)
@@ -705,11 +708,11 @@ impl Load for Busy {
     fn prepare_data(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<()> {
         create_file(
             &rig.working_dir(config).join("file"),
-            busy_file_size(rig),
+            file_size_for_resync_under_load(rig),
             LARGE,
         )?;
         let mut database = Database::start(rig, config)?;
-        database.run_pgbench(rig.select_full_or_quick(5, 1))?; // Warm up the caches.
+        database.run_pgbench(rig.value_for_full_or_quick_run(5, 1))?; // Warm up the caches.
         self.database = Some(database);
         Ok(())
     }
@@ -719,7 +722,7 @@ impl Load for Busy {
             .database
             .as_mut()
             .context("the database was not prepared")?;
-        let seconds = rig.select_full_or_quick(8, 1);
+        let seconds = rig.value_for_full_or_quick_run(8, 1);
         database.checkpoint()?;
         rig.flush_file_system()?;
         let tps_in_sync = database.run_pgbench(seconds)?.tps;
@@ -729,7 +732,10 @@ impl Load for Busy {
             .context("the replicated pair is not running")?;
         pair.wait_until_few_dirty_regions(rig)?;
         pair.kill_secondary()?;
-        overwrite_whole_file(&rig.working_dir(config).join("file"), busy_file_size(rig))?;
+        overwrite_whole_file(
+            &rig.working_dir(config).join("file"),
+            file_size_for_resync_under_load(rig),
+        )?;
         database.checkpoint()?;
         rig.flush_file_system()?;
         pair.start_resync(rig)?;
@@ -742,7 +748,8 @@ impl Load for Busy {
         if !rig.is_quick() {
             pair.wait_in_sync()?;
         }
-        let rate = busy_file_size(rig) as f64 / 1e6 / started.elapsed().as_secs_f64();
+        let rate =
+            file_size_for_resync_under_load(rig) as f64 / 1e6 / started.elapsed().as_secs_f64();
         rig.pair = Some(pair);
         Ok(Readings::from([
             (TPS_IN_SYNC, tps_in_sync),
@@ -757,6 +764,6 @@ impl Load for Busy {
     }
 }
 
-fn busy_file_size(rig: &Rig) -> u64 {
-    rig.select_full_or_quick(5 << 30, 1 << 30)
+fn file_size_for_resync_under_load(rig: &Rig) -> u64 {
+    rig.value_for_full_or_quick_run(5 << 30, 1 << 30)
 }

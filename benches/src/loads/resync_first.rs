@@ -3,7 +3,7 @@
 
 use super::Load;
 use super::files::{LARGE, XorShift, create_file};
-use super::resync::{create_tree, restart_pair_with_tree};
+use super::resync::{create_tree, restart_pair_with_new_files};
 use crate::hosts::run_and_capture_stdout;
 use crate::options::BenchConfig;
 use crate::process::{Server, Signal};
@@ -105,11 +105,11 @@ impl Load for FirstCopy {
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.select_full_or_quick(FILES, FILES / 100)
+    rig.value_for_full_or_quick_run(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.select_full_or_quick(4 << 30, 64 << 20)
+    rig.value_for_full_or_quick_run(4 << 30, 64 << 20)
 }
 
 fn mb_per_second(bytes: u64, elapsed: Duration) -> f64 {
@@ -123,7 +123,7 @@ fn measure_initial_sync(rig: &mut Rig, files: u64, size: u64) -> Result<Readings
     let mut peaks = [0.0_f64; 2];
     for small in [true, false] {
         let started = std::cell::Cell::new(Instant::now());
-        restart_pair_with_tree(rig, |root| {
+        restart_pair_with_new_files(rig, |root| {
             if small {
                 create_tree(root, files)?;
             } else {

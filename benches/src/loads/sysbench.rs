@@ -57,7 +57,7 @@ impl Load for Sysbench {
             .context("the database of this configuration was not prepared")?;
         Ok(Readings::from([(
             TPS,
-            database.measure_tps(rig.select_full_or_quick(4, 1))?,
+            database.measure_tps(rig.value_for_full_or_quick_run(4, 1))?,
         )]))
     }
 

@@ -114,7 +114,7 @@ impl Load for Tree {
         // After a removal, the file system spends some seconds processing the freed inodes and
         // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
         std::thread::sleep(
-            rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
+            rig.value_for_full_or_quick_run(Duration::from_secs(5), Duration::from_millis(200)),
         );
         let rate = |elapsed: Duration| found as f64 / elapsed.as_secs_f64();
         Ok(Readings::from([
@@ -132,7 +132,7 @@ fn create_archive(rig: &Rig) -> Result<PathBuf> {
         rig.path_in_benchmark_dir("tree.tar"),
     );
     let mut rng = XorShift::new(11);
-    for n in 0..rig.select_full_or_quick(10_000, 1_000) {
+    for n in 0..rig.value_for_full_or_quick_run(10_000, 1_000) {
         let dir = root.join(format!(
             "d{:03}/e{:02}",
             n / PER_DIRECTORY / 10,
@@ -242,7 +242,7 @@ impl Load for Create {
 
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings> {
         self.round += 1;
-        let count = rig.select_full_or_quick(2_000, 200);
+        let count = rig.value_for_full_or_quick_run(2_000, 200);
         if config == BenchConfig::Raw {
             let round_trip =
                 write_blocks_to_echo_server(rig, 1 << 20, count, &mut XorShift::new(self.round))?
@@ -271,7 +271,7 @@ impl Load for Create {
         // After a removal, the file system spends some seconds processing the freed inodes and
         // blocks. Wait, or that would slow down file creation in the next benchmark configuration.
         std::thread::sleep(
-            rig.select_full_or_quick(Duration::from_secs(5), Duration::from_millis(200)),
+            rig.value_for_full_or_quick_run(Duration::from_secs(5), Duration::from_millis(200)),
         );
         Ok(Readings::from([
             (CREATE, created.percentile_us(50.0)),

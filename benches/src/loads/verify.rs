@@ -82,11 +82,11 @@ impl Load for Verify {
 }
 
 fn file_count(rig: &Rig) -> u64 {
-    rig.select_full_or_quick(FILES, FILES / 100)
+    rig.value_for_full_or_quick_run(FILES, FILES / 100)
 }
 
 fn file_size(rig: &Rig) -> u64 {
-    rig.select_full_or_quick(2 << 30, 64 << 20)
+    rig.value_for_full_or_quick_run(2 << 30, 64 << 20)
 }
 
 fn create_benchmark_tree(rig: &Rig, root: &Path) -> Result<()> {

@@ -2,8 +2,8 @@
 //! cluster, resync, verify, conflict copies and release.
 
 use super::{
-    parse_duration, parse_exclude_pattern, parse_name, parse_rate, parse_socket_address,
-    parse_space_budget,
+    parse_duration, parse_exclude_pattern, parse_name, parse_rate, parse_size_limit,
+    parse_socket_address,
 };
 use clap::Args;
 use fsrepl::node::options::{Ack, Transport};
@@ -132,7 +132,7 @@ pub struct ReceiveArgs {
     #[arg(long, value_name = "NAME", default_value = "io_uring")]
     pub transport: Transport,
     /// Size limit for the pre-resync snapshot, or 0 to take none [default: half of the free space]
-    #[arg(long, value_name = "SIZE", value_parser = parse_space_budget)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size_limit)]
     pub keep_budget: Option<u64>,
     /// Time without a response after which the primary is considered lost
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]

@@ -93,7 +93,10 @@ fn compare_node_settings(global: &Global) -> Result<Vec<ConfigFinding>, Failure>
     findings.extend(unreachable.into_iter().map(|entry| ConfigFinding {
         severity: Severity::Note,
         subject: format!("node {}", entry.node),
-        text: format!("its settings could not be compared with this node's: {}", entry.error),
+        text: format!(
+            "its settings could not be compared with this node's: {}",
+            entry.error
+        ),
         hint: String::new(),
     }));
     Ok(findings)
@@ -191,10 +194,10 @@ fn run_config_push(args: &ConfigPushArgs, global: &Global) -> EngineResult {
 
 impl CheckReport {
     fn error_count(&self) -> usize {
-        self.problems.len() + self.error_findings().count()
+        self.problems.len() + self.config_errors().count()
     }
 
-    fn error_findings(&self) -> impl Iterator<Item = &ConfigFinding> {
+    fn config_errors(&self) -> impl Iterator<Item = &ConfigFinding> {
         self.findings
             .iter()
             .filter(|finding| finding.severity == Severity::Error)
@@ -206,7 +209,7 @@ impl CheckReport {
             .problems
             .first()
             .map(Problem::to_string)
-            .or_else(|| self.error_findings().next().map(format_finding))?;
+            .or_else(|| self.config_errors().next().map(format_finding))?;
         let reason = match self.error_count() {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),

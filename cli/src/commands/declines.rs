@@ -22,12 +22,12 @@ impl ResyncDeclineTracker {
     ///
     /// # Errors
     /// The resync of one of its directories is blocked.
-    pub fn check_resync_not_blocked(&mut self, name: &str, status: &Status) -> EngineResult {
+    pub fn fail_if_resync_blocked(&mut self, name: &str, status: &Status) -> EngineResult {
         if !status.by_directory.is_empty() {
             return status
                 .by_directory
                 .iter()
-                .try_for_each(|directory| self.check_resync_not_blocked(name, directory));
+                .try_for_each(|directory| self.fail_if_resync_blocked(name, directory));
         }
         let count = status
             .counters
@@ -69,7 +69,7 @@ mod tests {
                 ..Status::default()
             };
             declines
-                .check_resync_not_blocked("db", &status)
+                .fail_if_resync_blocked("db", &status)
                 .map_err(|failure| failure.reason)
         };
         assert_eq!(check(50, 7), Ok(()));

@@ -60,7 +60,7 @@ fn list_templates(args: &TemplatesArgs, global: &Global) -> EngineResult {
                 template.name,
                 template.kind,
                 template.summary,
-                describe_test_status(template)
+                describe_whether_template_is_tested(template)
             ));
         }
         output::print_line("\nto list the keys of a template: understudy module templates NAME");
@@ -68,7 +68,7 @@ fn list_templates(args: &TemplatesArgs, global: &Global) -> EngineResult {
     Ok(())
 }
 
-fn describe_test_status(template: &Template) -> String {
+fn describe_whether_template_is_tested(template: &Template) -> String {
     if template.proven {
         format!(" (tested with {})", template.proven_on)
     } else {
@@ -92,7 +92,7 @@ fn format_template_keys(template: &Template) -> String {
         template.name,
         template.kind,
         template.summary,
-        describe_test_status(template)
+        describe_whether_template_is_tested(template)
     );
     for key in &template.keys {
         let requirement = match (&key.default, key.required) {

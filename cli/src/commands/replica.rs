@@ -110,7 +110,7 @@ fn wait_until_in_sync(
             }
             return Ok(());
         }
-        declines.check_resync_not_blocked(replica.name(), &status)?;
+        declines.fail_if_resync_blocked(replica.name(), &status)?;
         if let Some(bar) = &bar {
             update_progress_bar(bar, &status);
         }

@@ -353,7 +353,7 @@ fn print_changes(before: Option<&Status>, now: &Status, json: bool) {
         EngineReport::Responded(status) => format!(
             "{}  {}  {}",
             status.name,
-            render::format_state_and_data(status),
+            render::format_role_and_data_state(status),
             status.reason
         ),
         EngineReport::Unreachable { name, error } => format!("{name}  {error}"),

@@ -105,7 +105,7 @@ pub fn set_farm_server_drained(
 
 /// Makes the replicated directories read-only (guarded) or writable while the module is stopped, by
 /// default on all nodes.
-pub fn set_write_guard(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
+pub fn set_write_protection(args: &ModuleNodeArgs, guarded: bool, global: &Global) -> EngineResult {
     let module = node::fetch_module_status(global, &args.module)?;
     if !module.is_mirror() {
         let reason = format!(

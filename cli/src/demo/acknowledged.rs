@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_closed_connections_are_compared() {
+    fn only_acks_of_closed_connections_are_selected() {
         let record = "H 0 node1\n\
              S 0 0 slot 0 1 x\n\
              H 1 node1\n\
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn bucket_error_is_within_three_percent() {
+    fn histogram_rounding_error_is_within_three_percent() {
         for value in
             (0..63).flat_map(|bit| [1_u64 << bit, (1 << bit) + (1 << bit) / 3, (2 << bit) - 1])
         {

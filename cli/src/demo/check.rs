@@ -38,7 +38,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    pub fn found_no_problems(&self) -> bool {
+    pub fn all_checks_passed(&self) -> bool {
         self.lost == 0
             && self.found == self.acknowledged
             && self.problems.is_empty()
@@ -439,7 +439,7 @@ mod tests {
             (4000, 4000, 0)
         );
         assert!(
-            findings.found_no_problems() && findings.present > 1000,
+            findings.all_checks_passed() && findings.present > 1000,
             "{findings:?}"
         );
         assert!(findings.in_flight.is_empty());
@@ -462,7 +462,7 @@ mod tests {
             (1, findings.acknowledged)
         );
         assert!(
-            !findings.found_no_problems() && findings.problems.len() == 1,
+            !findings.all_checks_passed() && findings.problems.len() == 1,
             "{findings:?}"
         );
     }
@@ -485,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_missing_published_document() {
+    fn checker_detects_missing_renamed_file() {
         let fixture = LedgerRun::new(20);
         fs::remove_file(fixture.path("ledger/doc-1-0")).expect("there");
         assert_eq!(fixture.run_ledger_check().lost, 1);
@@ -508,7 +508,7 @@ mod tests {
         fixture.forget_last_acknowledgement();
         let findings = fixture.run_ledger_check();
         assert!(
-            findings.found_no_problems() && findings.acknowledged == 13,
+            findings.all_checks_passed() && findings.acknowledged == 13,
             "{findings:?}"
         );
         assert!(
@@ -522,17 +522,17 @@ mod tests {
         log.set_len(10).expect("cut");
         let findings = fixture.run_ledger_check();
         assert!(
-            findings.found_no_problems() && findings.in_flight[0].ends_with("is partly present"),
+            findings.all_checks_passed() && findings.in_flight[0].ends_with("is partly present"),
             "{findings:?}"
         );
     }
 
     #[test]
-    fn torn_document_counts_as_loss_even_if_unacknowledged() {
+    fn torn_file_after_rename_counts_as_loss_even_if_unacknowledged() {
         // Run 170 operations, so that the last one (number 169) replaces the existing document 0.
         let fixture = LedgerRun::new(170);
         fixture.forget_last_acknowledgement();
-        assert!(fixture.run_ledger_check().found_no_problems());
+        assert!(fixture.run_ledger_check().all_checks_passed());
         fixture.overwrite_file_bytes("doc-0-0", 100, b"torn");
         let findings = fixture.run_ledger_check();
         assert_eq!(findings.lost, 1, "{findings:?}");
@@ -562,7 +562,7 @@ mod tests {
             check::compare_tree_with_manifest(&root, &manifest, &mut findings).expect("readable");
             findings
         };
-        assert!(compare().found_no_problems());
+        assert!(compare().all_checks_passed());
         fs::write(root.join("000/03/file-0000300"), "other").expect("written");
         fs::write(root.join("000/extra"), "more").expect("written");
         let findings = compare();
@@ -571,7 +571,7 @@ mod tests {
             (1234, 1233, 1)
         );
         assert!(
-            !findings.found_no_problems() && findings.problems.len() == 2,
+            !findings.all_checks_passed() && findings.problems.len() == 2,
             "{findings:?}"
         );
     }
@@ -600,13 +600,13 @@ mod tests {
         };
         let all = compare(&[(0, 0), (0, 1), (0, 2)]);
         assert!(
-            all.found_no_problems()
+            all.all_checks_passed()
                 && all.acknowledged == 2
                 && all.in_flight[0].ends_with("is present"),
             "{all:?}"
         );
         let lost = compare(&[(0, 1), (1, 0)]);
         assert_eq!((lost.acknowledged, lost.found, lost.lost), (2, 1, 1));
-        assert!(!lost.found_no_problems());
+        assert!(!lost.all_checks_passed());
     }
 }

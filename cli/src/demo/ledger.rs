@@ -204,7 +204,7 @@ impl WorkerFiles {
     ) -> io::Result<()> {
         match kind {
             "append" => self.log.write_all(record),
-            "publish" => self.publish_document(position, record),
+            "publish" => self.replace_document_by_rename(position, record),
             kind => {
                 self.slots.write_all_at(record, position)?;
                 if kind == "durable" {
@@ -216,7 +216,7 @@ impl WorkerFiles {
         }
     }
 
-    fn publish_document(&self, document: u64, record: &[u8]) -> io::Result<()> {
+    fn replace_document_by_rename(&self, document: u64, record: &[u8]) -> io::Result<()> {
         let new = self.dir.join(format!("new-{}", self.id));
         let mut file = File::create(&new)?;
         let (head, tail) = record.split_at(record.len() / 2);

@@ -126,7 +126,7 @@ fn run_and_parse_json<T: serde::de::DeserializeOwned>(
 }
 
 fn ensure_no_data_loss(findings: &Findings) -> EngineResult {
-    if findings.found_no_problems() && findings.acknowledged > 0 {
+    if findings.all_checks_passed() && findings.acknowledged > 0 {
         return Ok(());
     }
     let reason = match findings.problems.first() {

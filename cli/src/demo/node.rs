@@ -113,7 +113,9 @@ impl Node {
         }
         fs::remove_dir_all(self.run_dir())
             .and_then(|()| fs::create_dir_all(self.run_dir()))
-            .map_err(io_error_mapper("cannot empty the run directory of a demo node"))?;
+            .map_err(io_error_mapper(
+                "cannot empty the run directory of a demo node",
+            ))?;
         hosts::delete_links(outside, self.number);
         hosts::connect_node_to_networks(outside, &self.host, self.number)?;
         self.start_daemon()

@@ -124,7 +124,7 @@ impl DemoOutput {
     }
 
     /// Prints the result of checking the acknowledged operations against the data.
-    pub fn print_findings(&self, unit: &str, findings: &Findings) {
+    pub fn print_data_check_result(&self, unit: &str, findings: &Findings) {
         self.print_step(
             unit,
             format!(

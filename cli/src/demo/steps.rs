@@ -302,7 +302,7 @@ pub fn kill_primary_and_check_data(
     // Give every client time to abandon its connection to node1, whether or not it has found node2.
     env.interrupt.sleep(std::time::Duration::from_millis(300))?;
     let findings = app.check_acknowledged_data(env, 1)?;
-    out.print_findings(app.work_unit_name(), &findings);
+    out.print_data_check_result(app.work_unit_name(), &findings);
     out.add_result("after_loss", serde_json::json!(findings));
     ensure_no_data_loss(&findings)
 }
@@ -483,7 +483,7 @@ pub fn verify_results(
     let latencies = work.stop()?;
     out.add_result("all", latencies_to_json(&latencies));
     let findings = app.check_acknowledged_data(env, 1)?;
-    out.print_findings(app.work_unit_name(), &findings);
+    out.print_data_check_result(app.work_unit_name(), &findings);
     out.add_result("result", json!(findings));
     ensure_no_data_loss(&findings)?;
     let text = list_file_trees_on_both_nodes(env, app)?;
@@ -594,7 +594,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn finds_reason_of_first_refusal() {
+    fn finds_first_logged_reason_for_stepping_down() {
         let event = |seq: u64, code: &str| Entry {
             schema: 1,
             seq,

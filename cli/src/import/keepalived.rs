@@ -110,7 +110,7 @@ pub fn import_module(
     parts.iter().for_each(|part| reader.read_instance(part));
     reader.infer_preferred_node(&parts);
     reader.convert_notify_scripts();
-    reader.draft.adapt_failure_actions();
+    reader.draft.adapt_failure_actions_to_module_kind();
     Ok(Import::new(
         Some(unit.to_owned()),
         &reader.draft,
@@ -622,7 +622,9 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
     for (content, line) in text.lines().zip(1..) {
         let mut begun = false;
         for token in tokenize(content).ok_or((line, "unterminated quotation mark"))? {
-            let within = open.last_mut().expect("the block stack should not be empty");
+            let within = open
+                .last_mut()
+                .expect("the block stack should not be empty");
             match token {
                 Token::Word(word) if begun => within
                     .last_mut()

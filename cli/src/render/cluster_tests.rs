@@ -205,7 +205,7 @@ fn status_reports_network_version_and_file_differences() {
         texts,
         [
             "network 2 to beta is down (no heartbeat for 12 s)",
-            "beta runs version 0.2.0, alpha runs 0.1.0",
+            "beta runs understudy version 0.2.0, but alpha runs 0.1.0",
             "cluster.toml differs between alpha and beta: run `understudy config diff`, then \
              `understudy config push`",
         ]
@@ -221,7 +221,7 @@ fn status_reports_network_version_and_file_differences() {
 }
 
 #[test]
-fn progress_farms_and_colours_are_rendered() {
+fn resync_progress_farm_shares_and_colours_are_rendered() {
     let mut status = healthy_status_json();
     status["modules"][0]["resync"] = json!({ "phase": "content", "bytes_total": 100, "bytes_done": 50, "files_total": 2, "files_done": 1 });
     status["modules"][0]["kind"] = json!("farm");

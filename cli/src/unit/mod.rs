@@ -229,7 +229,7 @@ pub fn propose_module(facts: &ServiceFacts, directory: Option<&str>) -> Result<P
     add_replicated_directories(facts, &directories, &mut proposal);
     add_port_checks(facts, &mut proposal);
     add_timeouts(unit, &mut proposal);
-    add_config_drift_checks(facts, &directories, &mut proposal);
+    add_settings_that_must_match_on_both_nodes(facts, &directories, &mut proposal);
     add_related_units(unit, &mut proposal);
     add_questions_for_operator(facts, &mut proposal);
     proposal
@@ -605,7 +605,11 @@ fn add_timeouts(unit: &Unit, proposal: &mut Proposal) {
 
 /// Records the user and the settings files, which are not replicated but must be equal on both
 /// servers.
-fn add_config_drift_checks(facts: &ServiceFacts, directories: &[PathBuf], proposal: &mut Proposal) {
+fn add_settings_that_must_match_on_both_nodes(
+    facts: &ServiceFacts,
+    directories: &[PathBuf],
+    proposal: &mut Proposal,
+) {
     let (unit, user) = (&facts.unit, facts.user());
     if unit.get_property("DynamicUser") == "yes" {
         let user = "whether its user has the same UID on both servers: systemd creates the user \

@@ -185,7 +185,7 @@ fn smallest_data_directory_is_chosen_inside_program_directory() {
 }
 
 #[test]
-fn triggers_and_dependencies_of_an_instance_are_reported() {
+fn triggers_and_dependencies_of_a_systemd_instance_unit_are_reported() {
     let unit = "Id=shop@1.service\nTriggeredBy=shop@1.socket\n\
                 Requires=shop@1.socket postgresql.service sysinit.target\nRequiredBy=worker.service\nTimeoutStopUSec=infinity";
     let proposal =

@@ -109,12 +109,12 @@ pub struct StatusUpdate {
     pub number: u64,
     /// The same object as `understudy status --json`. It is null if the status did not change in
     /// time; repeat the request.
-    #[serde(serialize_with = "serialize_shared")]
+    #[serde(serialize_with = "serialize_shared_status")]
     #[schemars(with = "Option<status::ClusterStatus>")]
     pub status: Option<Arc<status::ClusterStatus>>,
 }
 
-fn serialize_shared<S: serde::Serializer>(
+fn serialize_shared_status<S: serde::Serializer>(
     status: &Option<Arc<status::ClusterStatus>>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {

@@ -50,7 +50,7 @@ pub struct Owner {
 
 /// Collects the properties of this machine that are compared with other nodes. `node` is its name
 /// and `version` the program version.
-pub fn gather_node_facts(
+pub fn collect_node_properties_for_comparison(
     cluster: &Cluster,
     modules: &[Module],
     node: &str,

@@ -229,7 +229,7 @@ mod tests {
     /// Regression test: templates used node1, node2 and PostgreSQL 15, regardless of the actual
     /// node names and installed version.
     #[test]
-    fn nodes_and_directories_are_detected() {
+    fn template_defaults_for_nodes_and_directories_are_detected() {
         let dir = tempfile::tempdir().expect("a directory");
         let cluster = |names: &[&str]| {
             let node = |(at, name): (usize, &&str)| {

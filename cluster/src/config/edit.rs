@@ -299,7 +299,7 @@ mod tests {
          http = 7481\n";
 
     #[test]
-    fn set_serial_changes_only_one_line() {
+    fn setting_node_serial_changes_only_one_line() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(CLUSTER_FILE);
         fs::write(&path, TEXT).unwrap();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn set_serial_accepts_any_spelling_and_keeps_comments() {
+    fn setting_node_serial_handles_toml_variants_and_keeps_comments() {
         let text = "[[ node ]]\n\"name\" = 'a'\n# Raised once.\nserial  =  1 # old disk\n";
         assert_eq!(
             set_serial_in_text(text, "a", 2),

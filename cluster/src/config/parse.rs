@@ -58,7 +58,7 @@ pub(super) fn parse_rate(text: &str) -> Option<u64> {
 pub(super) const BUDGET: &str = "a size with a unit, such as \"10GiB\", or \"0B\" for none";
 
 /// Parses a space budget in bytes. Unlike other sizes, it may be `0B`.
-pub(super) fn parse_space_budget(text: &str) -> Option<u64> {
+pub(super) fn parse_size_limit(text: &str) -> Option<u64> {
     if text.trim() == "0B" {
         Some(0)
     } else {
@@ -210,16 +210,16 @@ mod tests {
     fn parses_space_budgets_including_zero() {
         assert_eq!(
             (
-                parse_space_budget("10GiB"),
-                parse_space_budget("0B"),
-                parse_space_budget("5 MB")
+                parse_size_limit("10GiB"),
+                parse_size_limit("0B"),
+                parse_size_limit("5 MB")
             ),
             (Some(10 << 30), Some(0), Some(5_000_000))
         );
         assert!(
             ["", "0", "10", "1GiB/s", "-1B"]
                 .iter()
-                .all(|text| parse_space_budget(text).is_none())
+                .all(|text| parse_size_limit(text).is_none())
         );
     }
 

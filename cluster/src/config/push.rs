@@ -67,7 +67,7 @@ fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> P
     }
 }
 
-fn refusal_error(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
+fn file_refused_error(path: impl AsRef<Path>, reason: impl Into<String>) -> PushError {
     PushError::Refused {
         path: path.as_ref().display().to_string(),
         reason: reason.into(),
@@ -81,7 +81,7 @@ pub fn pack_config_dir(dir: &Path) -> Result<Vec<FileImage>, PushError> {
     for name in list_module_names(dir).map_err(|problem| PushError::Invalid(vec![problem]))? {
         let directory = Path::new(MODULES_DIR).join(name);
         for (path, executable) in list_module_files(&dir.join(&directory))
-            .map_err(|reason| refusal_error(&directory, reason))?
+            .map_err(|reason| file_refused_error(&directory, reason))?
         {
             images.push(read_file_for_transfer(
                 dir,
@@ -103,7 +103,7 @@ fn read_file_for_transfer(
 ) -> Result<FileImage, PushError> {
     let name = path
         .to_str()
-        .ok_or_else(|| refusal_error(path, "the name is not valid UTF-8: rename the file"))?;
+        .ok_or_else(|| file_refused_error(path, "the name is not valid UTF-8: rename the file"))?;
     let mut bytes = Vec::new();
     let file = File::open(dir.join(path)).map_err(io_error("open", path))?;
     // Preserve owner-only permissions, because a file may contain a secret such as a webhook URL.
@@ -145,7 +145,7 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
         .iter()
         .find(|image| image.bytes.len() as u64 > limits::MAX_PUSH_FILE_BYTES)
     {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             &large.path,
             "larger than 1 MiB: move files that are not configuration out of the module's \
              directory",
@@ -157,14 +157,14 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
         .sum::<u64>()
         > limits::MAX_PUSH_TOTAL_BYTES
     {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             MODULES_DIR,
             "more than 16 MiB in total: move files that are not configuration out of the module \
              directories",
         ));
     }
     if images.len() > limits::MAX_MODULES + limits::MAX_MODULE_FILES {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             MODULES_DIR,
             "too many files: move files that are not configuration out of the module directories",
         ));
@@ -192,7 +192,7 @@ pub fn install_config_with_keys(
     validate_key_files(keys)?;
     let dir = dir.canonicalize().map_err(io_error("find", dir))?;
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             &dir,
             "the root directory cannot be exchanged: use a dedicated configuration directory",
         ));
@@ -232,25 +232,25 @@ fn validate_paths(images: &[FileImage]) -> Result<(), PushError> {
     let mut paths = BTreeSet::new();
     for image in images {
         if !is_transferable_path(&image.path) {
-            return Err(refusal_error(
+            return Err(file_refused_error(
                 &image.path,
                 "neither cluster.toml nor a file in a module's directory",
             ));
         }
         if !paths.insert(Path::new(&image.path)) {
-            return Err(refusal_error(&image.path, "sent twice"));
+            return Err(file_refused_error(&image.path, "sent twice"));
         }
     }
     for path in &paths {
         if path.ancestors().skip(1).any(|above| paths.contains(above)) {
-            return Err(refusal_error(
+            return Err(file_refused_error(
                 path,
                 "one of its parent directories is a file",
             ));
         }
     }
     if !paths.contains(Path::new(CLUSTER_FILE)) {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             CLUSTER_FILE,
             "missing from the received files",
         ));
@@ -267,7 +267,7 @@ fn validate_key_files(keys: &[FileImage]) -> Result<(), PushError> {
             || !is_private_key(&key.bytes)
             || keys[..*at].iter().any(|one| one.path == key.path)
     }) {
-        Some((_, key)) => Err(refusal_error(&key.path, "not a cluster key file")),
+        Some((_, key)) => Err(file_refused_error(&key.path, "not a cluster key file")),
         None => Ok(()),
     }
 }
@@ -281,14 +281,14 @@ pub fn read_key_file_for_transfer(dir: &Path, path: &Path) -> Result<FileImage, 
         .and_then(Path::to_str)
         .filter(|name| parse::is_valid_name(name));
     let name = beside.ok_or_else(|| {
-        refusal_error(
+        file_refused_error(
             path,
             "only a key next to cluster.toml can be sent to other nodes: move it there and \
              update cluster.toml",
         )
     })?;
     let ring = fsrepl::wire::KeyRing::load(path)
-        .map_err(|reason| refusal_error(path, reason.to_string()))?;
+        .map_err(|reason| file_refused_error(path, reason.to_string()))?;
     drop(ring);
     Ok(FileImage {
         mode: 0o600,
@@ -346,7 +346,7 @@ fn populate_new_config_dir(
         let path = next.join(&key.path);
         write_file(&path, &key.bytes, 0o600)?;
         fsrepl::wire::KeyRing::load(&path)
-            .map_err(|reason| refusal_error(&key.path, reason.to_string()))?;
+            .map_err(|reason| file_refused_error(&key.path, reason.to_string()))?;
     }
     let mut directories = BTreeSet::from([next.to_owned(), next.join(MODULES_DIR)]);
     for image in images {
@@ -442,7 +442,7 @@ fn hard_link_tree(
     depth: usize,
 ) -> Result<(), PushError> {
     if depth > limits::MAX_DEPTH {
-        return Err(refusal_error(
+        return Err(file_refused_error(
             from,
             "nested too deeply: move files that are not configuration elsewhere",
         ));
@@ -514,7 +514,7 @@ fn validate_config(dir: &Path, next: &Path) -> Result<(), PushError> {
         Err(problems) => problems,
         Ok((cluster, modules)) => {
             if let Some(reason) = find_quorum_change_problem(dir, &cluster) {
-                return Err(refusal_error(CLUSTER_FILE, reason));
+                return Err(file_refused_error(CLUSTER_FILE, reason));
             }
             modules
                 .into_iter()

@@ -304,7 +304,10 @@ impl<'d> Value<'d> {
     }
 
     /// Parses a string without reporting errors, for a value that is validated elsewhere.
-    pub(super) fn parse_silently<T>(&self, parse: impl FnOnce(&str) -> Option<T>) -> Option<T> {
+    pub(super) fn parse_without_reporting_errors<T>(
+        &self,
+        parse: impl FnOnce(&str) -> Option<T>,
+    ) -> Option<T> {
         self.value.as_str().and_then(parse)
     }
 

@@ -89,9 +89,11 @@ impl Controller {
     fn react_to_engine_exit_cause(&mut self, report: &EngineReport) {
         match report.exit_cause {
             None | Some(Cause::Cancelled) => {}
-            Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => {
-                self.dispatch_to_state_machine(event_for_cause(cause, report.reason.clone()))
-            }
+            Some(cause @ (Cause::Superseded | Cause::ArbitrationTimeout)) => self
+                .dispatch_to_state_machine(failover_event_for_exit_cause(
+                    cause,
+                    report.reason.clone(),
+                )),
             // Kill the failed engine. Its exit then goes through the normal handling of a killed
             // engine.
             Some(Cause::Failed | Cause::PrimaryRefused | Cause::Unreachable) => {
@@ -162,14 +164,16 @@ fn became_degraded(report: &EngineReport, previous: &EngineReport, phase: Phase)
 fn event_for_engine_exit(failure: Option<(Cause, String)>, last: EngineReport) -> Event {
     match (failure, last.exit_cause) {
         (None, None) => Event::Quiesced,
-        (None | Some((Cause::Failed, _)), Some(cause)) => event_for_cause(cause, last.reason),
-        (Some((cause, failure)), _) => event_for_cause(cause, failure),
+        (None | Some((Cause::Failed, _)), Some(cause)) => {
+            failover_event_for_exit_cause(cause, last.reason)
+        }
+        (Some((cause, failure)), _) => failover_event_for_exit_cause(cause, failure),
     }
 }
 
 /// Maps the cause of an engine's exit to a failover event. The local data is outdated only if the
 /// peer's generation has superseded this node's; in all other cases it may be the newest copy.
-fn event_for_cause(cause: Cause, reason: String) -> Event {
+fn failover_event_for_exit_cause(cause: Cause, reason: String) -> Event {
     match cause {
         Cause::Superseded => Event::Refused(reason),
         Cause::ArbitrationTimeout => Event::SuspendTimeout,
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_outdated_only_if_engine_reported_superseded() {
+    fn engine_exit_outdates_data_only_if_peer_has_newer_generation() {
         let killed = || Some((Cause::Failed, "signal: 9".to_owned()));
         let died = |reason: &str| Event::EngineDied(reason.into());
         assert_eq!(
@@ -237,7 +241,7 @@ mod tests {
     /// before it did so, showing it neither suspended nor degraded. The daemon then missed the
     /// change to degraded, and the status showed I/O as suspended indefinitely.
     #[test]
-    fn degradation_is_detected_after_any_previous_report() {
+    fn degraded_primary_is_detected_whatever_the_previous_engine_report() {
         let in_sync = EngineReport {
             session: true,
             in_sync: true,

@@ -7,7 +7,7 @@ use crate::Moment;
 use crate::failover::Phase;
 use crate::quorum::lease::{FailoverLease, LeaseAction, LeaseEvent, LeaseMessage, SecondaryLease};
 use crate::quorum::witness::WitnessRequest;
-use crate::quorum::{QuorumKind, build_claim_to_inform_witness};
+use crate::quorum::{QuorumKind, build_witness_generation_update};
 
 /// The failover lease state of this node, for both the primary and the secondary role.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ impl LeaseState {
             .as_mut()
             .filter(|(lease_session, _)| *lease_session == session)
         {
-            lease.on_persist_holder_failed(now);
+            lease.restart_after_failed_lease_write(now);
         }
     }
 
@@ -63,7 +63,7 @@ impl LeaseState {
     pub fn can_survive_either_node_failure(&self) -> Option<bool> {
         self.primary
             .as_ref()
-            .map(|(_, lease)| lease.allows_either_node_to_fail())
+            .map(|(_, lease)| lease.can_survive_either_node_failing())
     }
 
     /// Returns true if the lease only awaits a confirmation from the peer, which arrives quickly.
@@ -106,7 +106,7 @@ impl Controller {
         let actions = lease.handle_event(at, event);
         self.effects.extend(lease_actions_to_effects(
             *session,
-            lease.allows_either_node_to_fail(),
+            lease.can_survive_either_node_failing(),
             &mut actions.into_iter(),
         ));
     }
@@ -173,7 +173,7 @@ impl Controller {
         }
         self.lease.last_notice = Some(self.now);
         self.effects.extend(
-            build_claim_to_inform_witness(self.local_node, &self.stored.replica)
+            build_witness_generation_update(self.local_node, &self.stored.replica)
                 .map(Effect::SendToWitness),
         );
     }

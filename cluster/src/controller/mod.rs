@@ -773,7 +773,7 @@ mod tests {
 
     const GENERATION: Generation = Uuid::from_u128(1);
 
-    fn stored_input_for_session(session: u64) -> Input {
+    fn replica_state_input_for_session(session: u64) -> Input {
         let replica = Replica {
             lease_holder: LeaseHolder::Peer,
             ..Replica::first_primary(GENERATION)
@@ -801,7 +801,7 @@ mod tests {
             in_sync: true,
             ..EngineReport::default()
         };
-        controller.apply_input(Moment::ZERO, stored_input_for_session(1));
+        controller.apply_input(Moment::ZERO, replica_state_input_for_session(1));
         controller.apply_input(Moment::ZERO, Input::FoundRunning(report.clone(), primary));
         (controller, report)
     }
@@ -809,9 +809,9 @@ mod tests {
     /// Regression test: the primary's failover lease referred to a replication session that had
     /// ended, so the secondary ignored the lease messages and the pair could never fail over.
     #[test]
-    fn lease_adopts_session_whose_start_was_missed() {
+    fn failover_lease_follows_unreported_new_replication_session() {
         let (mut controller, report) = create_in_sync_controller(true);
-        controller.apply_input(Moment::ZERO, stored_input_for_session(2));
+        controller.apply_input(Moment::ZERO, replica_state_input_for_session(2));
         controller.apply_input(Moment::ZERO, Input::Engine(report));
         assert!(controller.apply_input(Moment::ZERO, Input::Tick).contains(
             &Effect::SendLeaseMessage((GENERATION, 2), LeaseMessage::Give(1))

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn periodic_poll_covers_all_sets_and_expires_subscriptions() {
+    fn periodic_poll_queries_all_replica_sets_and_expires_subscriptions() {
         let (query_tx, queries) = unbounded();
         let (poller, thread) = start_test_poller(Duration::from_millis(5), move |sets| {
             query_tx.send(sets.to_vec()).unwrap();

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notice_persists_until_the_configuration_names_this_server() {
+    fn replaced_notice_persists_until_server_is_configured_again() {
         let state = tempfile::tempdir().unwrap();
         let node = |number: u8| {
             format!("[[node]]\nname = \"node{number}\"\naddresses = [\"10.0.0.{number}\"]\n")

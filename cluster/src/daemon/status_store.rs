@@ -117,7 +117,7 @@ impl ModuleEntry {
     /// Builds the status record for a module that starts serving on this node now: the start time
     /// and the preceding downtime. `lost` is the time at which the previously serving node became
     /// unreachable.
-    fn build_serving_period_record(
+    fn build_service_start_record(
         &self,
         had_all_writes: Option<bool>,
         lost: Option<SystemTime>,
@@ -190,7 +190,7 @@ impl StatusStore {
         })
     }
 
-    fn lock_and_count_change(&self) -> MutexGuard<'_, Inner> {
+    fn lock_and_increment_change_count(&self) -> MutexGuard<'_, Inner> {
         let mut inner = self.inner.lock();
         inner.local_changes += 1;
         inner
@@ -238,7 +238,7 @@ impl StatusStore {
             facts: None,
             snapshot,
         };
-        self.lock_and_count_change().local.insert(
+        self.lock_and_increment_change_count().local.insert(
             module.to_owned(),
             ModuleEntry {
                 status,
@@ -254,7 +254,7 @@ impl StatusStore {
 
     /// Removes a module that no longer runs on this node.
     pub fn remove_module(&self, module: &str) {
-        self.lock_and_count_change().local.remove(module);
+        self.lock_and_increment_change_count().local.remove(module);
     }
 
     /// Stores the current snapshot of a module's status. Returns the new version number of this
@@ -285,7 +285,7 @@ impl StatusStore {
                 ..old.clone()
             }),
             (None, Some(new)) => {
-                Some(entry.build_serving_period_record(new.had_all_acked_writes, lost))
+                Some(entry.build_service_start_record(new.had_all_acked_writes, lost))
             }
         };
         snapshot.application_output = snapshot
@@ -314,7 +314,7 @@ impl StatusStore {
 
     /// Records since when `node` has been unreachable, or with `None` that it is reachable.
     pub fn set_unreachable_since(&self, node: NodeId, since: Option<SystemTime>) {
-        let mut inner = self.lock_and_count_change();
+        let mut inner = self.lock_and_increment_change_count();
         if let Some(since) = since {
             inner.unreachable_since.entry(node).or_insert(since);
         } else {
@@ -527,7 +527,7 @@ impl StatusStore {
 
     /// Discards the state of a node whose server has been replaced.
     pub fn forget_node(&self, node: NodeId) {
-        self.lock_and_count_change().remote.remove(&node);
+        self.lock_and_increment_change_count().remote.remove(&node);
     }
 
     /// Stores the state that `node` has advertised.

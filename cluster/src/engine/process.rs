@@ -479,7 +479,7 @@ mod tests {
     /// Regression test: with a full run directory, the surviving node could not start its engine,
     /// so neither node served.
     #[test]
-    fn spec_is_passed_in_memory_when_disk_is_full() {
+    fn engine_settings_are_passed_in_memory_when_disk_is_full() {
         let (path, stdin) = write_spec(Path::new("/dev/full"), b"the specification").unwrap();
         let read = Command::new("cat").arg(path).stdin(stdin).output().unwrap();
         assert_eq!(read.stdout, b"the specification");

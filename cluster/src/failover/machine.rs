@@ -519,7 +519,7 @@ impl Machine {
 
     /// Returns true if this condition of the transition table currently holds. Used for
     /// `can_fail_over` and dry runs.
-    pub fn is_transition_guard_satisfied(&self, guard: view::Guard) -> bool {
+    pub fn is_transition_condition_met(&self, guard: view::Guard) -> bool {
         (guard.test)(&self.view)
     }
 

@@ -274,7 +274,7 @@ impl Policy {
     /// primary before the split. That applies when the quorum does not record which node it has
     /// allowed to continue, so that both partitioned nodes may do so.
     pub fn auto_resolves_split_brain(&self) -> bool {
-        !self.kind.persists_grants()
+        !self.kind.records_its_decisions()
     }
 
     /// Returns the duration of a timer. The restart delay depends on the failure history instead

@@ -136,7 +136,7 @@ fn transitions_are_unique_and_every_phase_is_entered_and_left() {
 }
 
 #[test]
-fn unconditional_transitions_shadow_no_later_ones() {
+fn no_table_row_is_hidden_by_an_earlier_unconditional_row() {
     let rows = table::build_transition_table();
     for (at, row) in rows
         .iter()
@@ -160,7 +160,7 @@ fn unconditional_transitions_shadow_no_later_ones() {
 }
 
 #[test]
-fn promotion_requires_arbiter_grant_or_operator_command() {
+fn promotion_requires_permission_or_operator_command() {
     for row in table::build_transition_table()
         .iter()
         .filter(|row| row.to == Some(Phase::Promoting))
@@ -216,7 +216,7 @@ fn fencing_actions_are_in_the_required_order() {
 /// disk was then rolled back. The node waited forever to replicate, and refused every `--accept`
 /// override.
 #[test]
-fn secondary_of_idle_peer_waits_and_can_be_promoted() {
+fn secondary_whose_peer_is_not_primary_waits_and_can_be_promoted() {
     let mut machine = make_secondary_machine(QuorumKind::None);
     let (mut stale, _) = make_in_sync_replicas();
     stale.current = Some(Uuid::from_u128(0));
@@ -374,7 +374,7 @@ fn promotion_needs_the_loss_of_replication_and_of_all_heartbeats() {
 }
 
 #[test]
-fn secondary_that_consented_never_requests_promotion() {
+fn secondary_that_let_primary_continue_alone_never_requests_promotion() {
     let mut machine = make_secondary_machine(QuorumKind::None);
     let mut local = machine.decision_inputs().replica.clone();
     local.consent_to_generation(Uuid::from_u128(2));
@@ -693,7 +693,7 @@ fn commands_interrupt_the_restart_backoff() {
 /// Regression test: stopping a secondary that was not in sync yet took a minute. It waited for the
 /// LEAVE (clean shutdown) message, which a primary sends only to an in-sync secondary.
 #[test]
-fn joining_secondary_stops_promptly_once_the_session_ends() {
+fn unsynced_secondary_stops_promptly_once_replication_ends() {
     let (primary, _) = make_in_sync_replicas();
     for command in [Command::Stop, Command::StopAll] {
         for end in [

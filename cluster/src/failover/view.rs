@@ -198,7 +198,7 @@ impl View {
     }
 
     /// Returns true if the election has no winner for this reason.
-    pub fn has_no_election_winner(&self, reason: NoWinnerReason) -> bool {
+    pub fn is_election_undecided_because(&self, reason: NoWinnerReason) -> bool {
         self.elect_primary() == Some(Election::NoWinner(reason))
     }
 
@@ -275,7 +275,7 @@ impl View {
             // Unless the quorum records which node it has allowed to continue, this node cannot
             // learn whether the primary continued without it.
             DataState::Uptodate
-                if secondary && !self.policy.kind.persists_grants() && !self.was_in_sync =>
+                if secondary && !self.policy.kind.records_its_decisions() && !self.was_in_sync =>
             {
                 Some(PromotionBlocker::SecondaryWaits)
             }
@@ -411,12 +411,12 @@ guards! {
         view.elect_primary() == Some(Election::Peer) && (yielded_to.is_none() || yielded_to != view.replica.intent)
     };
     NO_LEADER_FIRST "no data on either node" |view| {
-        view.has_no_election_winner(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
+        view.is_election_undecided_because(NoWinnerReason::FirstStart) || view.reachable_peer().is_none() && view.presence != Presence::Unknown && view.replica.current.is_none()
     };
-    NO_LEADER_SPLIT "split brain" |view| view.has_no_election_winner(NoWinnerReason::SplitBrain);
-    NO_LEADER_UNRELATED "unrelated data" |view| view.has_no_election_winner(NoWinnerReason::Unrelated);
-    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.has_no_election_winner(NoWinnerReason::Unwilling);
-    NO_LEADER_UNUSABLE "no usable data" |view| view.has_no_election_winner(NoWinnerReason::Unusable);
+    NO_LEADER_SPLIT "split brain" |view| view.is_election_undecided_because(NoWinnerReason::SplitBrain);
+    NO_LEADER_UNRELATED "unrelated data" |view| view.is_election_undecided_because(NoWinnerReason::Unrelated);
+    NO_LEADER_UNWILLING "the node with the most complete data may not serve" |view| view.is_election_undecided_because(NoWinnerReason::Unwilling);
+    NO_LEADER_UNUSABLE "no usable data" |view| view.is_election_undecided_because(NoWinnerReason::Unusable);
     PEER_UNKNOWN "peer not contacted yet" |view| view.reachable_peer().is_none() && !is_peer_lost(view);
     LOST_INCONSISTENT "peer lost, data inconsistent" |view| is_promotion_blocked_by(view, PromotionBlocker::Inconsistent);
     LOST_OUTDATED "peer lost, data outdated" |view| is_promotion_blocked_by(view, PromotionBlocker::Outdated);

@@ -377,7 +377,7 @@ impl MessageRenderer<'_> {
                 return self.module.can_fail_over.reason.clone();
             }
             _ if matches!(case, Case::PartlyUp | Case::AllDrained | Case::Down) => {
-                return self.describe_idle_nodes();
+                return self.describe_nodes_not_serving();
             }
             // Use the reason for the node's current state, which names the directory. The node's
             // last recorded failure may be unrelated.
@@ -409,7 +409,7 @@ impl MessageRenderer<'_> {
         }
     }
 
-    fn describe_idle_nodes(&self) -> String {
+    fn describe_nodes_not_serving(&self) -> String {
         let idle = self
             .module
             .nodes
@@ -526,8 +526,8 @@ pub fn collect_cluster_issues(status: &ClusterStatus) -> Vec<Finding> {
 fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
     let name = &module.name;
     warn_about_config_mismatch(module, found);
-    warn_about_outdated_engines(module, found);
-    warn_about_drift_between_nodes(module, found);
+    warn_about_engines_running_previous_version(module, found);
+    warn_about_differing_unreplicated_settings(module, found);
     if !module.kept.is_empty() {
         let mut nodes: Vec<&str> = module
             .kept
@@ -673,7 +673,7 @@ fn add_module_issues(module: &ModuleStatus, found: &mut Findings) {
 
 /// Reports unreplicated settings that differ between the nodes (drift), so that they are fixed
 /// before a failover exposes them.
-fn warn_about_drift_between_nodes(module: &ModuleStatus, found: &mut Findings) {
+fn warn_about_differing_unreplicated_settings(module: &ModuleStatus, found: &mut Findings) {
     let known: Vec<&ModuleOnNode> = module
         .nodes
         .iter()
@@ -715,7 +715,7 @@ const MAX_LISTED_NAMES: usize = 3;
 
 /// Reports engines that still run the previous version, because they survive an upgrade of the
 /// daemon.
-fn warn_about_outdated_engines(module: &ModuleStatus, found: &mut Findings) {
+fn warn_about_engines_running_previous_version(module: &ModuleStatus, found: &mut Findings) {
     let outdated = module
         .nodes
         .iter()

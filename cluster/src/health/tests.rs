@@ -43,7 +43,7 @@ fn with_node_fields(mut module: Value, index: usize, change: &Value) -> Value {
 
 /// When `messages.snap` changes, read it as prose: would an on-call operator know what to do?
 #[test]
-fn all_messages_match_the_snapshot() {
+fn all_health_messages_match_the_snap_file() {
     let mut module = make_healthy_status();
     module["served_until"] = json!("2026-11-23T17:43:50Z");
     module["can_fail_over"]["reason"] = json!("the secondary is not ready");
@@ -110,7 +110,7 @@ fn unreachable_peer_is_reported_with_the_outage() {
 /// Regression test: after a split brain replaced 300 records of one node, the summary claimed that
 /// no acknowledged writes were lost.
 #[test]
-fn conflict_copy_replaces_the_no_loss_message() {
+fn summary_mentions_conflict_copy_instead_of_claiming_no_data_loss() {
     let mut module = make_healthy_status();
     module["kept"] = json!([{ "node": "node2", "time": "2026-11-23T17:43:59Z" }]);
     assert_eq!(
@@ -320,7 +320,7 @@ fn unavailable_directory_is_reported_instead_of_its_consequences() {
 }
 
 #[test]
-fn a_missing_snapshot_is_a_warning_on_both_nodes() {
+fn missing_pre_resync_snapshot_is_a_warning_on_both_nodes() {
     for key in ["consistent", "peer_consistent"] {
         let mut module = make_healthy_status();
         module[key] = json!({
@@ -337,7 +337,7 @@ fn a_missing_snapshot_is_a_warning_on_both_nodes() {
 /// Regression test: after an upgrade, engines kept running the deleted old binary without any
 /// warning.
 #[test]
-fn outdated_engines_are_reported() {
+fn engines_running_the_previous_version_are_reported() {
     let outdated =
         json!({ "engine_outdated": true, "engine_version": "0.1.0", "version": "0.2.0" });
     let status = json!({ "modules": [with_node_fields(make_healthy_status(), 1, &outdated)] });
@@ -352,7 +352,7 @@ fn outdated_engines_are_reported() {
 /// Regression test: the status was OK while clients were refused, because `/etc/postgresql` had
 /// changed on one node only or PostgreSQL listened only on localhost.
 #[test]
-fn drift_and_unreachable_service_are_reported() {
+fn differing_node_settings_and_unreachable_service_are_reported() {
     let with_lines =
         |rules: &str| json!({ "alike": { "pg_hba.conf": rules, "user postgres": "uid=105" } });
     let module = with_node_fields(

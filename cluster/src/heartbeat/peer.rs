@@ -160,8 +160,8 @@ impl PeerMonitor {
 
     /// Forgets the peer's epoch, sequence numbers and boot ID, because another server or daemon run
     /// has taken its place.
-    pub fn reset_peer_identity(&mut self) {
-        self.links.iter_mut().for_each(Link::reset_peer_identity);
+    pub fn forget_peer_daemon_run(&mut self) {
+        self.links.iter_mut().for_each(Link::forget_peer_daemon_run);
         self.current = None;
         self.peer_boot = None;
     }
@@ -182,7 +182,7 @@ impl PeerMonitor {
         let is_in_sequence = last_accepted.is_some_and(|(epoch, seq)| {
             heartbeat.epoch == epoch && heartbeat.seq.saturating_add(MAX_NETWORK_LAG) > seq
         });
-        if !is_in_sequence && !self.is_proven_not_replayed(heartbeat) {
+        if !is_in_sequence && !self.echoes_recent_local_heartbeat(heartbeat) {
             self.links[network].record_possible_replay(heartbeat);
             return changes;
         }
@@ -195,7 +195,7 @@ impl PeerMonitor {
         let before = self.current.filter(|&(epoch, _)| epoch != heartbeat.epoch);
         if let Some((epoch, _)) = before {
             let boot = self.peer_boot.filter(|_| epoch < heartbeat.epoch);
-            self.reset_peer_identity();
+            self.forget_peer_daemon_run();
             self.peer_boot = boot;
         }
         if !self.links[network].handle_heartbeat(heartbeat, self.local_epoch, now) {
@@ -231,13 +231,13 @@ impl PeerMonitor {
 
     /// Returns true if `heartbeat` echoes one that this node sent within the last `promote`
     /// timeout, which proves that it is not a replay.
-    fn is_proven_not_replayed(&self, heartbeat: &Heartbeat) -> bool {
+    fn echoes_recent_local_heartbeat(&self, heartbeat: &Heartbeat) -> bool {
         let window =
             self.profile.promote.as_nanos() / self.profile.heartbeat_interval.as_nanos().max(1);
         let window = u64::try_from(window).unwrap_or(u64::MAX);
         self.links
             .iter()
-            .any(|link| link.is_proven_not_replayed(heartbeat, self.local_epoch, window))
+            .any(|link| link.echoes_recent_local_heartbeat(heartbeat, self.local_epoch, window))
     }
 
     /// Updates the peer's state. Call this at every heartbeat interval; a late call indicates a
@@ -356,13 +356,13 @@ impl Link {
 
     /// Forgets the last heartbeat received, because the peer's server was replaced or its daemon
     /// has restarted.
-    pub fn reset_peer_identity(&mut self) {
+    pub fn forget_peer_daemon_run(&mut self) {
         self.last_received = None;
     }
 
     /// Returns true if `heartbeat` echoes one of the last `window` heartbeats sent on this network,
     /// which proves that it is not a replay.
-    pub fn is_proven_not_replayed(
+    pub fn echoes_recent_local_heartbeat(
         &self,
         heartbeat: &Heartbeat,
         local_epoch: u64,

@@ -300,7 +300,7 @@ fn restarted_daemon_is_reachable_after_one_round_trip() {
 /// Regression test: a peer with a restored disk had a lower epoch and stayed unreachable until the
 /// local daemon restarted.
 #[test]
-fn lower_epoch_is_accepted_once_proven_not_replayed() {
+fn peer_with_restored_disk_is_accepted_after_a_fresh_round_trip() {
     let mut pair = Pair::new();
     pair.two = new_peer_monitor(1, 7);
     pair.exchange_heartbeats(20, |_, _| true);
@@ -336,7 +336,7 @@ fn lower_epoch_is_accepted_once_proven_not_replayed() {
 }
 
 #[test]
-fn peer_is_not_lost_before_the_startup_wait() {
+fn silent_peer_counts_as_lost_only_after_the_startup_wait() {
     let mut one = new_peer_monitor(2, 1);
     for now in (100..5000).step_by(100) {
         one.tick(moment_at_ms(now));

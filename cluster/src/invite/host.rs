@@ -604,7 +604,10 @@ pub(super) fn admit_node(
         }
         Some(node) if request.name.as_ref().is_some_and(|name| *name != node.name) => {
             return Err(build_join_refusal(
-                format!("cluster.toml assigns the joining machine's address to node {}", node.name),
+                format!(
+                    "cluster.toml assigns the joining machine's address to node {}",
+                    node.name
+                ),
                 "omit --name",
             ));
         }

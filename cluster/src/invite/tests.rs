@@ -208,7 +208,7 @@ fn node_receives_all_files_and_code_is_single_use() {
 /// Covers a replacement server and a node that only needs the keys. Both are already in
 /// `cluster.toml`.
 #[test]
-fn rejoining_node_keeps_its_name_and_gets_a_backup() {
+fn rejoining_node_keeps_its_name_and_backs_up_its_old_files() {
     let pair = Pair::new(2);
     let host = pair.open_invitation(InvitedAs::Node);
     guest::join_cluster(&pair.join_options(host.invitation_code())).unwrap();

@@ -104,9 +104,8 @@ impl Inspector {
             names.push(unit.clone());
         }
         let units = match &self.context.systemd {
-            Some(systemd) => {
-                query_units_and_their_parts(systemd, &names).map_err(StaleError::Inspection)?
-            }
+            Some(systemd) => query_units_including_part_of_units(systemd, &names)
+                .map_err(StaleError::Inspection)?,
             None => Vec::new(),
         };
         Ok(Findings { units, instances })
@@ -293,7 +292,10 @@ fn parse_probe_output(output: &str) -> (Vec<String>, Vec<String>) {
 
 /// Queries the named units and the units that are `PartOf=` them, as `postgresql@15-main.service`
 /// is part of `postgresql.service`.
-fn query_units_and_their_parts(systemd: &Systemd, names: &[String]) -> Result<Vec<Unit>, String> {
+fn query_units_including_part_of_units(
+    systemd: &Systemd,
+    names: &[String],
+) -> Result<Vec<Unit>, String> {
     let query = |name: &str| {
         let show = systemd
             .build_systemctl_command(&["show", "--property=Id,ActiveState,ConsistsOf"], name);

@@ -406,7 +406,7 @@ fn garbage_closes_only_its_own_connection() {
 }
 
 #[test]
-fn witness_channel_and_unsolicited_responses_are_rejected() {
+fn control_port_rejects_witness_protocol_and_unsolicited_responses() {
     let server = start_server(&["127.0.0.2:0"], &[1]);
     let open = |channel| {
         let stream = TcpStream::connect(server.addresses()[0]).unwrap();
@@ -481,7 +481,7 @@ fn binds_unassigned_address_and_reports_address_in_use() {
 }
 
 #[test]
-fn identity_with_invalid_name_is_rejected() {
+fn handshake_with_invalid_name_is_rejected() {
     assert_eq!(
         NodeIdentity::decode(&node_identity(3).encode()),
         Some(node_identity(3))

@@ -135,7 +135,7 @@ impl FailoverLease {
 
     /// Returns true if the quorum holds the lease and both nodes have recorded that, so that the
     /// service can continue whichever node fails.
-    pub fn allows_either_node_to_fail(&self) -> bool {
+    pub fn can_survive_either_node_failing(&self) -> bool {
         self.stage == Stage::Armed
     }
 
@@ -151,7 +151,7 @@ impl FailoverLease {
     /// Handles a failed [`LeaseAction::Record`], after which the disk may name either the old or
     /// the new lease holder. After a delay, the secondary releases its claim and the protocol
     /// restarts.
-    pub fn on_persist_holder_failed(&mut self, now: Moment) {
+    pub fn restart_after_failed_lease_write(&mut self, now: Moment) {
         self.begin_return_to_primary(now, &mut Vec::new());
     }
 

@@ -15,7 +15,7 @@ pub mod witness;
 
 pub use request::{
     ArbitrationEvent, ArbitrationMessage, ConsentRequest, ConsentResponse, Granter, LeadDecision,
-    LeadRefusal, LeadRequest, build_claim_to_inform_witness, decide_consent_to_peer_request,
+    LeadRefusal, LeadRequest, build_witness_generation_update, decide_consent_to_peer_request,
 };
 
 use serde::{Deserialize, Serialize};
@@ -38,7 +38,7 @@ pub enum QuorumKind {
 impl QuorumKind {
     /// Returns true if the quorum records which node it has allowed to continue, and therefore
     /// allows only one of two competing nodes.
-    pub fn persists_grants(self) -> bool {
+    pub fn records_its_decisions(self) -> bool {
         self == QuorumKind::Witness
     }
 

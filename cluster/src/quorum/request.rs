@@ -98,7 +98,7 @@ enum WitnessResponse {
 ///
 /// It is repeated until the witness grants it, so that a peer whose disk has been rolled back
 /// learns that it is outdated.
-pub fn build_claim_to_inform_witness(
+pub fn build_witness_generation_update(
     by: NodeId,
     replica: &Replica,
 ) -> Option<witness::WitnessRequest> {
@@ -336,7 +336,7 @@ impl LeadRequest {
     /// have been rolled back, so the witness must confirm if there is one.
     fn holds_valid_lease(&self) -> bool {
         self.lease_holder() == LeaseHolder::Here
-            && !(self.consent_request.from.replica.rebooted && self.kind.persists_grants())
+            && !(self.consent_request.from.replica.rebooted && self.kind.records_its_decisions())
     }
 
     fn decide_grant_or_refusal(&self, now: Moment) -> Option<LeadDecision> {

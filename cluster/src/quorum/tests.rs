@@ -331,7 +331,7 @@ fn request_refused_by_witness_waits_for_peer_response() {
 }
 
 #[test]
-fn local_lease_grants_unless_reboot_requires_witness_confirmation() {
+fn lease_holder_needs_witness_confirmation_only_after_reboot() {
     let (mut primary, _) = in_sync_pair();
     primary.replica.lease_holder = LeaseHolder::Here;
     let granted = |by| {
@@ -362,7 +362,7 @@ fn local_lease_grants_unless_reboot_requires_witness_confirmation() {
 }
 
 #[test]
-fn only_peer_can_grant_while_it_holds_lease() {
+fn promotion_needs_peer_consent_while_peer_holds_lease() {
     let (_, mut secondary) = in_sync_pair();
     secondary.replica.lease_holder = LeaseHolder::Peer;
     for kind in [
@@ -424,7 +424,7 @@ fn run_until_granted(
 /// Regression test: a primary was cut off from its peer and the tiebreaker, and the peer took over.
 /// The old primary then reached the tiebreaker before it reached the peer, and both nodes served.
 #[test]
-fn late_tiebreaker_response_delays_grant() {
+fn late_tiebreaker_reply_delays_permission_to_continue() {
     let (mut primary, _) = in_sync_pair();
     let mut request = start_request(QuorumKind::Tiebreaker, &mut primary, 2);
     assert_eq!(
@@ -486,7 +486,7 @@ fn late_tiebreaker_response_delays_grant() {
 /// link returned, the tiebreaker responded to the old primary's new request before the peer became
 /// reachable.
 #[test]
-fn request_long_after_peer_loss_is_marked_late() {
+fn recent_peer_loss_is_distinguished_from_old_one() {
     use crate::failover::{Event, Machine, Policy};
     use crate::heartbeat::Presence;
     let mut machine = Machine::new(
@@ -513,7 +513,7 @@ fn request_long_after_peer_loss_is_marked_late() {
 }
 
 #[test]
-fn peer_heartbeat_delays_tiebreaker_grant() {
+fn peer_heartbeat_delays_promotion_by_tiebreaker() {
     let (_, mut secondary) = in_sync_pair();
     let mut request = start_request(QuorumKind::Tiebreaker, &mut secondary, 3);
     assert_eq!(
@@ -594,7 +594,7 @@ fn lease_is_released_before_it_is_acquired() {
         ),
         to_quorum
     );
-    assert!(lease.allows_either_node_to_fail());
+    assert!(lease.can_survive_either_node_failing());
     // The witness is unreachable for longer than a restart would take.
     let mut sent = Vec::new();
     for now in (500..=4000).step_by(500) {
@@ -641,7 +641,7 @@ fn lease_is_released_before_it_is_acquired() {
 /// Regression test: a witness reply from before the pair had registered was mistaken for a modified
 /// record, so the failover lease moved between the primary and the quorum every second.
 #[test]
-fn reply_from_before_registration_keeps_lease_at_quorum() {
+fn witness_reply_from_before_registration_is_ignored() {
     let mut witness = Witness::without_records(Uuid::from_u128(5));
     let before = witness.handle_request(MODULE, &WitnessRequest::Query).0;
     let mut lease = FailoverLease::new(
@@ -658,17 +658,17 @@ fn reply_from_before_registration_keeps_lease_at_quorum() {
         &mut witness,
         moment_at_ms(500),
     );
-    assert!(lease.allows_either_node_to_fail());
+    assert!(lease.can_survive_either_node_failing());
     assert!(
         !lease
             .handle_event(moment_at_ms(499), &LeaseEvent::Witness(before.clone()))
             .iter()
             .any(|action| matches!(action, LeaseAction::Send(_)))
     );
-    assert!(lease.allows_either_node_to_fail());
+    assert!(lease.can_survive_either_node_failing());
     lease.handle_event(moment_at_ms(500), &LeaseEvent::Witness(before));
     assert!(
-        !lease.allows_either_node_to_fail(),
+        !lease.can_survive_either_node_failing(),
         "a later query shows that the witness has lost the record"
     );
 }
@@ -700,7 +700,7 @@ fn pair_registers_again_after_witness_loses_records() {
             moment_at_ms(now),
         );
     }
-    assert!(lease.allows_either_node_to_fail());
+    assert!(lease.can_survive_either_node_failing());
     assert!(witness.module_record(MODULE).is_some());
 }
 
@@ -761,5 +761,5 @@ fn lease_protocol_restarts_after_secondary_restart() {
             moment_at_ms(now),
         );
     }
-    assert!(lease.allows_either_node_to_fail());
+    assert!(lease.can_survive_either_node_failing());
 }

@@ -15,37 +15,37 @@ impl Replica {
     }
 
     pub(crate) fn record_intended_generation(&mut self, next: Generation) -> Generation {
-        self.modify_as_identity(|identity| identity.record_generation_intent(next))
+        self.apply_metadata_change(|identity| identity.record_generation_intent(next))
     }
 
     pub(crate) fn abandon_intended_generation(&mut self) {
-        self.modify_as_identity(Identity::abandon_generation_intent);
+        self.apply_metadata_change(Identity::abandon_generation_intent);
     }
 
     pub(crate) fn consent_to_generation(&mut self, next: Generation) {
-        self.modify_as_identity(|identity| identity.yield_to_peer_generation(next));
+        self.apply_metadata_change(|identity| identity.yield_to_peer_generation(next));
     }
 
     pub(crate) fn mark_superseded(&mut self) {
-        self.modify_as_identity(Identity::mark_superseded);
+        self.apply_metadata_change(Identity::mark_superseded);
     }
 
     pub(crate) fn begin_generation(&mut self, next: Generation, superseded: &[Generation]) {
-        self.modify_as_identity(|identity| {
+        self.apply_metadata_change(|identity| {
             identity.begin_generation(next, superseded, BOOT.into())
         });
     }
 
     pub(crate) fn begin_receiving_resync(&mut self) {
-        self.modify_as_identity(|identity| identity.begin_receiving(BOOT.into()));
+        self.apply_metadata_change(|identity| identity.begin_receiving(BOOT.into()));
     }
 
     pub(crate) fn begin_mirroring(&mut self) {
-        self.modify_as_identity(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
+        self.apply_metadata_change(|identity| identity.begin_mirroring(Side::Primary, BOOT.into()));
     }
 
     pub(crate) fn sync_from(&mut self, sender: &Replica) {
-        self.modify_as_identity(|identity| {
+        self.apply_metadata_change(|identity| {
             identity.begin_receiving(BOOT.into());
             identity.adopt_history(&sender.to_identity());
             identity.record_in_sync(Side::Secondary, BOOT.into());
@@ -64,7 +64,7 @@ impl Replica {
         *self = Replica::from_identity(&identity, BOOT, durable);
     }
 
-    fn modify_as_identity<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
+    fn apply_metadata_change<T>(&mut self, change: impl FnOnce(&mut Identity) -> T) -> T {
         let mut identity = self.to_identity();
         let result = change(&mut identity);
         *self = Replica::from_identity(&identity, BOOT, false);

@@ -87,7 +87,7 @@ fn node_that_did_not_reboot_wins() {
 /// grant. The witness then refused the secondary, which marked itself outdated. The primary was
 /// therefore elected, although it lacked writes that it had acknowledged from memory.
 #[test]
-fn election_ignores_superseded_mark_until_new_generation_starts() {
+fn outdated_secondary_can_win_until_peer_starts_new_generation() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let next = primary.record_intended_generation(generation_id(2));
     secondary.mark_superseded();
@@ -124,7 +124,7 @@ fn election_ignores_consent_to_unstarted_generation() {
 }
 
 #[test]
-fn election_has_winner_when_both_nodes_yield() {
+fn election_has_winner_when_each_node_consented_to_the_other() {
     let (mut primary, mut secondary) = create_in_sync_pair();
     let (one, two) = (
         primary.record_intended_generation(generation_id(2)),

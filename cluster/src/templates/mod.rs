@@ -268,8 +268,8 @@ fn shell_quote(text: &str) -> String {
 }
 
 fn parse_template(source: &TemplateSource) -> Template {
-    let description: Description = toml::from_str(source.description)
-        .expect("every built-in template.toml should be valid");
+    let description: Description =
+        toml::from_str(source.description).expect("every built-in template.toml should be valid");
     debug_assert_eq!(description.schema, SCHEMA);
     debug_assert_eq!(
         description.files.len() + description.shared.len() + 1,

@@ -650,15 +650,12 @@ fn key_ids(ring: &KeyRing) -> Vec<Uuid> {
 }
 
 fn encode_record(content: &RecordFile) -> String {
-    let mut text =
-        serde_json::to_string(content).expect("plain data should serialize to JSON");
+    let mut text = serde_json::to_string(content).expect("plain data should serialize to JSON");
     text.push('\n');
     let checksum = Checksum {
         blake3: blake3::hash(text.as_bytes()).to_hex().to_string(),
     };
-    text.push_str(
-        &serde_json::to_string(&checksum).expect("plain data should serialize to JSON"),
-    );
+    text.push_str(&serde_json::to_string(&checksum).expect("plain data should serialize to JSON"));
     text.push('\n');
     text
 }

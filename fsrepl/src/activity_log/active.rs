@@ -42,16 +42,16 @@ impl ActiveIndex {
 
     /// Returns true if an active region is `key` or contains it, and records that the region was
     /// used in `epoch`.
-    pub fn touch_covering_region(&self, key: RegionKey, epoch: Epoch) -> bool {
-        self.touch_exact_region(key, epoch)
+    pub fn record_use_of_containing_region(&self, key: RegionKey, epoch: Epoch) -> bool {
+        self.record_use_of_exact_region(key, epoch)
             || Level::COARSER.iter().any(|l| {
                 *l > key.level()
                     && self.levels[*l as usize].load(SeqCst) != 0
-                    && self.touch_exact_region(key.at_level(*l), epoch)
+                    && self.record_use_of_exact_region(key.at_level(*l), epoch)
             })
     }
 
-    fn touch_exact_region(&self, key: RegionKey, epoch: Epoch) -> bool {
+    fn record_use_of_exact_region(&self, key: RegionKey, epoch: Epoch) -> bool {
         let mut shard = self.shard_for(key).lock();
         let Some(last_used) = shard.regions.get_mut(&key) else {
             return false;

@@ -314,7 +314,7 @@ impl ActivityLog {
     pub fn end_epoch(&self, highest_id: ObjectId) {
         let mut core = self.core.lock();
         core.set.reset_burst_detection();
-        self.record_drained_epoch_bound(&mut core);
+        self.record_finished_epoch_max_seq(&mut core);
         if !core.in_sync || core.draining.is_some() || core.closed {
             return;
         }
@@ -331,14 +331,14 @@ impl ActivityLog {
             .retire_coarse_regions(epoch, resynced, &mut &self.index);
         self.open_ops.advance_epoch();
         core.draining = Some((epoch, ObjectId(high_water)));
-        self.record_drained_epoch_bound(&mut core);
+        self.record_finished_epoch_max_seq(&mut core);
     }
 
     /// Returns true if every operation of the previous epoch has its sequence number. Flushing all
     /// operations numbered so far then covers that epoch.
     pub fn is_epoch_drained(&self) -> bool {
         let mut core = self.core.lock();
-        self.record_drained_epoch_bound(&mut core);
+        self.record_finished_epoch_max_seq(&mut core);
         core.draining.is_none()
     }
 
@@ -346,7 +346,7 @@ impl ActivityLog {
     /// those operations used.
     pub fn advance_stable_seq(&self, stable: Seq) -> io::Result<()> {
         let mut core = self.core.lock();
-        self.record_drained_epoch_bound(&mut core);
+        self.record_finished_epoch_max_seq(&mut core);
         if !core.in_sync || core.closed || self.open_ops.has_unknown_outcome() {
             return Ok(());
         }
@@ -379,7 +379,7 @@ impl ActivityLog {
 
     /// Once all operations of the ended epoch have finished, records an upper bound on their
     /// sequence numbers. Their regions can be cleared when both nodes have flushed up to it.
-    fn record_drained_epoch_bound(&self, core: &mut Core) {
+    fn record_finished_epoch_max_seq(&self, core: &mut Core) {
         let Some((epoch, high_water)) = core.draining else {
             return;
         };
@@ -485,7 +485,7 @@ impl ActivityLog {
         epoch: Epoch,
     ) -> io::Result<()> {
         let mut misses = keys
-            .filter(|k| !self.index.touch_covering_region(*k, epoch))
+            .filter(|k| !self.index.record_use_of_containing_region(*k, epoch))
             .peekable();
         if misses.peek().is_none() {
             return Ok(());
@@ -503,7 +503,7 @@ impl ActivityLog {
             let marked = core
                 .set
                 .mark_region_dirty(key, epoch, stable_epoch, &mut &self.index);
-            self.activate_if_durable(&core, marked);
+            self.index_region_if_on_disk(&core, marked);
             required_ticket = marked.ticket.max(required_ticket);
         }
         self.wait_until_durable(core, required_ticket)
@@ -512,7 +512,7 @@ impl ActivityLog {
     /// Lets later operations skip the slot table for a region whose dirty mark is already on disk,
     /// by adding it to the index of active regions. An example is a region that was about to be
     /// cleared and has been marked again.
-    fn activate_if_durable(&self, core: &Core, marked: MarkedRegion) {
+    fn index_region_if_on_disk(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index
                 .insert_persisted_region(marked.key, marked.last_used);
@@ -577,7 +577,7 @@ impl ActivityLog {
         core.high_water_written = high_water;
         for change in changes {
             core.written += 1;
-            if let Some(last) = core.set.last_use_if_current(change, core.written) {
+            if let Some(last) = core.set.last_use_if_slot_unchanged(change, core.written) {
                 self.index.insert_persisted_region(change.key, last);
             }
         }

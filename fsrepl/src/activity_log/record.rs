@@ -284,14 +284,14 @@ impl Superblock {
 }
 
 /// Returns the number of records that together contain a copy of the whole slot table.
-pub fn records_to_cover_all_slots(slots: usize) -> usize {
+pub fn records_per_slot_table_copy(slots: usize) -> usize {
     slots.div_ceil(MAX_CONTEXT_SLOTS)
 }
 
 /// Returns the number of records in the ring. It is large enough to hold two full copies of the
 /// slot table even after a torn write.
 pub fn ring_len(slots: usize) -> usize {
-    (2 * records_to_cover_all_slots(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
+    (2 * records_per_slot_table_copy(slots) + 2 * limits::ACTIVITY_LOG_BATCH).next_power_of_two()
 }
 
 /// The reason why the dirty regions could not be recovered from a log.
@@ -401,7 +401,7 @@ pub fn rebuild_state(
     let end = (first..=newest)
         .find(|n| !in_last_attempt(*n))
         .map_or(newest, |gap| gap - 1);
-    let start = end + 1 - 2 * records_to_cover_all_slots(slots) as u64;
+    let start = end + 1 - 2 * records_per_slot_table_copy(slots) as u64;
     let run = (start..=end)
         .map(|n| record(n).ok_or(LogLoadError::Records))
         .collect::<Result<Vec<_>, _>>()?;

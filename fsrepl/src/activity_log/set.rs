@@ -140,10 +140,10 @@ impl SlotTable {
             }
             if !counted {
                 counted = true;
-                key = self.widen_key_during_burst(key);
+                key = self.coarsen_region_during_burst(key);
                 continue;
             }
-            if let Some(slot) = self.reactivate_retiring(key) {
+            if let Some(slot) = self.reuse_region_pending_release(key) {
                 return self.record_use(slot, epoch);
             }
             if let Some(slot) = self.allocate_slot(stable_epoch, active) {
@@ -177,7 +177,7 @@ impl SlotTable {
 
     /// Reactivates a region that was waiting to be freed (retiring). It is still on disk, so this
     /// needs no write.
-    fn reactivate_retiring(&mut self, key: RegionKey) -> Option<u32> {
+    fn reuse_region_pending_release(&mut self, key: RegionKey) -> Option<u32> {
         let slot = self.retiring.remove(&key)?;
         self.slots[slot as usize].retiring = false;
         self.slot_by_key.insert(key, slot);
@@ -250,7 +250,7 @@ impl SlotTable {
     /// Widens `key` to a group of consecutive object IDs during a burst of new regions, each of
     /// which would otherwise cost a flush. Extents are never widened here, because a resync would
     /// then read a whole large file for a few changes.
-    fn widen_key_during_burst(&mut self, key: RegionKey) -> RegionKey {
+    fn coarsen_region_during_burst(&mut self, key: RegionKey) -> RegionKey {
         self.new_regions += 1;
         if key.level() != Level::Object || self.new_regions <= limits::ACTIVITY_LOG_BURST_AFTER {
             return key;
@@ -295,7 +295,7 @@ impl SlotTable {
         if self.sequential_run.1 >= limits::ACTIVITY_LOG_WALK_AFTER {
             let last = object.0.saturating_add(limits::ACTIVITY_LOG_WALK_AHEAD);
             self.sequential_run.0 = ObjectId(last);
-            self.mark_first_extents(object.0 + 1..=last, epoch);
+            self.mark_first_extents_dirty(object.0 + 1..=last, epoch);
         } else {
             self.premark_neighbouring_files(object, epoch);
         }
@@ -309,7 +309,7 @@ impl SlotTable {
         let count = self.neighbour_counts.entry(first).or_default();
         *count += 1;
         if *count == limits::ACTIVITY_LOG_NEIGHBOURS_AFTER {
-            self.mark_first_extents(
+            self.mark_first_extents_dirty(
                 first.max(ObjectId::ROOT.0)
                     ..=first.saturating_add(limits::ACTIVITY_LOG_NEIGHBOURS - 1),
                 epoch,
@@ -317,7 +317,7 @@ impl SlotTable {
         }
     }
 
-    fn mark_first_extents(&mut self, objects: std::ops::RangeInclusive<u64>, epoch: Epoch) {
+    fn mark_first_extents_dirty(&mut self, objects: std::ops::RangeInclusive<u64>, epoch: Epoch) {
         for key in objects.map(|id| RegionKey::for_extent(ObjectId(id), 0)) {
             if self.find_covering_slot(key).is_some() || self.retiring.contains_key(&key) {
                 continue;
@@ -336,7 +336,7 @@ impl SlotTable {
         self.coarsenings += 1;
         let min_gain = (self.slots.len() / 16).max(1);
         for level in Level::COARSER {
-            let groups = self.group_by_parent(level);
+            let groups = self.group_slots_by_coarser_region(level);
             let gain: usize = groups.values().map(|members| members.len() - 1).sum();
             if gain < min_gain && level != Level::All {
                 continue;
@@ -344,7 +344,7 @@ impl SlotTable {
             let largest = groups.values().map(Vec::len).max().unwrap_or(0);
             for (parent, members) in groups {
                 if members.len() > 1 && members.len() >= largest / 2 {
-                    self.merge_into_parent(parent, &members, epoch, active);
+                    self.merge_into_coarser_region(parent, &members, epoch, active);
                 }
             }
             return;
@@ -352,7 +352,7 @@ impl SlotTable {
     }
 
     /// Groups the occupied slots by the coarser region at `level` that contains them.
-    fn group_by_parent(&self, level: Level) -> FxHashMap<RegionKey, Vec<u32>> {
+    fn group_slots_by_coarser_region(&self, level: Level) -> FxHashMap<RegionKey, Vec<u32>> {
         let mut groups: FxHashMap<RegionKey, Vec<u32>> = FxHashMap::default();
         for (i, slot) in self.slots.iter().enumerate() {
             // Include regions at `level` itself, so that a slot that already holds the coarser
@@ -367,7 +367,7 @@ impl SlotTable {
         groups
     }
 
-    fn merge_into_parent(
+    fn merge_into_coarser_region(
         &mut self,
         parent: RegionKey,
         members: &[u32],
@@ -485,7 +485,7 @@ impl SlotTable {
 
     /// Returns the epoch in which the region stored by slot change number `ticket` was last used,
     /// or `None` if the region has since been freed or replaced, or is waiting to be freed.
-    pub fn last_use_if_current(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
+    pub fn last_use_if_slot_unchanged(&self, change: SlotChange, ticket: Ticket) -> Option<Epoch> {
         let slot = self.slots[change.slot as usize];
         let is_current =
             !change.key.is_empty_slot() && slot.key == change.key && slot.ticket == ticket;

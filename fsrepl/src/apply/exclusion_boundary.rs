@@ -79,14 +79,14 @@ impl ReplicatedDir {
     pub(super) fn stop_replicating_if_fully_excluded(&self, id: ObjectId) {
         let objects = &self.objects;
         while !objects.table.is_excluded(id) {
-            let crossed = objects.excluded_names.new_replicated_name_count();
+            let crossed = objects.excluded_names.exclusion_check_version();
             if !self.has_only_excluded_names(id) {
                 return;
             }
             // The file may be gaining a replicated name concurrently, so retry if any object has
             // gained one since the names were checked.
             objects.table.mark_excluded_if(id, || {
-                objects.excluded_names.new_replicated_name_count() == crossed
+                objects.excluded_names.exclusion_check_version() == crossed
             });
         }
     }
@@ -116,7 +116,7 @@ impl ReplicatedDir {
     /// Records that the object has a name that is not excluded. The caller holds the lock of the
     /// object or of its directory.
     pub(crate) fn mark_replicated(&self, id: ObjectId) {
-        self.objects.excluded_names.record_new_replicated_name();
+        self.objects.excluded_names.invalidate_exclusion_checks();
         self.objects.table.update(id, |entry| entry.local = false);
     }
 
@@ -340,7 +340,7 @@ impl ReplicatedDir {
     }
 
     /// Replicates a hard link that gives a previously excluded file its first replicated name.
-    pub(super) fn send_link_from_excluded(
+    pub(super) fn replicate_link_of_excluded_file(
         &self,
         found: &ObjectStat,
         at: &Name,

@@ -197,7 +197,7 @@ impl ReplicatedDir {
         let fd = self.objects.retry_on_no_space(|| {
             create_as_caller(caller, &dir, new, || create_inode(&dir, &path, new))
         })?;
-        dir.invalidate_entries();
+        dir.discard_buffered_dir_entries();
         let ((id, stat), is_excluded) =
             self.register_new_object((new.parent, new.name), &dir, &fd)?;
         if Kind::from_mode(stat.st_mode) == Kind::File {
@@ -258,7 +258,7 @@ impl ReplicatedDir {
                 };
                 let time_seq = self.send_dir_mtime(is_excluded, parent, &dir);
                 let seq = if !is_excluded && self.objects.table.is_excluded(id) {
-                    self.send_link_from_excluded(&(id, stat), &remote_name, on_ack)
+                    self.replicate_link_of_excluded_file(&(id, stat), &remote_name, on_ack)
                 } else {
                     self.submit_op(is_excluded, on_ack, |resync_epoch| match resync_epoch {
                         Some(epoch) => self.build_resync_link_op(
@@ -303,7 +303,7 @@ impl ReplicatedDir {
             &*to_cstring(name)?,
             AtFlags::EMPTY_PATH,
         )?;
-        dir.invalidate_entries();
+        dir.discard_buffered_dir_entries();
         if is_excluded {
             self.objects.excluded_names.insert(id, parent, name);
         }
@@ -396,7 +396,7 @@ impl ReplicatedDir {
         }
         rustix::fs::unlinkat(&*dir, &*path, flags)
             .inspect_err(|_| self.objects.undo_hidden_link(id))?;
-        dir.invalidate_entries();
+        dir.discard_buffered_dir_entries();
         let was_last_link = directory || stat.st_nlink <= 1;
         if was_last_link {
             self.objects.mark_orphan(id, stat.st_ino, pin);
@@ -598,8 +598,8 @@ impl ReplicatedDir {
             self.objects.undo_hidden_link(*id);
         }
         renamed?;
-        from_dir.invalidate_entries();
-        to_dir.invalidate_entries();
+        from_dir.discard_buffered_dir_entries();
+        to_dir.discard_buffered_dir_entries();
         self.objects
             .table
             .update(moved.0, |entry| entry.parent = to.0);

@@ -668,7 +668,7 @@ mod tests {
                 }
                 _ => vec![
                     apply_incoming_op(&objects, &incoming).map(drop),
-                    target.apply_live_op(&objects, &incoming).map(drop),
+                    target.apply_application_op(&objects, &incoming).map(drop),
                 ],
             };
             for outcome in outcomes {

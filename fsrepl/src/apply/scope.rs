@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn full_plan_makes_everything_dirty() {
+    fn full_resync_treats_everything_as_dirty() {
         let scope = Scope::new(1, &Plan::compare_everything());
         assert!(
             scope.everything

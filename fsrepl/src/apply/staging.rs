@@ -166,7 +166,7 @@ impl ReplicatedDir {
     /// Makes `done` also wait until the secondary has flushed its temporary copy of the file, if
     /// the application relies on the content being durable: it has flushed the file, or the `ack`
     /// mode is `disk`.
-    fn flush_staged_if_required(&self, id: ObjectId, done: Completion) -> Completion {
+    fn flush_secondary_temp_copy_if_required(&self, id: ObjectId, done: Completion) -> Completion {
         let must_flush = self.objects.table.with_entry(id, |entry| {
             entry.kind == Kind::File
                 && (entry.flushed_locally
@@ -207,14 +207,14 @@ impl ReplicatedDir {
             flags: 0,
         };
         let done = if is_new {
-            self.flush_staged_if_required(id, done)
+            self.flush_secondary_temp_copy_if_required(id, done)
         } else {
             done
         };
         self.submit_op(false, done, |resync_epoch| match resync_epoch {
             None => Some(Op::new(kind::RENAME, id).with_body(&body)),
             Some(epoch) => {
-                self.build_resync_link_op_for_staged(epoch, (id, stat), destination, is_new)
+                self.build_resync_link_op_for_whole_file(epoch, (id, stat), destination, is_new)
             }
         })
     }
@@ -222,7 +222,7 @@ impl ReplicatedDir {
     /// Returns the PLACE operation, if one is needed, that gives the file its name on the secondary
     /// during the resync of session `epoch`. During a resync, no temporary copy is sent, because
     /// the resync transfers the content.
-    pub(super) fn build_resync_link_op_for_staged(
+    pub(super) fn build_resync_link_op_for_whole_file(
         &self,
         epoch: u32,
         (id, stat): (ObjectId, &Stat),

@@ -165,7 +165,7 @@ impl ReplicatedDir {
         self.objects.link_orphan(id, parent, is_excluded, || {
             rustix::fs::linkat(&*file, c"", &*dir, &*path, AtFlags::EMPTY_PATH)
         })?;
-        dir.invalidate_entries();
+        dir.discard_buffered_dir_entries();
         if is_excluded {
             self.objects.excluded_names.insert(id, parent, name);
         }
@@ -188,7 +188,7 @@ impl ReplicatedDir {
         let in_sync = Cell::new(false);
         self.submit_op(false, Box::new(|_| ()), |resync_epoch| {
             in_sync.set(resync_epoch.is_none());
-            self.build_resync_link_op_for_staged(resync_epoch?, (id, stat), destination, true)
+            self.build_resync_link_op_for_whole_file(resync_epoch?, (id, stat), destination, true)
         });
         if !in_sync.get() {
             return self.submit_op(false, done, |_| None);

@@ -64,7 +64,7 @@ pub fn save_changes_as_conflict_copy(
 
 /// Like [`save_changes_as_conflict_copy`], for objects that are given by inode number. Entries that
 /// were newly created in a listed directory are copied too.
-pub fn preserve_inodes(
+pub fn save_inodes_as_conflict_copy(
     objects: &Objects,
     meta_dir: &OwnedFd,
     changed: impl Iterator<Item = (u64, Kind)>,
@@ -143,7 +143,7 @@ fn copy_changed_objects(
 /// Resolves the dirty regions to the inode numbers of existing objects.
 fn resolve_dirty_inodes(objects: &Objects, dirty: &DirtySet) -> DirtyInodes {
     let mut inodes = DirtyInodes::default();
-    for (id, kind, aspect) in objects.list_dirty_aspects(dirty) {
+    for (id, kind, aspect) in objects.list_dirty_objects_with_change_kind(dirty) {
         let inode = objects.table.with_entry(id, |entry| entry.inode);
         match (aspect, kind) {
             (Aspect::Entries, Kind::Directory) => inodes.directories.extend(inode),

@@ -18,7 +18,8 @@ mod unrelated;
 pub use copy::CopyError;
 pub use differing::save_selection_as_conflict_copy;
 pub use diverged::{
-    can_copy_everything, has_dirty_objects, preserve_inodes, save_changes_as_conflict_copy,
+    can_copy_everything, has_dirty_objects, save_changes_as_conflict_copy,
+    save_inodes_as_conflict_copy,
 };
 pub use newest::{NewestFile, NewestFiles};
 pub use selected::save_matching_as_conflict_copy;

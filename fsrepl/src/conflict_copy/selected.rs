@@ -30,7 +30,7 @@ pub fn save_matching_as_conflict_copy(
     let copies_dir = open_copies_dir(meta_dir)?;
     for earlier in list_copies(meta_dir)?.iter().rev() {
         let is_reusable = open_copy_root(&copies_dir, earlier)
-            .and_then(|tree| check_contains_selection(&tree, root, exclude, &is_selected));
+            .and_then(|tree| check_copy_has_selected_files(&tree, root, exclude, &is_selected));
         if is_reusable.is_ok() {
             // The existing copy's manifest is visible but may not be durable, because an earlier
             // flush of its directory may have failed.
@@ -84,7 +84,7 @@ pub fn save_matching_as_conflict_copy(
 }
 
 /// Succeeds if `tree` holds the current version of every selected object other than a directory.
-fn check_contains_selection(
+fn check_copy_has_selected_files(
     tree: &OwnedFd,
     root: &OwnedFd,
     exclude: &Exclude,

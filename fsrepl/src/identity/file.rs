@@ -67,7 +67,7 @@ pub(super) fn read_record(root: BorrowedFd<'_>) -> Result<Option<Record>, Failur
         }
     };
     let (mut identity, header) = decode(&bytes)?;
-    identity.state = identity.state_given_boot_id(&boot_id().unwrap_or_default());
+    identity.state = identity.state_accounting_for_reboot(&boot_id().unwrap_or_default());
     Ok(Some(Record {
         identity,
         placement: header.placement,

@@ -423,7 +423,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn degraded_primary_depends_on_cache_until_flushed() {
+    fn degraded_primary_is_affected_by_page_cache_loss_until_flushed() {
         let degraded = ReplicaState::in_sync(Side::Primary).begin_generation();
         assert_eq!(degraded.mark_page_cache_lost().origin(), Origin::LostCache);
         let flushed = degraded.mark_primary_flushed();

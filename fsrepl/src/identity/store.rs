@@ -41,7 +41,8 @@ impl Location {
     pub fn read(name: &str, path: PathBuf, root: OwnedFd) -> Result<Location, Failure> {
         Ok(Location {
             name: name.to_owned(),
-            record: file::read_record(root.as_fd()).map_err(|err| in_directory(&path, err))?,
+            record: file::read_record(root.as_fd())
+                .map_err(|err| add_directory_to_error(&path, err))?,
             root: Some(root),
             path,
         })
@@ -62,7 +63,7 @@ impl Location {
     }
 }
 
-fn in_directory(path: &std::path::Path, failure: Failure) -> Failure {
+fn add_directory_to_error(path: &std::path::Path, failure: Failure) -> Failure {
     Failure {
         operation: format!("{} in {}", failure.operation, path.display()),
         ..failure
@@ -110,7 +111,9 @@ impl IdentityStore {
             Some((location, placement)) => {
                 revisions.latest = placement.revision;
                 revisions.durable.clone_from(&placement.durable);
-                Some(match_directories(&locations, location, placement)?)
+                Some(reconcile_identity_with_directories(
+                    &locations, location, placement,
+                )?)
             }
             // Each legacy record describes only its own directory, so all of them are needed.
             None if locations.iter().any(|location| location.root.is_none()) => None,
@@ -291,7 +294,7 @@ impl StoredDirectory {
 }
 
 /// Returns the identity in `newest`, with one member for each of `locations`.
-fn match_directories(
+fn reconcile_identity_with_directories(
     locations: &[Location],
     newest: &Location,
     placement: &Placement,
@@ -309,7 +312,7 @@ fn match_directories(
         |member: &Member| (locations.iter()).any(|location| member_of(location) == Some(member));
     let mut directories: Vec<Member> = Vec::new();
     for location in locations {
-        check_related(location, newest, members)?;
+        ensure_same_replica(location, newest, members)?;
         let durable_revision = |member: &Member| placement.durable.get(&member.id).copied();
         let missing =
             (members.iter()).find(|member| member.name == location.name && !is_present(member));
@@ -349,7 +352,7 @@ fn match_directories(
 
 /// Refuses a directory that has never belonged to the same replica as any of `members`. A directory
 /// that was removed from the module and added again is accepted.
-fn check_related(
+fn ensure_same_replica(
     location: &Location,
     newest: &Location,
     members: &[Member],

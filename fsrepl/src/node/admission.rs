@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn newer_copy_is_preserved_if_old_image_was_forced() {
+    fn newer_copy_is_preserved_if_old_disk_image_was_force_promoted() {
         let (mut primary, mut secondary) = create_in_sync_pair();
         let mut image = secondary.clone();
         continue_degraded(&mut primary);
@@ -1040,7 +1040,7 @@ mod tests {
     /// Applies random short histories to two disks. Comparing only the changes must be chosen only
     /// if both activity logs reach back to a point at which the disks were equal.
     #[test]
-    fn partial_comparison_requires_logs_back_to_common_point() {
+    fn partial_resync_requires_activity_logs_reaching_back_to_last_sync() {
         /// A disk's identity, and the time at which its activity log really begins.
         #[derive(Clone)]
         struct Disk {

@@ -778,7 +778,7 @@ mod tests {
 
     /// Engines of an earlier version keep running while the daemon is upgraded.
     #[test]
-    fn view_of_an_earlier_version_is_decoded() {
+    fn engine_status_from_earlier_version_is_decoded() {
         let encoded = r#"{"version":3,"pid":9,"role":"primary","state":"WAIT","data":"uptodate","reason_code":"x","reason":"y","serving":true,
             "session":false,"in_sync":false,"holding":null,"identity":null,"resync":null}"#;
         let view: EngineView = serde_json::from_str(encoded).unwrap();

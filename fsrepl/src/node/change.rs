@@ -129,7 +129,7 @@ mod tests {
     /// Regression test: a paused daemon consented to a generation that had already started, and the
     /// copy that was in sync with it became outdated.
     #[test]
-    fn stale_yield_does_not_apply_to_a_newer_generation() {
+    fn delayed_outdate_request_does_not_apply_to_newer_generation() {
         let mut identity = Identity::for_new_replica_set("n");
         let next = Uuid::new_v4();
         let yields = IdentityChange::YieldTo {

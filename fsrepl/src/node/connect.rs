@@ -128,7 +128,9 @@ pub fn connect_to_secondary(
     };
     let welcome: Welcome = op::decode(&established.peer_hello).map_err(invalid_hello)?;
     if welcome.directories.len() != options.directories.len() {
-        return Err(invalid_hello("it lists a different number of directories".into()));
+        return Err(invalid_hello(
+            "it lists a different number of directories".into(),
+        ));
     }
     // Record the session number before anything else can fail. A session number that is on only one
     // disk makes the other look rolled back.

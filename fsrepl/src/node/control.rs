@@ -740,7 +740,7 @@ mod tests {
     }
 
     #[test]
-    fn stem_encoding_escapes_only_special_characters() {
+    fn socket_file_name_escapes_only_special_characters() {
         assert_eq!(encode_file_stem("data-1.x"), "data-1.x");
         assert_eq!(encode_file_stem("/var/lib"), "%2Fvar%2Flib");
         assert_eq!(encode_file_stem(".."), "%2E.");
@@ -748,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn names_round_trip_through_stems() {
+    fn replica_names_round_trip_through_file_names() {
         for original in ["a", "/var/lib/a b", "~x", "%41", "\u{e9}\n"] {
             assert_eq!(
                 decode_stem(&encode_file_stem(original)).as_deref(),

@@ -40,7 +40,7 @@ pub(super) fn ctime(stat: &Stat) -> Timestamp {
 }
 
 /// Returns true if the object was last changed in one of `spans`.
-pub(super) fn is_changed_in(spans: &[Span], stat: &Stat) -> bool {
+pub(super) fn is_ctime_in_periods(spans: &[Span], stat: &Stat) -> bool {
     spans.iter().any(|span| span.contains(ctime(stat)))
 }
 
@@ -158,11 +158,11 @@ impl StartupScan {
     }
 
     /// Returns the periods that are being scanned, or `None` if no scan is running.
-    pub(super) fn running_spans(&self) -> Option<Vec<Span>> {
+    pub(super) fn periods_being_scanned(&self) -> Option<Vec<Span>> {
         Some(self.spans.lock().clone()).filter(|spans| !spans.is_empty())
     }
 
-    pub(super) fn record_finding(&self) {
+    pub(super) fn record_modification_found(&self) {
         self.has_findings.store(true, SeqCst);
     }
 
@@ -245,7 +245,7 @@ impl Scan<'_> {
         let mut result = ScanResult::default();
         let root = rustix::io::dup(self.objects.root())?;
         let stat = fstat(&root)?;
-        if is_changed_in(self.spans, &stat) {
+        if is_ctime_in_periods(self.spans, &stat) {
             // The engine's own start and stop marker files cannot have caused this: they change the
             // `ctime` of the metadata directory, not that of the root.
             record_change(&mut result, &[], None);
@@ -256,7 +256,12 @@ impl Scan<'_> {
             });
         }
         let mut listed = FxHashSet::default();
-        let mut stack = Vec::from_iter(list_once(&mut listed, root, ObjectId::ROOT, Vec::new())?);
+        let mut stack = Vec::from_iter(list_directory_if_unvisited(
+            &mut listed,
+            root,
+            ObjectId::ROOT,
+            Vec::new(),
+        )?);
         crate::faults::hold("UNDERSTUDY_TEST_SCAN_HOLD", || self.stop.load(SeqCst));
         while !self.stop.load(SeqCst) {
             let entered = match stack.last_mut() {
@@ -273,7 +278,7 @@ impl Scan<'_> {
                 },
             };
             if let Some((fd, id, path)) = entered {
-                stack.extend(list_once(&mut listed, fd, id, path)?);
+                stack.extend(list_directory_if_unvisited(&mut listed, fd, id, path)?);
             }
         }
         Ok(result)
@@ -296,7 +301,7 @@ impl Scan<'_> {
         };
         result.scanned += 1;
         let kind = Kind::from_mode(stat.st_mode);
-        let is_modified = is_changed_in(self.spans, &stat);
+        let is_modified = is_ctime_in_periods(self.spans, &stat);
         if !is_modified && kind != Kind::Directory {
             return Ok(None);
         }
@@ -344,7 +349,7 @@ impl Scan<'_> {
 }
 
 /// Lists a directory, unless it has been removed or its inode number is in `listed` already.
-fn list_once(
+fn list_directory_if_unvisited(
     listed: &mut FxHashSet<u64>,
     fd: OwnedFd,
     id: ObjectId,

@@ -59,7 +59,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
             spans.insert((first, last, key.aspect()));
             continue;
         }
-        record_dirty_part(
+        add_dirty_region_to_object_totals(
             touched.entry(first.0).or_default(),
             key.aspect(),
             key.level() == Level::Extent,
@@ -73,7 +73,7 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     ]);
     for (first, last, aspect) in spans {
         for (id, _) in objects.table.objects_in_range(first, last) {
-            record_dirty_part(touched.entry(id.0).or_default(), aspect, false, 0);
+            add_dirty_region_to_object_totals(touched.entry(id.0).or_default(), aspect, false, 0);
         }
     }
     estimate.more = touched.len() > ESTIMATE_OBJECTS;
@@ -83,7 +83,12 @@ pub fn estimate_resync(objects: &Objects, dirty: &DirtySet) -> Estimate {
     estimate
 }
 
-fn record_dirty_part(touched: &mut DirtyParts, aspect: Aspect, extent: bool, bytes: u64) {
+fn add_dirty_region_to_object_totals(
+    touched: &mut DirtyParts,
+    aspect: Aspect,
+    extent: bool,
+    bytes: u64,
+) {
     match aspect {
         Aspect::Content if extent => touched.extents += bytes,
         Aspect::Content => touched.fully_dirty = true,

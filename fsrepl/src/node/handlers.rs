@@ -275,7 +275,7 @@ fn record_identity_change(
     }
     let mut identity = shared.identity.lock();
     if !change.applies_to(&identity) {
-        return Err(stale_change_failure(
+        return Err(build_metadata_update_error(
             "the update is obsolete, because the connection or the data generation has changed",
         ));
     }
@@ -287,7 +287,7 @@ fn record_identity_change(
     })
 }
 
-pub(super) fn stale_change_failure(reason: &str) -> Failure {
+pub(super) fn build_metadata_update_error(reason: &str) -> Failure {
     Failure::new(
         FailureKind::Refused,
         "cannot update the replica's metadata",

@@ -54,7 +54,7 @@ pub(super) fn open_backing_dirs(
 /// leaves the others as they are.
 ///
 /// # Errors
-/// See [`read_location`] and [`IdentityStore::open`].
+/// See [`read_directory_identity`] and [`IdentityStore::open`].
 pub(super) fn open_identity(
     directories: &[DirectoryOptions],
     trees: &[PrivateTree],
@@ -64,7 +64,7 @@ pub(super) fn open_identity(
         let root = tree
             .duplicate_root_fd()
             .map_err(|err| replication_failure(tree.path(), err))?;
-        read_location(&directory.name, tree.path(), root, registry)
+        read_directory_identity(&directory.name, tree.path(), root, registry)
     };
     IdentityStore::open(
         directories
@@ -79,7 +79,7 @@ pub(super) fn open_identity(
 ///
 /// # Errors
 /// The copy is unreadable, or it is missing although the directory is registered as a replica.
-pub(super) fn read_location(
+pub(super) fn read_directory_identity(
     name: &str,
     path: &Path,
     root: OwnedFd,
@@ -360,13 +360,13 @@ pub fn remove_stale_mounts(dir: &Path) -> Result<Vec<String>, Failure> {
 
 /// Returns true if a read-only cover (a read-only bind mount of the directory over itself) is
 /// mounted on `dir`.
-pub fn has_write_guard(dir: &Path) -> bool {
+pub fn has_read_only_cover_mount(dir: &Path) -> bool {
     mounts::canonicalize_mount_point(dir)
-        .is_ok_and(|dir| matches!(find_write_guard_mount_id(&dir), Ok(Some(_))))
+        .is_ok_and(|dir| matches!(find_read_only_cover_mount_id(&dir), Ok(Some(_))))
 }
 
 /// Returns the mount ID of the topmost mount on `dir` if it is a read-only cover.
-pub(super) fn find_write_guard_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
+pub(super) fn find_read_only_cover_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
     Ok(find_topmost_stale_mount(dir)?
         .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))
 }
@@ -476,7 +476,7 @@ mod tests {
     }
 
     #[test]
-    fn stacked_dead_mounts_and_write_guards_are_removed() {
+    fn stacked_dead_fuse_and_read_only_mounts_are_removed() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("data"), "").unwrap();
@@ -494,7 +494,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_write_guard_leaves_underlying_mount() {
+    fn removing_read_only_mount_leaves_underlying_mount() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             mount("none", temp.path(), "tmpfs", MountFlags::empty(), None).unwrap();

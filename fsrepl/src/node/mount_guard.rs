@@ -120,7 +120,7 @@ impl MountGuard {
             *guard.state.lock() = Some(state);
             Ok(guard)
         };
-        attempt().map_err(|err: io::Error| guard_failure(dir, &err))
+        attempt().map_err(|err: io::Error| build_mount_restore_error(dir, &err))
     }
 
     /// Starts guarding the replica, a file system of `device` that has just been mounted on the
@@ -148,7 +148,7 @@ impl MountGuard {
             *self.state.lock() = Some(state);
             Ok(())
         };
-        attempt().map_err(|err: io::Error| guard_failure(&self.dir, &err))
+        attempt().map_err(|err: io::Error| build_mount_restore_error(&self.dir, &err))
     }
 
     /// Starts a thread that restores the mounts whenever they change and calls `notify` with each
@@ -167,7 +167,9 @@ impl MountGuard {
                     match found {
                         Ok(found) if found == MountRepair::default() => {}
                         Ok(found) => notify(Ok(found)),
-                        Err(err) => return notify(Err(guard_failure(&guard.dir, &err))),
+                        Err(err) => {
+                            return notify(Err(build_mount_restore_error(&guard.dir, &err)));
+                        }
                     }
                     // This returns immediately if the table has changed since the last poll.
                     if retry_on_intr(|| poll(&mut [PollFd::new(&table, PollFlags::PRI)], None))
@@ -472,7 +474,7 @@ impl MountRepair {
     }
 }
 
-fn guard_failure(dir: &Path, err: &io::Error) -> Failure {
+fn build_mount_restore_error(dir: &Path, err: &io::Error) -> Failure {
     let operation = format!("cannot keep {} mounted", dir.display());
     let hint = format!(
         "inspect it with `findmnt {}`; Linux 5.12 or newer and CAP_SYS_ADMIN are required",
@@ -533,7 +535,7 @@ impl ReadOnlyCover {
     /// mounts. Returns the processes that still read through them.
     pub fn remove_all(dir: &Path) -> Result<Vec<Holder>, Failure> {
         let mut readers = Vec::new();
-        while let Some(id) = mount::find_write_guard_mount_id(dir)? {
+        while let Some(id) = mount::find_read_only_cover_mount_id(dir)? {
             readers.extend(
                 ReadOnlyCover {
                     dir: dir.to_owned(),
@@ -619,7 +621,7 @@ mod tests {
     /// Regression test: the removal of the read-only mount went unnoticed, which left the secondary
     /// writable.
     #[test]
-    fn one_unmount_exposes_nothing_and_write_guards_are_restored() {
+    fn directory_stays_read_only_after_one_unmount_and_mounts_are_restored() {
         with_write_guarded_dir(|dir, guard| {
             for _ in 0..3 {
                 lazy_unmount(dir);
@@ -700,7 +702,7 @@ mod tests {
     }
 
     #[test]
-    fn writable_guard_mount_is_replaced() {
+    fn protective_mount_is_replaced_if_made_writable() {
         with_write_guarded_dir(|dir, guard| {
             rustix::mount::mount_remount(dir, MountFlags::BIND, "").unwrap();
             assert!(!is_write_refused(dir));
@@ -734,7 +736,7 @@ mod tests {
     }
 
     #[test]
-    fn only_engine_can_write_below_guard_mount() {
+    fn only_engine_can_write_below_read_only_mount() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             fs::write(temp.path().join("old"), "x").unwrap();
@@ -804,7 +806,7 @@ mod tests {
     }
 
     #[test]
-    fn removing_write_guard_leaves_foreign_mounts_alone() {
+    fn removing_read_only_mount_leaves_foreign_mounts_alone() {
         let temp = tempfile::tempdir().unwrap();
         run_in_private_mount_namespace(|| {
             let cover = ReadOnlyCover::attach(temp.path()).unwrap();

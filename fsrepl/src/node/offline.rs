@@ -62,7 +62,7 @@ impl OfflineReplica {
                         .duplicate_root_fd()
                         .map_err(|err| mount::replication_failure(path, err))?;
                     Ok((
-                        mount::read_location(name, tree.path(), root, &registry)?,
+                        mount::read_directory_identity(name, tree.path(), root, &registry)?,
                         tree,
                     ))
                 });
@@ -101,7 +101,7 @@ impl OfflineReplica {
         let read = |directory: &DirectoryOptions| {
             let path = directory.path.canonicalize().ok()?;
             let root = std::fs::File::open(&path).ok()?;
-            mount::read_location(&directory.name, &path, root.into(), &registry).ok()
+            mount::read_directory_identity(&directory.name, &path, root.into(), &registry).ok()
         };
         let locations: Option<Vec<_>> = directories.iter().map(read).collect();
         locations.is_some_and(|locations| IdentityStore::open(locations).is_ok())
@@ -139,7 +139,10 @@ impl OfflineReplica {
         &mut self,
         change: impl FnOnce(&mut Identity),
     ) -> Result<(), Failure> {
-        let identity = self.identity.as_mut().ok_or_else(no_replica_failure)?;
+        let identity = self
+            .identity
+            .as_mut()
+            .ok_or_else(build_not_a_replica_error)?;
         let mut next = identity.clone();
         change(&mut next);
         self.store.store(&next)?;
@@ -157,9 +160,12 @@ impl OfflineReplica {
         &mut self,
         change: &IdentityChange,
     ) -> Result<&Identity, Failure> {
-        let identity = self.identity.as_mut().ok_or_else(no_replica_failure)?;
+        let identity = self
+            .identity
+            .as_mut()
+            .ok_or_else(build_not_a_replica_error)?;
         if !change.applies_to(identity) {
-            return Err(super::handlers::stale_change_failure(
+            return Err(super::handlers::build_metadata_update_error(
                 "the update is obsolete, because the connection or the data generation has changed",
             ));
         }
@@ -169,8 +175,8 @@ impl OfflineReplica {
     }
 }
 
-fn no_replica_failure() -> Failure {
-    super::handlers::stale_change_failure("the directory is not a replica yet")
+fn build_not_a_replica_error() -> Failure {
+    super::handlers::build_metadata_update_error("the directory is not a replica yet")
 }
 
 fn remove_stale_mounts(dir: &Path) -> Result<(), Failure> {

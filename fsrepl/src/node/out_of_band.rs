@@ -89,7 +89,7 @@ impl OutOfBand {
             out_of_band.scan.begin(unscanned);
             let (state, spans) = (out_of_band.clone(), unscanned.to_vec());
             objects.start_ctime_checks(move |objects, stat| {
-                if !ctime_scan::is_changed_in(&spans, stat) {
+                if !ctime_scan::is_ctime_in_periods(&spans, stat) {
                     return Ok(());
                 }
                 let id = objects.table.find_by_inode(stat.st_ino);
@@ -103,7 +103,7 @@ impl OutOfBand {
     /// can find it afterwards.
     fn record_before_change(&self, spans: &[Span], id: Option<ObjectId>, kind: Kind) -> Sys<()> {
         let keys = id.into_iter().flat_map(|id| whole_object_regions(id, kind));
-        self.record_finding(spans)
+        self.record_modification_found(spans)
             .and_then(|()| self.activity_log.begin_op().mark_regions_dirty(keys))
             .map_err(|err| {
                 tracing::error!(
@@ -117,10 +117,10 @@ impl OutOfBand {
     /// Requires a conflict copy, and closes the replication session if this is the first
     /// modification found. No further resync starts before the scan has ended, so regions that are
     /// marked dirty from now on stay dirty until then.
-    fn record_finding(&self, spans: &[Span]) -> io::Result<()> {
+    fn record_modification_found(&self, spans: &[Span]) -> io::Result<()> {
         let mut has_marker = self.has_marker.lock();
         if !self.scan.has_findings() {
-            self.scan.record_finding();
+            self.scan.record_modification_found();
             self.modified.lock().extend(spans);
             self.disconnect();
         }
@@ -150,7 +150,7 @@ impl OutOfBand {
         };
         let found = scan.run(|finding| {
             if keys.is_empty() {
-                recorded = self.record_finding(spans);
+                recorded = self.record_modification_found(spans);
             }
             keys.extend(whole_object_regions(finding.dirty.0, finding.dirty.1));
         });

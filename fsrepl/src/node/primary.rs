@@ -310,7 +310,7 @@ fn evict_cached_pages(objects: &Objects, dirty: &DirtySet) {
 /// Marks as dirty the objects that were modified while the backing directory was briefly writable
 /// without replication, and starts a resync. No conflict copy is requested, because `span` also
 /// covers the application's latest writes, which cannot be told apart from out-of-band ones.
-fn rescan_after_unguarded_period(
+fn mark_out_of_band_changes_dirty(
     shared: &PrimaryShared,
     directory: &PrimaryDirectory,
     span: ctime_scan::Span,
@@ -325,7 +325,7 @@ fn rescan_after_unguarded_period(
                 tracing::error!(
                     %err,
                     %id,
-                    "a file was modified while replication was stopped, but marking it for resync \
+                    "a file was modified while the mount was missing, but marking it for resync \
                      failed"
                 );
             }
@@ -336,21 +336,21 @@ fn rescan_after_unguarded_period(
             tracing::warn!(
                 changed = found.changed,
                 paths = ?found.paths,
-                "files were modified while replication was stopped; resynchronising the secondary"
+                "files were modified while the mount was missing; resynchronising the secondary"
             );
             shared.primary.disconnect_peer(
-                "the directory was modified while replication was stopped",
+                "the directory was modified while the mount was missing",
                 "changed_underneath",
             );
         }
         Ok(found) => tracing::debug!(
             seen = found.scanned,
-            "no files were modified while replication was stopped"
+            "no files were modified while the mount was missing"
         ),
         Err(err) => {
             tracing::warn!(
                 %err,
-                "failed to scan for files that were modified while replication was stopped"
+                "failed to scan for files that were modified while the mount was missing"
             )
         }
     }
@@ -584,7 +584,7 @@ fn mount_replica(
     let (notify_shared, scan_shared, wake) = (shared.clone(), shared.clone(), stop.sender());
     let meta_dir = open_meta_dir(tree)?;
     let scan_requests = ctime_scan::spawn_scanner(meta_dir, move |span| {
-        rescan_after_unguarded_period(&scan_shared, &scan_shared.directories[index], span)
+        mark_out_of_band_changes_dirty(&scan_shared, &scan_shared.directories[index], span)
     })
     .map_err(failed)?;
     let on_repair = move |found: Result<MountRepair, Failure>| match found {

@@ -110,7 +110,7 @@ fn start_mount_guard(
     // finds changes recently replicated from the primary, possibly only those, so no conflict copy
     // is made.
     let scan_requests = ctime_scan::spawn_scanner(directory.meta_dir.try_clone()?, move |span| {
-        scan_secondary.rescan_after_unguarded_period(&scanned, span)
+        scan_secondary.mark_out_of_band_changes_dirty(&scanned, span)
     })?;
     guard.spawn_watcher(move |found| match found {
         Ok(found) => {
@@ -202,7 +202,7 @@ fn handle_request(
             let identity = Some(
                 secondary
                     .apply_identity_change(&change)
-                    .map_err(|reason| handlers::stale_change_failure(&reason))?,
+                    .map_err(|reason| handlers::build_metadata_update_error(&reason))?,
             );
             encode_response(RecordResponse {
                 schema: SCHEMA,

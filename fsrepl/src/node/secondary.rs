@@ -502,7 +502,11 @@ impl Secondary {
         self.create_pending_conflict_copies(session, admitted)?;
         for ((directory, admitted), removed) in directories().zip(removed_patterns) {
             self.preserve_recovered_files(directory, &admitted.exclude)?;
-            self.save_conflict_copy_of_newly_included(directory, removed, &admitted.exclude)?;
+            self.save_conflict_copy_of_formerly_excluded_files(
+                directory,
+                removed,
+                &admitted.exclude,
+            )?;
         }
         Ok(())
     }
@@ -568,61 +572,62 @@ impl Secondary {
                     return Err(io::Error::other(format!("there is no directory {index}")));
                 };
                 let objects = &session.directories()[index].objects;
-                let result =
-                    match &query.request {
-                        QueryRequest::Digests {
-                            block,
-                            ranges: chunks,
-                        } => {
-                            // Read with direct I/O if cached writes were lost: after a failed flush,
-                            // the page cache can hold data that is not on disk.
-                            let cache = self
-                                .identity()
-                                .and_then(|identity| identity.state.page_cache_state());
-                            let direct = cache == Some(Cache::Lost);
-                            QueryResult::Digests(digest::compute_digests(
-                                objects, direct, *block, chunks,
-                            ))
-                        }
-                        QueryRequest::Stats(ids) => {
-                            QueryResult::Stats(digest::stat_files(objects, ids))
-                        }
-                        QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
-                        QueryRequest::Created => {
-                            QueryResult::Created(session.take_created_ranges(index))
-                        }
-                        QueryRequest::PreserveModified {
-                            request,
-                            unmodified,
-                        } => QueryResult::PreservedModified(self.save_conflict_copy_of_modified(
+                let result = match &query.request {
+                    QueryRequest::Digests {
+                        block,
+                        ranges: chunks,
+                    } => {
+                        // Read with direct I/O if cached writes were lost: after a failed flush,
+                        // the page cache can hold data that is not on disk.
+                        let cache = self
+                            .identity()
+                            .and_then(|identity| identity.state.page_cache_state());
+                        let direct = cache == Some(Cache::Lost);
+                        QueryResult::Digests(digest::compute_digests(
+                            objects, direct, *block, chunks,
+                        ))
+                    }
+                    QueryRequest::Stats(ids) => {
+                        QueryResult::Stats(digest::stat_files(objects, ids))
+                    }
+                    QueryRequest::Marks(from) => directory.build_dirty_regions_batch(*from),
+                    QueryRequest::Created => {
+                        QueryResult::Created(session.take_unreported_created_objects(index))
+                    }
+                    QueryRequest::PreserveModified {
+                        request,
+                        unmodified,
+                    } => QueryResult::PreservedModified(
+                        self.save_conflict_copy_of_files_modified_on_primary(
                             directory, &session, *request, unmodified,
-                        )),
-                        QueryRequest::Details(ids) => {
-                            QueryResult::Details(verify::build_details_response(objects, ids))
-                        }
-                        QueryRequest::Entries { dir, after } => QueryResult::Entries(
-                            verify::build_entries_response(objects, *dir, after),
                         ),
-                        QueryRequest::Blocks {
-                            direct,
-                            block,
-                            ranges: chunks,
-                        } => QueryResult::Blocks(digest::compute_digests(
-                            objects, *direct, *block, chunks,
-                        )),
-                        QueryRequest::Data(id, from) => {
-                            QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
-                        }
-                        QueryRequest::Preserve(selection) => {
-                            let copy = crate::conflict_copy::save_selection_as_conflict_copy(
-                                objects,
-                                &directory.meta_dir,
-                                selection,
-                            );
-                            self.status.notify_watchers();
-                            QueryResult::Preserved(copy)
-                        }
-                    };
+                    ),
+                    QueryRequest::Details(ids) => {
+                        QueryResult::Details(verify::build_details_response(objects, ids))
+                    }
+                    QueryRequest::Entries { dir, after } => {
+                        QueryResult::Entries(verify::build_entries_response(objects, *dir, after))
+                    }
+                    QueryRequest::Blocks {
+                        direct,
+                        block,
+                        ranges: chunks,
+                    } => QueryResult::Blocks(digest::compute_digests(
+                        objects, *direct, *block, chunks,
+                    )),
+                    QueryRequest::Data(id, from) => {
+                        QueryResult::Data(verify::find_next_data_offset(objects, *id, *from))
+                    }
+                    QueryRequest::Preserve(selection) => {
+                        let copy = crate::conflict_copy::save_selection_as_conflict_copy(
+                            objects,
+                            &directory.meta_dir,
+                            selection,
+                        );
+                        self.status.notify_watchers();
+                        QueryResult::Preserved(copy)
+                    }
+                };
                 let response = QueryResponse {
                     number: query.number,
                     result,

@@ -216,7 +216,7 @@ impl PrimaryShared {
     pub fn flush_backing_fs(&self) -> Result<(), Failure> {
         // Check for degraded mode before the flush. A flush that began while the pair was still in
         // sync may miss the last mirrored writes, so it must not be recorded as covering them.
-        let completes_origin = self.unflushed_generation();
+        let completes_origin = self.generation_if_degraded_and_unflushed();
         if completes_origin.is_some() {
             faults::sleep_if_env_set("UNDERSTUDY_TEST_DEGRADED_FLUSH_DELAY");
         }
@@ -267,7 +267,7 @@ impl PrimaryShared {
 
     /// Returns the current generation if this node is degraded and has not yet flushed the writes
     /// that it acknowledged while in sync.
-    fn unflushed_generation(&self) -> Option<Uuid> {
+    fn generation_if_degraded_and_unflushed(&self) -> Option<Uuid> {
         let identity = self.identity.lock();
         let state = identity.state;
         (state.has_run_degraded() && state.origin() == Origin::Unflushed)
@@ -276,7 +276,7 @@ impl PrimaryShared {
 
     /// Requests a flush if the outdated secondary may hold the only durable copy of some writes.
     fn request_flush_if_degraded(&self) {
-        if self.unflushed_generation().is_some() {
+        if self.generation_if_degraded_and_unflushed().is_some() {
             self.checkpoint_due.set();
         }
     }
@@ -431,7 +431,7 @@ impl Supervisor {
             // Flush before connecting, and record a failure in the identity. The secondary may hold
             // the only durable copy of some writes, and it decides whether to save them as a
             // conflict copy only once, from the identity in this node's hello.
-            if self.shared.unflushed_generation().is_some() {
+            if self.shared.generation_if_degraded_and_unflushed().is_some() {
                 self.received_data_flushed |= self.shared.flush_backing_fs().is_ok();
             }
             let identity = self.shared.identity.lock().clone();

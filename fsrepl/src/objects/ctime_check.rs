@@ -52,7 +52,10 @@ impl Objects {
     }
 
     /// Runs `check` if the checks are enabled. An object that no longer exists passes.
-    fn with_inspector(&self, check: impl FnOnce(&dyn Fn(&Stat) -> Sys<()>) -> Sys<()>) -> Sys<()> {
+    fn run_if_ctime_checks_enabled(
+        &self,
+        check: impl FnOnce(&dyn Fn(&Stat) -> Sys<()>) -> Sys<()>,
+    ) -> Sys<()> {
         if !self.ctime_checks.is_enabled.load(SeqCst) {
             return Ok(());
         }
@@ -68,18 +71,18 @@ impl Objects {
 
     /// Must be called before an object changes. That includes its number of links and its name.
     pub fn check_ctime(&self, object: impl AsFd) -> Sys<()> {
-        self.with_inspector(|inspect| inspect(&fstat(object)?))
+        self.run_if_ctime_checks_enabled(|inspect| inspect(&fstat(object)?))
     }
 
     /// Like [`Objects::check_ctime`], for an object that need not be open.
     pub fn check_ctime_by_id(&self, id: ObjectId) -> Sys<()> {
-        self.with_inspector(|inspect| inspect(&fstat(&*self.open_for_metadata(id)?)?))
+        self.run_if_ctime_checks_enabled(|inspect| inspect(&fstat(&*self.open_for_metadata(id)?)?))
     }
 
     /// Must be called before the entry `name` of `dir` is renamed, replaced or removed. It does not
     /// check `dir` itself.
     pub fn check_entry_ctime(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
-        self.with_inspector(|inspect| {
+        self.run_if_ctime_checks_enabled(|inspect| {
             let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
             if Kind::from_mode(stat.st_mode) == Kind::Directory {
                 // Queue the directory for the startup scan, which would miss it if it moves into a
@@ -94,7 +97,7 @@ impl Objects {
     /// Must be called before the entry `name` of `dir` leaves the tree with everything below it.
     /// The caller is the only thread that changes the tree.
     pub fn check_subtree_ctimes(&self, dir: BorrowedFd<'_>, name: &CStr) -> Sys<()> {
-        self.with_inspector(|inspect| {
+        self.run_if_ctime_checks_enabled(|inspect| {
             let is_directory = |dir: BorrowedFd<'_>, name: &CStr| {
                 let stat = statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)?;
                 inspect(&stat).map(|()| Kind::from_mode(stat.st_mode) == Kind::Directory)

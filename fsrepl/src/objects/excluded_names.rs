@@ -20,13 +20,13 @@ pub struct ExcludedNames {
 impl ExcludedNames {
     /// Records that some object is gaining a name that is not excluded. Any concurrent check that a
     /// file has only excluded names must then be repeated.
-    pub fn record_new_replicated_name(&self) {
+    pub fn invalidate_exclusion_checks(&self) {
         self.crossings.fetch_add(1, SeqCst);
     }
 
     /// Returns how often any object has gained a name that is not excluded. If this count changes
     /// during a check that a file has only excluded names, the check must be repeated.
-    pub fn new_replicated_name_count(&self) -> u64 {
+    pub fn exclusion_check_version(&self) -> u64 {
         self.crossings.load(SeqCst)
     }
 

@@ -138,7 +138,7 @@ impl OpenObject {
     }
 
     /// Discards buffered directory entries after the directory has changed.
-    pub fn invalidate_entries(&self) {
+    pub fn discard_buffered_dir_entries(&self) {
         self.position.lock().clear();
     }
 
@@ -213,7 +213,7 @@ fn open_file_limit() -> Option<usize> {
 
 impl DescriptorCache {
     /// Lowers the limit so that `caches` caches in this process together stay within it.
-    pub(super) fn share_limit(&mut self, caches: usize) {
+    pub(super) fn divide_open_file_limit(&mut self, caches: usize) {
         if let Some(max_files) = open_file_limit() {
             self.limit = self.limit.min(max_files / 2 / caches.max(1));
         }

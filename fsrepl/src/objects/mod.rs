@@ -96,7 +96,7 @@ impl Objects {
     /// `directories` is the number of replicated directories in the process.
     #[must_use]
     pub fn with_shared_file_limit(mut self, directories: usize) -> Objects {
-        self.descriptors.share_limit(directories);
+        self.descriptors.divide_open_file_limit(directories);
         self
     }
 
@@ -218,14 +218,14 @@ impl Objects {
     /// Returns the objects in the table that the dirty set covers. An object may occur more than
     /// once.
     pub fn list_dirty_objects(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
-        self.list_dirty_aspects(dirty)
+        self.list_dirty_objects_with_change_kind(dirty)
             .map(|(id, kind, _)| (id, kind))
     }
 
     /// Like [`Objects::list_dirty_objects`], with the aspect (content, directory entries or
     /// attributes) that is dirty. A dirty region can span a range of IDs, so an object may be
     /// listed with an aspect that it does not have, such as a file with directory entries.
-    pub fn list_dirty_aspects(
+    pub fn list_dirty_objects_with_change_kind(
         &self,
         dirty: &DirtySet,
     ) -> impl Iterator<Item = (ObjectId, Kind, Aspect)> {
@@ -409,7 +409,7 @@ impl Objects {
     pub fn reset_staging_dir(&self) -> Sys<()> {
         let Some(dir) = self
             .unnamed
-            .clear_for_incoming_files(|id, inode| self.forget_staged_file(id, inode))?
+            .clear_for_incoming_files(|id, inode| self.forget_incoming_unnamed_file(id, inode))?
         else {
             return Ok(());
         };
@@ -427,7 +427,7 @@ impl Objects {
 
     /// Forgets a file that is being removed from the secondary's staging directory. Otherwise its
     /// cached descriptor would keep its disk space allocated.
-    fn forget_staged_file(&self, id: ObjectId, inode: u64) {
+    fn forget_incoming_unnamed_file(&self, id: ObjectId, inode: u64) {
         if self.table.with_entry(id, |entry| entry.inode) == Some(inode) {
             self.record_removal(id, inode);
         }

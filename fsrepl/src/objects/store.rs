@@ -460,11 +460,9 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             .ok_or_else(|| damaged("its database lacks a metadata field"))
     };
     let number = |key: &str| {
-        Ok(u64::from_le_bytes(
-            get(key)?
-                .try_into()
-                .map_err(|_| damaged("its database has an invalid metadata field"))?,
-        )) as io::Result<u64>
+        Ok(u64::from_le_bytes(get(key)?.try_into().map_err(|_| {
+            damaged("its database has an invalid metadata field")
+        })?)) as io::Result<u64>
     };
     if number("schema")? != SCHEMA {
         return Err(damaged("its database has an unsupported schema version"));

@@ -160,7 +160,7 @@ mod tests {
     use std::fs::{self, File};
 
     #[test]
-    fn link_exists_until_removed_or_restart() {
+    fn hidden_link_lasts_until_removal_or_restart() {
         let temp = tempfile::tempdir().unwrap();
         let meta_dir = File::open(temp.path()).unwrap();
         let unnamed = Unnamed::default();

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn local_stall_does_not_count_against_the_peer() {
+    fn pause_of_this_process_does_not_time_out_the_peer() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
         assert_eq!(
             keepalive.check_peer_health(ms(10_000), ms(0), ms(10_000)),
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn punctual_check_after_long_delay_is_not_a_stall() {
+    fn long_scheduled_wait_is_not_mistaken_for_a_process_pause() {
         let mut keepalive = Keepalive::new(ms(1000), ms(0));
         let delay = keepalive.schedule_next_check(ms(0), ms(0), ms(0));
         assert_eq!(
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn stall_detector_ignores_local_stalls() {
+    fn stall_detector_ignores_pauses_of_this_process() {
         let mut detector = StallDetector::new(ms(1000));
         assert_eq!(detector.check_for_stall(ms(100), NEVER, true, 1), None);
         assert_eq!(detector.check_for_stall(ms(9000), ms(9000), true, 1), None);

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_grant_resumes_suspended_operations() {
+    fn suspended_operations_resume_only_when_arbiter_allows_degraded_mode() {
         for mode in MODES {
             for event in EVENTS {
                 let released = matches!(mode.transition(event), Some((_, Action::Resume)));

@@ -518,12 +518,16 @@ impl Primary {
             return false;
         }
         stream.apply_event(Event::Synced);
-        self.send_barrier(stream, build_barrier(kind::SYNC_DONE, high_water), done);
+        self.send_flush_all_op(
+            stream,
+            build_flush_all_op(kind::SYNC_DONE, high_water),
+            done,
+        );
         true
     }
 
     /// Sends an operation that flushes all directories, and releases the stream lock.
-    fn send_barrier(&self, mut stream: MutexGuard<'_, Stream>, op: Op<'_>, done: Completion) {
+    fn send_flush_all_op(&self, mut stream: MutexGuard<'_, Stream>, op: Op<'_>, done: Completion) {
         let queued = self.encrypt_and_enqueue_op(&mut stream, 0, &op, Some(done), Urgency::Now);
         drop(stream);
         debug_assert!(
@@ -569,9 +573,9 @@ impl Primary {
         }
         let op = Op {
             aux: checkpoint,
-            ..build_barrier(kind, high_water)
+            ..build_flush_all_op(kind, high_water)
         };
-        self.send_barrier(stream, op, done);
+        self.send_flush_all_op(stream, op, done);
     }
 
     /// Flushes the send queue. Returns false if there is no connection.
@@ -835,7 +839,7 @@ impl Primary {
 }
 
 /// Builds an operation that flushes all directories.
-fn build_barrier(kind: u8, high_water: &[ObjectId]) -> Op<'static> {
+fn build_flush_all_op(kind: u8, high_water: &[ObjectId]) -> Op<'static> {
     Op {
         flags: op::STABLE,
         ..Op::new(kind, ObjectId::ROOT).with_body(&high_water)

@@ -65,6 +65,9 @@ pub enum SessionEnd {
     /// The primary violated the protocol.
     #[error("invalid message from the primary: {0}")]
     ProtocolError(String),
+    /// A flush on this node failed or could not be acknowledged.
+    #[error("this node failed to complete a flush; see its log for the cause")]
+    FlushFailed,
 }
 
 struct FrameWriter {
@@ -484,7 +487,7 @@ impl Session {
 
     /// Takes the next batch of objects that this node has created in `directory` during the resync
     /// and has not yet reported to the primary.
-    pub fn take_created_ranges(&self, directory: usize) -> Vec<CreatedRange> {
+    pub fn take_unreported_created_objects(&self, directory: usize) -> Vec<CreatedRange> {
         let pending_objects = self.pending_objects.lock().get(directory).cloned();
         pending_objects.map_or_else(Vec::new, |pending| pending.lock().take_unreported())
     }
@@ -700,7 +703,7 @@ impl Applier<'_> {
             return if is_alive {
                 Ok(())
             } else {
-                Err(SessionEnd::ProtocolError("a flush on this node failed".into()))
+                Err(SessionEnd::FlushFailed)
             };
         }
         for flush in self.pending_flushes.drain(..) {
@@ -711,9 +714,7 @@ impl Applier<'_> {
                 _ => &self.flushes.directories[flush.directory],
             };
             if queue.send(flush).is_err() {
-                return Err(SessionEnd::ProtocolError(
-                    "the flush threads have exited".into(),
-                ));
+                return Err(SessionEnd::FlushFailed);
             }
         }
         Ok(())
@@ -809,7 +810,7 @@ impl Applier<'_> {
             _ => None,
         };
         if let Some(barrier) = barrier {
-            return self.check_barrier(barrier, op.body).map(Some);
+            return self.validate_flush_all_request(barrier, op.body).map(Some);
         }
         let objects = &self.session.directories[self.directory].objects;
         let target = &mut self.targets[self.directory];
@@ -838,7 +839,7 @@ impl Applier<'_> {
                 FlushSet::Nothing
             }
             _ => match target {
-                Some(target) => target.apply_live_op(objects, op)?,
+                Some(target) => target.apply_application_op(objects, op)?,
                 None => apply_incoming_op(objects, op)?,
             },
         };
@@ -863,7 +864,11 @@ impl Applier<'_> {
     }
 
     /// Validates a request to flush all directories. `body` lists their ID high-water marks.
-    fn check_barrier(&self, barrier: Barrier, body: &[u8]) -> Result<FlushScope, SessionEnd> {
+    fn validate_flush_all_request(
+        &self,
+        barrier: Barrier,
+        body: &[u8],
+    ) -> Result<FlushScope, SessionEnd> {
         let high_water: Vec<ObjectId> = op::decode(body).map_err(SessionEnd::ProtocolError)?;
         if high_water.len() != self.targets.len() {
             return Err(SessionEnd::ProtocolError(

@@ -50,10 +50,10 @@ impl ResyncSource<'_> {
             for part in round.parts {
                 let id = part.id;
                 let mut file = self.contents.files.remove(&id.0).unwrap_or_default();
-                file.begin_part(part);
+                file.begin_range_batch(part);
                 match self.advance_file_sync(id, &mut file)? {
                     NextAction::Refine => to_refine.push((id, file)),
-                    _ => self.save_progress_or_count_file_done(id, file),
+                    _ => self.finish_file_range_batch(id, file),
                 }
                 self.throttle()?;
             }
@@ -61,19 +61,19 @@ impl ResyncSource<'_> {
                 self.request_fine_digests(bulk, &mut to_refine)?;
                 for (id, mut file) in to_refine {
                     self.advance_file_sync(id, &mut file)?;
-                    self.save_progress_or_count_file_done(id, file);
+                    self.finish_file_range_batch(id, file);
                     self.throttle()?;
                 }
             }
-            self.contents.density.update_skip_allowance();
-            if self.is_between_rounds() {
-                self.queue_objects_from_live_ops();
+            self.contents.density.update_uncompared_byte_budget();
+            if self.is_query_pipeline_empty() {
+                self.queue_objects_from_application_ops();
             }
         }
         Ok(!self.directories.is_empty())
     }
 
-    fn save_progress_or_count_file_done(&mut self, id: ObjectId, file: FileSync) {
+    fn finish_file_range_batch(&mut self, id: ObjectId, file: FileSync) {
         if file.part.is_last {
             self.progress.files.1.fetch_add(1, Relaxed);
         } else {
@@ -159,7 +159,7 @@ impl ResyncSource<'_> {
         &mut self,
         id: ObjectId,
     ) -> Result<Option<(Arc<OpenObject>, Stat)>, ResyncError> {
-        self.check_unmodified(id)?;
+        self.check_for_out_of_band_change(id)?;
         let (volume, objects) = (self.volume, &self.volume.objects);
         if volume.is_content_in_sync(id, self.epoch) {
             return Ok(None);
@@ -491,7 +491,7 @@ impl ResyncSource<'_> {
 
     /// Returns true if no round is in flight and no file is waiting for its next batch of ranges to
     /// be queried.
-    pub(super) fn is_between_rounds(&self) -> bool {
+    pub(super) fn is_query_pipeline_empty(&self) -> bool {
         self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }
 
@@ -510,7 +510,7 @@ impl ResyncSource<'_> {
             let max_bytes = RESYNC_ROUND_BYTES - bytes;
             let found = if let Some(id) = self.contents.continued.take() {
                 Some(match self.volume.objects.open_for_reading(id) {
-                    Ok(object) => self.take_next_file_part(id, &object, max_bytes),
+                    Ok(object) => self.take_next_file_ranges(id, &object, max_bytes),
                     // The file was removed or cannot be opened. A persistent error recurs when the
                     // file is sent, and is handled there.
                     Err(_) => self
@@ -660,7 +660,7 @@ impl ResyncSource<'_> {
                     },
                 );
                 self.contents.files.insert(id.0, file);
-                return Ok(Some(self.take_next_file_part(id, &object, max_bytes)));
+                return Ok(Some(self.take_next_file_ranges(id, &object, max_bytes)));
             }
             is_removed = true;
         }
@@ -673,7 +673,7 @@ impl ResyncSource<'_> {
         }
     }
 
-    fn take_next_file_part(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
+    fn take_next_file_ranges(&mut self, id: ObjectId, object: &OpenObject, max_bytes: u64) -> Part {
         let data = |at| {
             sys::find_next_data(object, at)
                 .ok()
@@ -682,7 +682,7 @@ impl ResyncSource<'_> {
         };
         let hole = |at| sys::find_next_hole(object, at).unwrap_or(u64::MAX);
         let file = self.contents.files.entry(id.0).or_default();
-        let part = file.take_part(id, max_bytes, data, hole);
+        let part = file.take_next_range_batch(id, max_bytes, data, hole);
         self.contents.continued = (!part.is_last).then_some(id);
         part
     }

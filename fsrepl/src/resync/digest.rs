@@ -316,7 +316,7 @@ impl DiffDensity {
 
     /// Updates the number of bytes that may be sent without comparing, at the end of a resync
     /// round.
-    pub fn update_skip_allowance(&mut self) {
+    pub fn update_uncompared_byte_budget(&mut self) {
         let (compared, sent) = (
             std::mem::take(&mut self.compared),
             std::mem::take(&mut self.sent),
@@ -451,7 +451,7 @@ mod tests {
             } else {
                 compared += ROUND;
                 density.record_comparison(ROUND, if differs(round) { ROUND } else { 0 });
-                density.update_skip_allowance();
+                density.update_uncompared_byte_budget();
             }
         }
         (compared, wasted)
@@ -469,7 +469,7 @@ mod tests {
         let mut density = DiffDensity::default();
         for _ in 0..100 {
             density.record_comparison(ROUND, ROUND * 9 / 10);
-            density.update_skip_allowance();
+            density.update_uncompared_byte_budget();
             assert!(!density.try_skip_comparison(ROUND));
         }
     }
@@ -478,10 +478,10 @@ mod tests {
     fn small_files_do_not_cause_comparison_skipping() {
         let mut density = DiffDensity::default();
         density.record_comparison(4096, 4096);
-        density.update_skip_allowance();
+        density.update_uncompared_byte_budget();
         assert!(!density.try_skip_comparison(ROUND));
         density.record_comparison(ROUND, ROUND);
-        density.update_skip_allowance();
+        density.update_uncompared_byte_budget();
         assert!(
             !density.try_skip_comparison(RESYNC_CHUNK as u64 - 1)
                 && density.try_skip_comparison(ROUND)
@@ -491,7 +491,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn wasted_bytes_never_exceed_differing_bytes(differing in 0..600_usize, more in 0..600_usize) {
+        fn needlessly_sent_bytes_never_exceed_differing_bytes(differing in 0..600_usize, more in 0..600_usize) {
             let (_, wasted) = simulate_rounds(differing + more, |round| round < differing);
             prop_assert!(wasted <= (differing as u64 * ROUND).min(RESYNC_MAX_UNCOMPARED), "{wasted}");
         }

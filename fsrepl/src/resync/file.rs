@@ -92,7 +92,7 @@ pub enum NextAction {
     Send(Range),
     /// Request fine digests for `FileSync::blocks_to_refine` ([`FileSync::add_fine_digests`]).
     Refine,
-    /// Wait for the digests of the file's next batch of ranges ([`FileSync::begin_part`]).
+    /// Wait for the digests of the file's next batch of ranges ([`FileSync::begin_range_batch`]).
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
@@ -168,7 +168,7 @@ impl FileSync {
     ///
     /// `data` and `hole` return the offset of the next data or hole at or after a given offset.
     /// They are only hints: data written in the meantime is detected later.
-    pub fn take_part(
+    pub fn take_next_range_batch(
         &mut self,
         id: ObjectId,
         max_bytes: u64,
@@ -213,7 +213,7 @@ impl FileSync {
 
     /// Starts on the file's next batch of ranges, after its response has arrived or if it needed no
     /// query.
-    pub fn begin_part(&mut self, part: Part) {
+    pub fn begin_range_batch(&mut self, part: Part) {
         self.part = part;
         if self.state == FileState::Sending {
             self.state = FileState::Comparing;

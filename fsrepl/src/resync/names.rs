@@ -73,7 +73,7 @@ impl ResyncSource<'_> {
         else {
             return Ok(false);
         };
-        self.check_unmodified(id)?;
+        self.check_for_out_of_band_change(id)?;
         self.send_dir_entries(id, &directory)?;
         // Send the attributes immediately: from now on, new entries inherit from them on both
         // nodes.

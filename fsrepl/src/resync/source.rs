@@ -63,7 +63,7 @@ pub trait ResyncStream {
 
 /// One resync on the primary. It runs in the supervisor's thread:
 ///
-/// 1. [`ResyncSource::start_live_replication`]: objects outside the plan are in sync from the
+/// 1. [`ResyncSource::start_replicating_application_ops`]: objects outside the plan are in sync from the
 ///    start, and changes to them are replicated.
 /// 2. `names.rs` sends one directory after another. Once a directory is sent, changes in it are
 ///    replicated.
@@ -239,20 +239,20 @@ impl<'a> ResyncSource<'a> {
         self.volume.resync_queue.lock().clear();
         // `staged` lists the `O_TMPFILE` files that were copied to the secondary ahead of being
         // linked. The secondary has discarded those copies. Clear the list before
-        // `start_live_replication` collects the dirty regions: a link operation that still found
+        // `start_replicating_application_ops` collects the dirty regions: a link operation that still found
         // its file in the list has then already marked its directory dirty.
         self.volume.resync_state.staged.lock().clear();
-        self.start_live_replication();
+        self.start_replicating_application_ops();
         let mut purged = false;
         loop {
-            self.queue_objects_from_live_ops();
+            self.queue_objects_from_application_ops();
             while let Some(directory) = self.directories.pop_front() {
                 self.sync_directory(directory)?;
-                self.queue_objects_from_live_ops();
+                self.queue_objects_from_application_ops();
             }
             self.query_after = self.stream.last_seq();
             self.query_created_objects(bulk)?;
-            self.queue_objects_from_live_ops();
+            self.queue_objects_from_application_ops();
             if !self.directories.is_empty() {
                 continue;
             }
@@ -300,7 +300,7 @@ impl<'a> ResyncSource<'a> {
     /// log before it was skipped. The content of the activity log is added to the resync plan only
     /// after the [`Scope`] that selects the operations to replicate has taken effect, so no
     /// operation is missed.
-    fn start_live_replication(&mut self) {
+    fn start_replicating_application_ops(&mut self) {
         self.volume
             .resync_state
             .install_scope(Scope::new(self.epoch, &self.plan));
@@ -435,7 +435,7 @@ impl<'a> ResyncSource<'a> {
 
     /// Queues the objects that the application's operations have brought into directories that are
     /// in sync.
-    pub(super) fn queue_objects_from_live_ops(&mut self) {
+    pub(super) fn queue_objects_from_application_ops(&mut self) {
         let ids = std::mem::take(&mut *self.volume.resync_queue.lock());
         for id in ids {
             if self.volume.objects.table.with_entry(id, |entry| entry.kind) == Some(Kind::Directory)
@@ -450,7 +450,7 @@ impl<'a> ResyncSource<'a> {
 
     /// Checks an object for an out-of-band modification before anything of it is sent. If one is
     /// found, the session closes, because the secondary must first preserve its version.
-    pub(super) fn check_unmodified(&self, id: ObjectId) -> Result<(), ResyncError> {
+    pub(super) fn check_for_out_of_band_change(&self, id: ObjectId) -> Result<(), ResyncError> {
         let checked = self.volume.objects.check_ctime_by_id(id);
         checked.map_err(|err| ResyncError::Local(id, err))
     }

@@ -200,7 +200,9 @@ impl MultishotRing {
         let current = thread::current().id();
         match self.owner {
             Some(owner) if owner == current => Ok(()),
-            Some(_) => Err(io::Error::other("the io_uring receiver is bound to another thread")),
+            Some(_) => Err(io::Error::other(
+                "the io_uring receiver is bound to another thread",
+            )),
             None => {
                 self.ring.submitter().register_enable_rings()?;
                 self.owner = Some(current);

@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges_merge_and_each_extent_is_marked_once() {
+    fn differing_ranges_merge_and_each_extent_is_marked_dirty_once() {
         let mut found = Differences::default();
         found.record(
             ObjectId(20),
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn selection_too_large_for_one_request_selects_everything() {
+    fn oversized_conflict_copy_selection_falls_back_to_whole_replica() {
         let mut found = Differences::default();
         let (dir, name) = (ObjectId(1 << 40), [b'n'; 255]);
         for _ in 0..VERIFY_SELECTION_BYTES / (name.len() + BoundedSelection::ENTRY_BYTES) {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_regions_mark_everything_dirty() {
+    fn too_many_differences_mark_whole_replica_for_repair() {
         let mut found = Differences::default();
         (0..VERIFY_MARKS as u64 + 5).for_each(|id| {
             found.record(

@@ -196,7 +196,7 @@ impl<'a> Verifier<'a> {
             }
         }
         self.finish_batch_comparison(pending)?;
-        self.report_absent_objects();
+        self.report_objects_unknown_to_secondary();
         Ok(self.found)
     }
 
@@ -218,7 +218,7 @@ impl<'a> Verifier<'a> {
             self.query_batch_and_compare_previous(&mut pending, batch)?;
         }
         self.finish_batch_comparison(pending)?;
-        self.report_absent_objects();
+        self.report_objects_unknown_to_secondary();
         Ok(self.found)
     }
 
@@ -404,7 +404,7 @@ impl<'a> Verifier<'a> {
 
     /// Reports objects that are absent from the secondary's object table although all their names
     /// exist there. Other missing objects have already been reported by name.
-    fn report_absent_objects(&mut self) {
+    fn report_objects_unknown_to_secondary(&mut self) {
         for id in std::mem::take(&mut self.absent).to_sorted_vec() {
             if self.reported_by_name.contains(id)
                 || self.replicated_dir.objects.is_orphan(id)

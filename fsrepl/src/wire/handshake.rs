@@ -458,7 +458,9 @@ fn read_hello<S: Read>(
     stream.read_exact(&mut sealed)?;
     let frame = opener.open(field, &mut sealed)?;
     if !frame.payload.is_empty() {
-        return Err(HandshakeError::Malformed("unexpected payload in the hello message"));
+        return Err(HandshakeError::Malformed(
+            "unexpected payload in the hello message",
+        ));
     }
     Ok((frame.header.kind, frame.body.to_vec()))
 }

@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn permissive_mode_is_rejected_with_a_hint() {
+    fn key_file_readable_by_others_is_rejected_with_a_hint() {
         for mode in [0o640, 0o604, 0o620, 0o660, 0o644] {
             let (_dir, path) = write_key_file("irrelevant");
             set_permissions(&path, Permissions::from_mode(mode)).expect("mode");

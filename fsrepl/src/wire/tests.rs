@@ -127,7 +127,7 @@ fn encrypted_frame_matches_documented_layout() {
 }
 
 #[test]
-fn insecure_frame_has_same_layout_in_plaintext() {
+fn unencrypted_frame_has_plaintext_payload_and_zero_tag() {
     let mut out = Vec::new();
     Sealer::insecure()
         .seal(&mut Header::new(1), b"", b"payload", &mut out)
@@ -143,7 +143,7 @@ fn insecure_frame_has_same_layout_in_plaintext() {
 }
 
 #[test]
-fn batch_is_split_into_frames() {
+fn concatenated_frames_are_read_one_by_one() {
     let (mut sealer, opener) = create_sealer_and_opener();
     let (frames, end) = read_all(seal_all(&mut sealer, &sample_frames()), opener);
     assert_eq!(frames, sample_frames());
@@ -375,7 +375,7 @@ fn reader_is_usable_after_a_timeout() {
 }
 
 #[test]
-fn fill_returns_zero_when_the_buffer_is_full() {
+fn fill_buffer_returns_zero_when_the_buffer_is_full() {
     let (mut sealer, opener) = create_sealer_and_opener();
     let many: Vec<OwnedFrame> = (0..9).map(|i| (i, vec![], vec![0; 60_000])).collect();
     let mut reader = FrameReader::new(Chunks::new([seal_all(&mut sealer, &many)]), opener);

@@ -175,7 +175,7 @@ fn assert_generated_module_is_valid(files: &[RenderedFile]) {
     }
 }
 
-fn assert_valid_if_imported<E>(result: Result<Import, E>) -> bool {
+fn assert_module_valid_if_import_succeeded<E>(result: Result<Import, E>) -> bool {
     result
         .inspect(|import| assert_generated_module_is_valid(&import.files))
         .is_ok()
@@ -190,7 +190,7 @@ fn fuzz_keepalived_import(input: &[u8]) -> bool {
         lines: Vec::new(),
     };
     let instance = records.get(1).map(|name| String::from_utf8_lossy(name));
-    assert_valid_if_imported(keepalived::import_module(
+    assert_module_valid_if_import_succeeded(keepalived::import_module(
         "keepalived.conf",
         source,
         instance.as_deref(),
@@ -223,7 +223,7 @@ fn fuzz_safekit_import(input: &[u8]) -> bool {
         executable: true,
     };
     let scripts = names.into_iter().zip(&records[1..]).map(script).collect();
-    assert_valid_if_imported(safekit::import_module(
+    assert_module_valid_if_import_succeeded(safekit::import_module(
         "userconfig.xml",
         &text,
         Some(scripts),

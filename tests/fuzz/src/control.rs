@@ -38,7 +38,11 @@ pub const TARGETS: &[Target] = &[
         build_message_seeds,
     ),
     Target::new("api-json", fuzz_api_json, build_api_seeds),
-    Target::new("console-session", fuzz_console_session, build_session_seeds),
+    Target::new(
+        "console-session",
+        fuzz_console_session_cookie,
+        build_session_cookie_seeds,
+    ),
     Target::new(
         "witness-messages",
         fuzz_witness_messages,
@@ -179,7 +183,7 @@ fn build_api_seeds() -> Vec<Vec<u8>> {
 
 /// Fuzzes the login session cookie of the console. A modified cookie must not change the user or
 /// the role.
-fn fuzz_console_session(input: &[u8]) -> bool {
+fn fuzz_console_session_cookie(input: &[u8]) -> bool {
     let (keys, cookie) = (
         SharedKeys::new(fixed_key_ring()),
         String::from_utf8_lossy(input),
@@ -189,7 +193,7 @@ fn fuzz_console_session(input: &[u8]) -> bool {
         .is_some()
 }
 
-fn build_session_seeds() -> Vec<Vec<u8>> {
+fn build_session_cookie_seeds() -> Vec<Vec<u8>> {
     let user = AuthenticatedUser {
         name: "root".into(),
         role: Role::Viewer,

@@ -76,13 +76,13 @@ impl Node {
 
     /// Returns the path of the file that injects a fault at a named step of a disk update. Its
     /// content is `NAME:COUNT:FAULT`, and it is removed when the fault triggers.
-    pub fn step_fault_file(&self) -> PathBuf {
+    pub fn disk_fault_trigger_file(&self) -> PathBuf {
         self.dir_path("step-fault")
     }
 
     /// Returns the file whose existence blocks a secondary's flushes of the named directory. It is
     /// no longer empty once a flush is blocked.
-    pub fn flush_hold_file(&self, directory: &str) -> PathBuf {
+    pub fn flush_blocking_file(&self, directory: &str) -> PathBuf {
         self.dir_path(&format!("flush-hold-{directory}"))
     }
 
@@ -112,7 +112,7 @@ impl Node {
         );
         // Engines inherit these variables. They have no effect until a test creates the files.
         command
-            .env("UNDERSTUDY_TEST_STEP_FILE", self.step_fault_file())
+            .env("UNDERSTUDY_TEST_STEP_FILE", self.disk_fault_trigger_file())
             .env("UNDERSTUDY_TEST_FLUSH_HOLD", self.dir_path("flush-hold"));
         for dir in ["config", "state", "run"] {
             command.arg(format!("--{dir}")).arg(self.dir_path(dir));

@@ -153,7 +153,7 @@ pub fn check_durability(
         let is_flushed = ack.record.flush
             || later
                 .clone()
-                .any(|other| later_flush_includes_earlier(other, ack));
+                .any(|other| flushing_later_record_also_flushes_earlier(other, ack));
         if !is_flushed && exposure.may_have_lost_record(mode, ack) {
             None
         } else if mode.waits_for_secondary(is_flushed) || exposure.worst < Impact::Abrupt {
@@ -178,7 +178,7 @@ pub fn check_durability(
 }
 
 /// Returns true if flushing `later` also flushed `earlier`, because both are in the same file.
-fn later_flush_includes_earlier(later: &Ack, earlier: &Ack) -> bool {
+fn flushing_later_record_also_flushes_earlier(later: &Ack, earlier: &Ack) -> bool {
     let file = |record: &Record| (record.round, record.directory, record.storage);
     later.record.flush
         && later.record.storage != Storage::File

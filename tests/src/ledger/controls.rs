@@ -82,7 +82,7 @@ fn overwrite_slot(root: &Path, register: Register, version: u64) {
 }
 
 #[test]
-fn stale_slot_is_detected() {
+fn slot_with_outdated_version_is_detected() {
     assert_damage_detected("ledger-slot", |root, history| {
         let register = Register::Slot(0, 3);
         overwrite_slot(root, register, history[&register].len() as u64 - 1);
@@ -90,7 +90,7 @@ fn stale_slot_is_detected() {
 }
 
 #[test]
-fn unwritten_slot_version_is_detected() {
+fn slot_version_that_was_never_written_is_detected() {
     assert_damage_detected("ledger-future", |root, history| {
         let register = Register::Slot(0, 3);
         overwrite_slot(root, register, history[&register].len() as u64 + 1);
@@ -109,7 +109,7 @@ fn truncated_log_is_detected() {
 }
 
 #[test]
-fn lost_or_torn_published_file_is_detected() {
+fn missing_or_partial_renamed_file_is_detected() {
     let published = |root: &Path| {
         (0..NAMES)
             .map(|n| state::register_path(root, Register::Name(2, n)))

@@ -229,7 +229,7 @@ impl PowerCutPair {
 
     /// The negative control: cuts the power of both machines while their disks ignore flushes.
     /// Returns the number of flushed versions and the writes that are missing.
-    pub fn cut_power_with_ignored_flushes(&mut self) -> (usize, Vec<String>) {
+    pub fn cut_power_while_disks_ignore_flushes(&mut self) -> (usize, Vec<String>) {
         self.flush_both_disks();
         self.machines
             .iter()

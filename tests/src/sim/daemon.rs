@@ -55,7 +55,7 @@ pub(super) struct Daemon {
 impl Daemon {
     /// Returns true if the peer is reachable and its advertised state is from its current epoch,
     /// not from before a restart.
-    fn has_current_peer_state(&self) -> bool {
+    fn has_peer_state_since_its_last_restart(&self) -> bool {
         self.peer.reachability() == Presence::Reachable && self.peer_version.0 == self.peer_epoch
     }
 }
@@ -215,7 +215,7 @@ impl World {
             .daemon
             .as_ref()
             .is_some_and(|daemon| daemon.peer.reachability() == Presence::Reachable);
-        self.step_arbitration(
+        self.advance_daemon_arbitration(
             node,
             if is_peer_alive {
                 ArbitrationEvent::PeerHeartbeat
@@ -233,7 +233,8 @@ impl World {
             };
             match change {
                 PeerChange::Presence(presence)
-                    if presence != Presence::Reachable || daemon.has_current_peer_state() =>
+                    if presence != Presence::Reachable
+                        || daemon.has_peer_state_since_its_last_restart() =>
                 {
                     self.run_controller(node, Input::Event(Event::Presence(presence)))
                 }
@@ -246,7 +247,7 @@ impl World {
         let Some(daemon) = &self.hosts[node].daemon else {
             return;
         };
-        if daemon.has_current_peer_state()
+        if daemon.has_peer_state_since_its_last_restart()
             && daemon
                 .controller
                 .failover_state_machine()
@@ -319,14 +320,14 @@ impl World {
                 response,
                 ..
             } if run == daemon.run => {
-                self.step_arbitration(node, ArbitrationEvent::Peer(next, response))
+                self.advance_daemon_arbitration(node, ArbitrationEvent::Peer(next, response))
             }
             Body::WitnessReply { run, reply, .. } if run == daemon.run => {
-                self.step_arbitration(node, ArbitrationEvent::Witness((*reply).clone()));
+                self.advance_daemon_arbitration(node, ArbitrationEvent::Witness((*reply).clone()));
                 self.on_quorum_response(node, lease::LeaseEvent::Witness((*reply).clone()));
             }
             Body::Pong { run, .. } if run == daemon.run => {
-                self.step_arbitration(node, ArbitrationEvent::Pong);
+                self.advance_daemon_arbitration(node, ArbitrationEvent::Pong);
                 self.on_quorum_response(node, lease::LeaseEvent::Pong);
             }
             _ => {}
@@ -353,7 +354,7 @@ impl World {
         let (mut identity, current) = (host.disk.identity.clone(), host.disk.replica.current);
         let boot = host.boot_id();
         if let Some(loaded) = &mut identity {
-            loaded.state = loaded.state_given_boot_id(&boot);
+            loaded.state = loaded.state_accounting_for_reboot(&boot);
         }
         change(&mut identity);
         let die = host.crash_point.take();
@@ -363,7 +364,7 @@ impl World {
         }
         let replica = &host.disk.replica;
         if replica.current != current && replica.role == Role::Primary {
-            self.on_generation_started(node);
+            self.record_and_check_degraded_generation(node);
         }
         if let Some(die) = die {
             self.log.info(self.now, node_name(node), || {
@@ -381,7 +382,7 @@ impl World {
         true
     }
 
-    pub(super) fn step_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
+    pub(super) fn advance_daemon_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
         let host = &mut self.hosts[node];
         let now = host.clock.local_time(self.now);
         let Some(daemon) = &mut host.daemon else {
@@ -693,7 +694,7 @@ impl World {
         let request = self.add_fencing_to_request(node, request, since_contact);
         self.with_daemon(node, |daemon| daemon.arbitration = Some(request));
         self.notify_controller_of_disk_state(node);
-        self.step_arbitration(node, ArbitrationEvent::Tick);
+        self.advance_daemon_arbitration(node, ArbitrationEvent::Tick);
     }
 
     /// Records this node's consent to the peer's new generation. The engine must close its session

@@ -43,7 +43,7 @@ impl Defects {
 }
 
 /// A node requests promotion whenever its peer is lost, regardless of its data.
-pub fn inject_promotion_with_any_data(mut rows: Vec<Row>) -> Vec<Row> {
+pub fn inject_promotion_ignoring_data_state(mut rows: Vec<Row>) -> Vec<Row> {
     let lost = |view: &View| view.presence == Presence::Lost && view.replica.current.is_some();
     for row in rows.iter_mut().filter(|row| {
         row.code == "asking" && row.when.description == "peer lost, this node may be promoted"

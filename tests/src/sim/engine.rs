@@ -368,13 +368,13 @@ impl World {
                 response,
                 ..
             } if to == run => {
-                self.step_engine_arbitration(node, ArbitrationEvent::Peer(next, response))
+                self.advance_engine_arbitration(node, ArbitrationEvent::Peer(next, response))
             }
             Body::WitnessReply { run: to, reply, .. } if to == run => {
-                self.step_engine_arbitration(node, ArbitrationEvent::Witness((*reply).clone()))
+                self.advance_engine_arbitration(node, ArbitrationEvent::Witness((*reply).clone()))
             }
             Body::Pong { run: to, .. } if to == run => {
-                self.step_engine_arbitration(node, ArbitrationEvent::Pong)
+                self.advance_engine_arbitration(node, ArbitrationEvent::Pong)
             }
             _ => {}
         }
@@ -417,7 +417,7 @@ impl World {
     /// Acknowledges an operation to the application.
     pub(super) fn acknowledge_to_app(&mut self, node: usize, op: u32, fsync: bool) {
         if fsync {
-            self.mark_early_acks_as_guaranteed(node, op);
+            self.treat_write_behind_ops_as_fully_acked(node, op);
         }
         let may_diverge = self.may_split_brain();
         let data = self.data_of_both_nodes();

@@ -33,9 +33,9 @@ impl World {
         let host = &self.hosts[node];
         match fence::decide_fence_step(host.fence, query, host.clock.local_time(self.now)) {
             FenceStep::Fenced if requester == Proc::Daemon => {
-                self.step_arbitration(node, ArbitrationEvent::Fenced)
+                self.advance_daemon_arbitration(node, ArbitrationEvent::Fenced)
             }
-            FenceStep::Fenced => self.step_engine_arbitration(node, ArbitrationEvent::Fenced),
+            FenceStep::Fenced => self.advance_engine_arbitration(node, ArbitrationEvent::Fenced),
             FenceStep::Run => self.start_fence_agent(node),
             FenceStep::Wait => {}
         }

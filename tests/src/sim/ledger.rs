@@ -226,7 +226,7 @@ mod negative_controls {
     }
 
     #[test]
-    fn stale_start_is_detected() {
+    fn primary_starting_without_acked_writes_is_detected() {
         assert_eq!(
             in_sync_ledger().record_degraded_generation(1, 0, false),
             Some((Rule::Stale, 1))
@@ -276,7 +276,7 @@ mod negative_controls {
     }
 
     #[test]
-    fn incomplete_in_sync_copy_is_detected() {
+    fn in_sync_copy_missing_acked_writes_is_detected() {
         assert_eq!(
             in_sync_ledger().record_in_sync(1, flushed_data_of_both_nodes(1, 0)),
             Some((Rule::NotEqual, 1))

@@ -264,7 +264,7 @@ impl World {
 
     /// Records that the node's engine has started a new generation to continue without its peer,
     /// and checks its data.
-    pub fn on_generation_started(&mut self, node: usize) {
+    pub fn record_and_check_degraded_generation(&mut self, node: usize) {
         let may_diverge = self.may_split_brain();
         self.log.detail(self.now, node_name(node), || {
             "starts a new generation".into()
@@ -301,7 +301,7 @@ impl World {
             && self.net.loss == 0
             && self.net.max_delay == 0
             && self.hosts.iter().all(alive);
-        !self.config.policy.kind.persists_grants()
+        !self.config.policy.kind.records_its_decisions()
             && (!is_healthy || self.now.saturating_sub(self.last_fault_at) < grace)
     }
 

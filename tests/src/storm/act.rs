@@ -182,7 +182,7 @@ impl Actor {
             20 => self.change_inode_flags(),
             21 => self.create_special_file(),
             22 => self.replace_file_by_rename(),
-            _ => self.write_to_long_open_file(),
+            _ => self.write_through_long_lived_descriptor(),
         }
     }
 
@@ -383,7 +383,7 @@ impl Actor {
     }
 
     /// Writes through a long-lived descriptor, and sometimes opens another file instead.
-    fn write_to_long_open_file(&mut self) -> io::Result<()> {
+    fn write_through_long_lived_descriptor(&mut self) -> io::Result<()> {
         if let Some(file) = &self.held {
             file.write_all_at(&self.data[..5000], self.rng.random_below(50_000))?;
         }

@@ -28,7 +28,7 @@ fn setup_pair_with_unflushed_files(lab: &Arc<Lab>) -> Rig {
     rig
 }
 
-fn assert_second_node_serves_all_files(rig: &Rig) {
+fn assert_new_primary_serves_all_files(rig: &Rig) {
     rig.site.wait_in_sync_with_primary(1);
     for root in [
         rig.site.nodes[1].mounted_dir(),
@@ -50,7 +50,7 @@ fn secondary_takes_over_after_file_system_shutdown() {
         while rig.has_failed_disks() {
             rig.remount_failed_disks(0, StopScope::Cluster);
         }
-        assert_second_node_serves_all_files(&rig);
+        assert_new_primary_serves_all_files(&rig);
     });
 }
 
@@ -62,7 +62,7 @@ fn documented_disk_recovery_needs_no_reboot() {
         rig.site.nodes[0].run_cli(["stop", MODULE]);
         rig.repair_failed_disks(0);
         rig.site.nodes[0].run_cli(["start", MODULE]);
-        assert_second_node_serves_all_files(&rig);
+        assert_new_primary_serves_all_files(&rig);
     });
 }
 
@@ -84,7 +84,7 @@ fn rebooted_secondary_takes_over_after_read_only_error() {
             rig.remount_failed_disks(0, StopScope::Node);
         }
         rig.run_operator_command(1, &["start", MODULE, "--no-wait"]);
-        assert_second_node_serves_all_files(&rig);
+        assert_new_primary_serves_all_files(&rig);
     });
 }
 

@@ -283,7 +283,7 @@ fn slow_flush_on_one_disk_does_not_delay_the_other_directory() {
     run_scenario("c-disk-slow-flush", SCENARIO_TIMEOUT, |lab| {
         let rig = start_in_sync(lab, AckMode::Disk);
         let [a, b] = &rig.site.nodes;
-        let (dirs, hold) = (a.mounted_dirs(), b.flush_hold_file(SECOND_DIRECTORY));
+        let (dirs, hold) = (a.mounted_dirs(), b.flush_blocking_file(SECOND_DIRECTORY));
         let commit_in_background = |directory: usize| {
             let path = dirs[directory].join("flushed");
             std::thread::spawn(move || write_and_flush(&path, b"flushed"))

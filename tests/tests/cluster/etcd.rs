@@ -53,7 +53,7 @@ fn generation_id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-fn build_claim_request(by: u16, next: u128) -> WitnessRequest {
+fn build_new_generation_request(by: u16, next: u128) -> WitnessRequest {
     WitnessRequest::Claim {
         by: NodeId(by),
         lineage: vec![generation_id(1)],
@@ -106,13 +106,13 @@ fn is_granted(reply: &Reply) -> bool {
 }
 
 #[test]
-fn one_claim_is_granted_despite_etcd_member_failures() {
+fn only_one_node_is_granted_a_generation_despite_etcd_member_failures() {
     run_scenario("c-etcd-members", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start_etcd(lab, 3);
         let nodes =
             [1u16, 2].map(|node| create_client(&host, &node.to_string(), config_without_tls(3)));
         assert_eq!(
-            request_with_retry(&nodes[0], &build_claim_request(1, 2)),
+            request_with_retry(&nodes[0], &build_new_generation_request(1, 2)),
             Reply::Blank,
             "no pair has registered"
         );
@@ -123,7 +123,7 @@ fn one_claim_is_granted_despite_etcd_member_failures() {
                 scope.spawn(move || {
                     request_with_retry(
                         &nodes[usize::from(number % 2)],
-                        &build_claim_request(1 + number % 2, 10 + u128::from(number)),
+                        &build_new_generation_request(1 + number % 2, 10 + u128::from(number)),
                     )
                 })
             };
@@ -143,7 +143,7 @@ fn one_claim_is_granted_despite_etcd_member_failures() {
             .expect("one was granted") as u16;
         let (winner, same) = (
             &nodes[usize::from(won % 2)],
-            build_claim_request(1 + won % 2, 10 + u128::from(won)),
+            build_new_generation_request(1 + won % 2, 10 + u128::from(won)),
         );
         assert!(
             is_granted(&request_with_retry(winner, &same)),
@@ -176,14 +176,14 @@ fn one_claim_is_granted_despite_etcd_member_failures() {
         etcd.start_members(&host);
         assert!(is_granted(&request_with_retry(winner, &same)));
         assert!(matches!(
-            request_with_retry(winner, &build_claim_request(1, 99)),
+            request_with_retry(winner, &build_new_generation_request(1, 99)),
             Reply::Refused { .. }
         ));
     });
 }
 
 #[test]
-fn etcd_restored_from_snapshot_grants_no_claim() {
+fn etcd_restored_from_snapshot_grants_no_new_generation() {
     run_scenario("c-etcd-snapshot", SCENARIO_TIMEOUT, |lab| {
         let (host, mut etcd) = start_etcd(lab, 1);
         let nodes =
@@ -208,34 +208,34 @@ fn etcd_restored_from_snapshot_grants_no_claim() {
         }
         assert!(is_granted(&request_with_retry(
             &nodes[1],
-            &build_claim_request(2, 2)
+            &build_new_generation_request(2, 2)
         )));
         // Negative control: a client that has not recorded etcd's counter cannot detect the
         // restore, so etcd grants a second successor of the same data generation.
         etcd.restore_snapshot(&host, &snapshot);
         assert!(is_granted(&request_with_retry(
             &create_client(&host, "forgetful", config_without_tls(1)),
-            &build_claim_request(1, 3)
+            &build_new_generation_request(1, 3)
         )));
 
         etcd.restore_snapshot(&host, &snapshot);
         assert_eq!(
-            request_with_retry(&nodes[0], &build_claim_request(1, 3)),
+            request_with_retry(&nodes[0], &build_new_generation_request(1, 3)),
             Reply::Blank
         );
         assert_eq!(
-            request_with_retry(&nodes[1], &build_claim_request(2, 2)),
+            request_with_retry(&nodes[1], &build_new_generation_request(2, 2)),
             Reply::Blank
         );
         register_pair(&nodes[0]);
         assert!(is_granted(&request_with_retry(
             &nodes[0],
-            &build_claim_request(1, 3)
+            &build_new_generation_request(1, 3)
         )));
         // Delete all records.
         etcd.run_etcdctl(&host, &["del", "--prefix", "understudy/demo/"]);
         assert_eq!(
-            request_with_retry(&nodes[1], &build_claim_request(2, 2)),
+            request_with_retry(&nodes[1], &build_new_generation_request(2, 2)),
             Reply::Blank
         );
     });
@@ -306,7 +306,7 @@ fn tls_and_user_authentication_are_enforced() {
         register_pair(&node);
         assert!(is_granted(&request_with_retry(
             &node,
-            &build_claim_request(2, 2)
+            &build_new_generation_request(2, 2)
         )));
         let refused = |etcd: config::Etcd| {
             create_client(&host, "2", etcd)

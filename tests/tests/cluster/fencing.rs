@@ -120,7 +120,7 @@ fn wait_for_module_field(node: &Node, module: &str, key: &str, expected: &str) {
 }
 
 #[test]
-fn primary_fences_without_daemon_and_again_after_peer_rejoins() {
+fn primary_fences_peer_while_daemon_is_dead_and_again_after_rejoin() {
     run_fencing_scenario("c-fence-one", |lab, switch| {
         let mut site = Site::start_in_sync(lab, FENCING);
         let clients = site.start_clients("c-fence-one");
@@ -317,7 +317,7 @@ fn fence_agent_runs_once_for_several_directories() {
 }
 
 #[test]
-fn with_witness_only_promotion_fences_and_awaits_agent() {
+fn with_witness_fencing_runs_only_on_promotion_which_waits_for_it() {
     run_fencing_scenario("c-fence-witness", |lab, switch| {
         let setup = Setup {
             witness: true,

@@ -245,7 +245,7 @@ fn write_behind_preserves_write_order_and_flushed_writes() {
 }
 
 #[test]
-fn flush_covers_earlier_writes_in_other_directories() {
+fn flush_also_makes_earlier_writes_in_other_directories_durable() {
     run_scenario("c-two-flush", LONG_DEADLINE, |lab| {
         let site = Site::start_in_sync(lab, WRITE_BEHIND);
         let mounted: Vec<_> = site.nodes[0]
@@ -322,9 +322,9 @@ fn assert_recovers_from_crashes(name: &'static str, steps: Vec<(&'static str, u3
             let node = &site.nodes[primary];
             clients.wait_for_acks_from(node.name, 30, WORK_TIMEOUT);
             let previous = query_directory_generations(&site, primary).remove(0);
-            fs::write(node.step_fault_file(), &fault).expect("arm the fault");
+            fs::write(node.disk_fault_trigger_file(), &fault).expect("arm the fault");
             site.nodes[1 - primary].kill_named_process("engine");
-            let has_crashed = || (!node.step_fault_file().exists()).then_some(());
+            let has_crashed = || (!node.disk_fault_trigger_file().exists()).then_some(());
             poll_until_some(REACTION_TIMEOUT, has_crashed)
                 .unwrap_or_else(|| panic!("{fault} was not reached"));
             primary = poll_until_some(REACTION_TIMEOUT, || {

@@ -8,7 +8,7 @@ use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::json;
 use tests::cluster::node::fill_file_system;
 use tests::cluster::{Setup, Site};
-use tests::engine::{closed_pipe_output, full_disk_output};
+use tests::engine::{open_always_full_output, open_pipe_without_reader};
 use tests::lab::run_scenario;
 
 #[test]
@@ -24,8 +24,8 @@ fn surviving_node_serves_when_run_directory_is_full() {
         site.nodes
             .iter()
             .for_each(|node| node.mount_small_run_dir());
-        site.nodes[0].log = Some(full_disk_output);
-        site.nodes[1].log = Some(closed_pipe_output);
+        site.nodes[0].log = Some(open_always_full_output);
+        site.nodes[1].log = Some(open_pipe_without_reader);
         site.perform_first_start();
         site.nodes.iter().for_each(|node| node.fill_run_dir());
         let (text, (code, check)) = (

@@ -217,7 +217,7 @@ fn only_the_last_records_of_a_primary_may_be_lost() {
 }
 
 #[test]
-fn async_must_preserve_a_flushed_record_in_a_conflict_copy() {
+fn async_ack_mode_must_preserve_flushed_record_in_conflict_copy() {
     let acks = [mark_flushed(unflushed_ack(1, 'a'))];
     let mut exposure = Exposure::default();
     exposure.record_fault(Impact::CacheLoss, Duration::from_secs(10), true);
@@ -239,7 +239,7 @@ fn async_must_preserve_a_flushed_record_in_a_conflict_copy() {
 }
 
 #[test]
-fn a_stale_acknowledgement_is_detected_but_a_delayed_one_is_accepted() {
+fn ack_from_replaced_primary_is_detected_but_delayed_ack_is_accepted() {
     let mut acks = [
         unflushed_ack(1, 'a'),
         unflushed_ack(3, 'b'),
@@ -259,7 +259,7 @@ fn a_stale_acknowledgement_is_detected_but_a_delayed_one_is_accepted() {
 }
 
 #[test]
-fn the_reader_accepts_zeros_but_not_damaged_records() {
+fn record_parser_accepts_zeros_but_not_damaged_records() {
     let mut damaged = generate_record_content(2);
     damaged[RECORD_SIZE - 1] ^= 1;
     let mut found = Contents::default();
@@ -270,7 +270,7 @@ fn the_reader_accepts_zeros_but_not_damaged_records() {
 }
 
 #[test]
-fn fault_schedules_are_repeatable_healed_and_cover_every_kind() {
+fn fault_schedules_are_repeatable_undo_their_faults_and_cover_every_kind() {
     let mut kinds = BTreeSet::new();
     for round in 0..500 {
         let steps = generate_round(7, round, 3);

@@ -58,7 +58,7 @@ fn with_module_from_template(
 }
 
 #[test]
-fn command_starts_is_checked_and_stops() {
+fn application_command_starts_is_checked_and_stops() {
     for template in ["mirror", "farm", "service"] {
         with_module_from_template(&format!("module-{template}"), template, |mut rig| {
             let stale = rig.host.dir.join("stale.pid");

@@ -14,7 +14,7 @@ use tests::rng::choose_and_print_seed;
 /// Regression test: an operation was always in flight when the checkpoint started, so the tree
 /// stayed dirty for further checkpoints.
 #[test]
-fn first_checkpoint_clears_initial_sync_regions() {
+fn first_checkpoint_clears_dirty_regions_of_initial_sync() {
     run_scenario("first-checkpoint", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         create_varied_tree(&pair.dir_a.join("tree"));

@@ -6,7 +6,7 @@
 
 use crate::{LIMIT, THREADS, WORK};
 use std::process::Stdio;
-use tests::engine::{closed_pipe_output, full_disk_output};
+use tests::engine::{open_always_full_output, open_pipe_without_reader};
 use tests::lab::run_scenario;
 use tests::ledger::Workload;
 use tests::pair::Pair;
@@ -50,10 +50,10 @@ fn assert_writes_continue_with_unwritable_log(name: &'static str, make_stderr: f
 
 #[test]
 fn primary_degrades_with_log_on_full_disk() {
-    assert_writes_continue_with_unwritable_log("log-full", full_disk_output);
+    assert_writes_continue_with_unwritable_log("log-full", open_always_full_output);
 }
 
 #[test]
 fn primary_degrades_with_log_in_closed_pipe() {
-    assert_writes_continue_with_unwritable_log("log-closed", closed_pipe_output);
+    assert_writes_continue_with_unwritable_log("log-closed", open_pipe_without_reader);
 }

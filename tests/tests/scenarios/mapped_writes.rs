@@ -157,12 +157,12 @@ fn mapped_writes_are_written_back_periodically() {
 }
 
 #[test]
-fn a_stop_keeps_mapped_writes() {
+fn mapped_writes_survive_engine_stop() {
     run_scenario("mapped-stop", LIMIT, check_stop_with_dirty_pages);
 }
 
 #[test]
-fn a_forced_stop_keeps_mapped_writes() {
+fn mapped_writes_survive_forced_engine_stop() {
     run_scenario("mapped-forced", LIMIT, check_forced_stop_with_dirty_pages);
 }
 
@@ -215,6 +215,6 @@ fn mapped_writes_are_written_back_periodically_on_linux_6_1() {
 }
 
 #[test]
-fn a_stop_keeps_mapped_writes_on_linux_6_1() {
+fn mapped_writes_survive_engine_stop_on_linux_6_1() {
     run_scenario_in_guest("mapped-stop-6.1", GUEST_LIMIT, check_stop_with_dirty_pages);
 }

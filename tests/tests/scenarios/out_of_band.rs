@@ -70,7 +70,7 @@ fn wait_until_equal(pair: &Pair) {
 }
 
 #[test]
-fn an_emptied_primary_does_not_destroy_the_secondary() {
+fn emptied_primary_does_not_destroy_secondarys_files() {
     run_scenario("oob-emptied", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         let good = start_and_write_files(&mut pair);
@@ -268,11 +268,11 @@ fn overwrite(path: PathBuf, offset: u64, data: &[u8]) {
     file.write_all_at(data, offset).expect("write");
 }
 
-fn edit_one(root: &Path) {
+fn edit_test_file_out_of_band(root: &Path) {
     overwrite(root.join("base/one"), 0, b"edited");
 }
 
-fn write_to_one(root: &Path) {
+fn write_test_file_as_application(root: &Path) {
     overwrite(root.join("base/one"), 100, b"application");
 }
 
@@ -291,20 +291,30 @@ type TreeChange = fn(&Path);
 /// Pairs of an out-of-band modification and a change by the application that hides it from the
 /// engine's startup scan for such modifications.
 const HIDING_CHANGES: &[(&str, TreeChange, TreeChange)] = &[
-    ("write", edit_one, write_to_one),
-    ("chmod", edit_one, |root| {
+    (
+        "write",
+        edit_test_file_out_of_band,
+        write_test_file_as_application,
+    ),
+    ("chmod", edit_test_file_out_of_band, |root| {
         let mode = fs::Permissions::from_mode(0o600);
         fs::set_permissions(root.join("base/one"), mode).expect("chmod");
     }),
-    ("link", edit_one, |root| {
+    ("link", edit_test_file_out_of_band, |root| {
         fs::hard_link(root.join("base/one"), root.join("link")).expect("link");
     }),
-    ("unlink", edit_one, |root| {
+    ("unlink", edit_test_file_out_of_band, |root| {
         fs::remove_file(root.join("base/one")).expect("remove");
     }),
-    ("rename", edit_one, |root| rename(root, "base/one", "moved")),
-    ("replace", edit_one, |root| rename(root, "top", "base/one")),
-    ("move-dir", edit_one, |root| rename(root, "base", "moved")),
+    ("rename", edit_test_file_out_of_band, |root| {
+        rename(root, "base/one", "moved")
+    }),
+    ("replace", edit_test_file_out_of_band, |root| {
+        rename(root, "top", "base/one")
+    }),
+    ("move-dir", edit_test_file_out_of_band, |root| {
+        rename(root, "base", "moved")
+    }),
     ("create", add_entry, |root| {
         write_files_with_unique_content(root, "application", &["base/other"]);
     }),
@@ -327,7 +337,7 @@ fn assert_converges_and_preserves(pair: Pair, path: &str, content: &[u8]) {
 }
 
 #[test]
-fn a_change_during_the_scan_does_not_hide_an_edit_on_the_primary() {
+fn change_during_startup_scan_does_not_hide_out_of_band_edit_on_primary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-a-{name}"), LIMIT, move |lab| {
             let mut pair = Pair::create_without_starting(lab);
@@ -350,7 +360,7 @@ fn a_change_during_the_scan_does_not_hide_an_edit_on_the_primary() {
 }
 
 #[test]
-fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
+fn change_during_startup_scan_keeps_out_of_band_edit_on_secondary() {
     for (name, edit, change) in HIDING_CHANGES {
         run_scenario(&format!("oob-hide-b-{name}"), LIMIT, move |lab| {
             let mut pair = Pair::create_without_starting(lab);
@@ -375,16 +385,16 @@ fn a_change_during_the_scan_does_not_destroy_an_edit_on_the_secondary() {
 /// The scan after the crash cannot find the out-of-band edit, because the application's write has
 /// changed the file's ctime since.
 #[test]
-fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
+fn out_of_band_edit_hidden_by_write_survives_primary_crash_during_scan() {
     run_scenario("oob-hide-crash", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
         let good = fs::read(pair.dir_b.join("base/one")).expect("read");
-        edit_one(&pair.dir_a);
+        edit_test_file_out_of_band(&pair.dir_a);
         let hold = ScanHold::new(&pair);
         hold.start_pair(&mut pair);
-        write_to_one(&pair.mount_path());
+        write_test_file_as_application(&pair.mount_path());
         pair.primary.take().expect("the primary is running").kill();
         pair.primary = Some(pair.primary_engine_command().spawn());
         pair.primary().wait_ready();
@@ -394,16 +404,16 @@ fn a_hidden_edit_survives_a_crash_of_the_primary_during_the_scan() {
 }
 
 #[test]
-fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
+fn out_of_band_edit_survives_secondary_crash_during_startup_scan() {
     run_scenario("oob-refused-crash", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
         stop_both_engines(&mut pair);
-        edit_one(&pair.dir_b);
+        edit_test_file_out_of_band(&pair.dir_b);
         let edited = fs::read(pair.dir_b.join("base/one")).expect("read");
         let hold = ScanHold::new(&pair);
         hold.start_pair(&mut pair);
-        write_to_one(&pair.mount_path());
+        write_test_file_as_application(&pair.mount_path());
         let mut secondary = pair.secondary.take().expect("the secondary is running");
         secondary.kill();
         pair.secondary = Some(pair.secondary_engine_command().spawn());
@@ -414,7 +424,7 @@ fn an_edit_survives_a_crash_of_the_secondary_during_the_scan() {
 
 /// The resync removes the directory as a whole, without changing the edited file itself.
 #[test]
-fn a_resync_during_the_scan_preserves_an_edit_in_a_removed_directory() {
+fn resync_during_startup_scan_preserves_edit_in_removed_directory() {
     run_scenario("oob-removed-dir", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);
@@ -537,7 +547,7 @@ fn removing_an_exclude_pattern_keeps_the_local_files_and_converges() {
 }
 
 #[test]
-fn a_first_copy_does_not_delete_recovered_files() {
+fn initial_sync_preserves_files_in_lost_and_found() {
     run_scenario("oob-fsck-first", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         write_files_with_unique_content(&pair.dir_b, "recovered", &["lost+found/#12"]);
@@ -557,7 +567,7 @@ fn a_first_copy_does_not_delete_recovered_files() {
 
 /// The secondary has crashed, so no scan for out-of-band modifications runs.
 #[test]
-fn a_resync_does_not_delete_recovered_files() {
+fn resync_preserves_files_in_lost_and_found() {
     run_scenario("oob-fsck-resync", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         start_and_write_files(&mut pair);

@@ -36,7 +36,7 @@ fn second_primary_is_refused() {
         let mut second = mount
             .args([std::path::Path::new("--key"), &pair.key])
             .spawn();
-        second.assert_explains_not_replicating(&[
+        second.assert_reports_reason_for_not_replicating(&[
             "sender",
             "another",
             "already",

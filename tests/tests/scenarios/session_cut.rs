@@ -10,7 +10,7 @@ use tests::pair::Pair;
 /// connections were established. If it died between them, only the secondary had the number, which
 /// looks like a disk restored from an image.
 #[test]
-fn crash_between_connections_does_not_force_full_resync() {
+fn crash_during_session_setup_does_not_force_full_resync() {
     run_scenario("session-cut", LIMIT, |lab| {
         let mut pair = Pair::start_in_sync(lab);
         fs::write(pair.mount_path().join("file"), "content").expect("write");

@@ -216,7 +216,7 @@ done"#;
 }
 
 #[test]
-fn exclusion_depends_on_link_name() {
+fn tmpfile_is_excluded_or_replicated_depending_on_linked_name() {
     run_scenario("tmpfile-excluded", LIMIT, |lab| {
         let mut pair = Pair::create_without_starting(lab);
         pair.start_with_mount_options(&["--exclude", "/cache", "--exclude", "/*.tmp"]);
@@ -310,7 +310,7 @@ fn files_are_linked_while_the_secondary_fails_and_resynchronises() {
 }
 
 #[test]
-fn closing_without_a_link_frees_the_space() {
+fn closing_never_linked_tmpfile_frees_its_space() {
     run_scenario("tmpfile-closed", LIMIT, |lab| {
         let mut pair = prepare_pair_on_separate_disks(lab);
         pair.start();
@@ -402,7 +402,7 @@ fn unnamed_files_may_exceed_descriptor_limit() {
 
 /// The guest runs Debian 12's Linux 6.1, the first version whose FUSE has TMPFILE.
 #[test]
-fn a_link_is_replicated_on_the_oldest_kernel_that_supports_it() {
+fn tmpfile_link_is_replicated_on_oldest_supporting_kernel() {
     run_scenario_in_guest("tmpfile-guest", 4 * LIMIT, |lab| {
         let pair = Pair::start_in_sync(lab);
         let root = pair.mount_path();

@@ -14,7 +14,7 @@ fn unrelated_replica_is_refused_then_saved_as_conflict_copy() {
         fs::write(pair.dir_b.join("theirs"), "not a replica").expect("write");
         let mut secondary = pair.secondary_engine_command().spawn();
         let mut primary = pair.primary_engine_command().spawn();
-        secondary.assert_explains_not_replicating(&["discard-local"]);
+        secondary.assert_reports_reason_for_not_replicating(&["discard-local"]);
         assert_eq!(
             fs::read_to_string(pair.dir_b.join("theirs")).expect("kept"),
             "not a replica"

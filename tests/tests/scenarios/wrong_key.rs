@@ -14,8 +14,8 @@ fn mismatched_keys_are_reported_on_both_nodes() {
         secondary.wait_ready();
         pair.key = create_key(&lab.dir.join("other.key"), 2);
         let mut primary = pair.primary_engine_command().spawn();
-        primary.assert_explains_not_replicating(&["key"]);
-        secondary.assert_explains_not_replicating(&["key"]);
+        primary.assert_reports_reason_for_not_replicating(&["key"]);
+        secondary.assert_reports_reason_for_not_replicating(&["key"]);
         assert!(!pair.dir_b.join("secret").exists());
         assert!(
             secondary.is_running(),

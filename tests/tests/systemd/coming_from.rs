@@ -73,7 +73,7 @@ fn run_documented_commands(nodes: &[&Machine], lines: &[&str]) {
     }
 }
 
-fn submit_sample_order(pair: &Pair, address: &str, order: &str) -> String {
+fn submit_order_to_vendor_application(pair: &Pair, address: &str, order: &str) -> String {
     let script = format!("exec 3<> /dev/tcp/{address}/8800; echo {order} >&3; cat <&3");
     String::from_utf8_lossy(
         &pair
@@ -86,14 +86,14 @@ fn submit_sample_order(pair: &Pair, address: &str, order: &str) -> String {
 
 /// Waits until a client gets the response `expected`, and then submits `order`.
 fn assert_serves(pair: &Pair, address: &str, expected: &str, order: &str) {
-    let response = || submit_sample_order(pair, address, "");
+    let response = || submit_order_to_vendor_application(pair, address, "");
     assert!(
         poll_until_some(REACTION_TIMEOUT, || (response() == expected).then_some(())).is_some(),
         "got `{}` instead of `{expected}`",
         response()
     );
     assert_eq!(
-        submit_sample_order(pair, address, order),
+        submit_order_to_vendor_application(pair, address, order),
         format!("{expected} {order}").trim_end()
     );
 }

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn solicitation_claims_its_source_address() {
+    fn neighbor_solicitation_claims_its_source_address() {
         let ip = "fd00::64".parse().unwrap();
         let frame =
             announce::build_neighbor_solicitation("fd00::1".parse().unwrap(), OTHER_MAC, Some(ip));
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn non_unicast_mac_is_not_a_claim() {
+    fn address_claim_from_non_unicast_mac_is_ignored() {
         for mac in [
             MacAddr::zero(),
             MacAddr::broadcast(),

@@ -591,7 +591,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_stale_keeps_active_and_foreign_tables() {
+    fn stale_table_removal_keeps_active_and_foreign_tables() {
         let list = "table inet firewall\n\
              table netdev understudy_farm_old\n\
              table arp understudy_farm_old\n\

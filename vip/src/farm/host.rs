@@ -535,7 +535,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_senders_of_changes_to_farm_table_only() {
+    fn only_changes_to_farm_nft_table_report_their_sender() {
         let modifiers = |bytes: &[u8]| {
             parse_messages(bytes)
                 .filter_map(|message| parse_sender_of_nft_table_change(message, "ours"))

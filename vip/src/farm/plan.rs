@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_accept_own_buckets_when_no_previous_owners_exist() {
+    fn servers_accept_their_clients_at_once_if_no_previous_owner_exists() {
         let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let plans: Vec<Plan> = (0..3)
             .map(|local_member| make_filter_plan(&map, &[], local_member, &[]))
@@ -307,7 +307,7 @@ mod tests {
     /// A dead server has no connections, so its share is taken over immediately and packets of
     /// unknown connections get RST.
     #[test]
-    fn dead_servers_share_has_no_previous_owner() {
+    fn dead_servers_clients_are_taken_over_immediately() {
         let history = [PastDistribution {
             serving: make_member_set(&[0, 1, 2]),
             epoch: 1,
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn returning_server_waits_for_others_to_release_buckets() {
+    fn returning_server_waits_until_others_release_its_clients() {
         let history = [
             PastDistribution {
                 serving: make_member_set(&[0, 1]),
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn unreachable_server_owns_no_buckets() {
+    fn unreachable_server_is_assigned_no_clients() {
         let map = make_membership_map(1, &[0, 1, 2], &[(0, 1), (1, 1), (2, 1)]);
         let peers = PeerKnowledge {
             is_in_map: true,
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn distribution_history_is_bounded_and_keeps_latest_entries() {
+    fn past_bucket_assignments_are_bounded_and_latest_are_kept() {
         let mut previous = Vec::new();
         for epoch in 1..100 {
             let serving = make_member_set(&[(epoch % 20) as Member]);

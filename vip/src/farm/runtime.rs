@@ -120,7 +120,7 @@ impl Farm {
             membership: Membership::new(
                 settings.clone(),
                 local_member,
-                generate_incarnation_id(),
+                generate_run_id(),
                 macs,
                 now,
             ),
@@ -516,7 +516,7 @@ fn member_by_name(settings: &Settings, name: &str) -> Result<Member, FarmError> 
 
 /// Returns a random ID that distinguishes this run of the farm from earlier ones. The randomness
 /// comes from the standard library's hash keys, which differ for each process.
-fn generate_incarnation_id() -> u64 {
+fn generate_run_id() -> u64 {
     let mut hasher = std::hash::RandomState::new().build_hasher();
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     hasher.write_u128(since.map_or(0, |since| since.as_nanos()));

@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn digest_covers_only_shared_settings() {
+    fn settings_digest_ignores_node_local_settings() {
         let digest = |change: &dyn Fn(&mut Settings)| {
             let mut farm = make_farm_settings();
             change(&mut farm);

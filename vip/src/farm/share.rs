@@ -332,7 +332,7 @@ mod tests {
     /// The table must be equal on every architecture and in every version, because the servers of a
     /// farm must agree on it.
     #[test]
-    fn bucket_table_is_stable() {
+    fn bucket_assignment_table_never_changes() {
         let owners = make_weighted_shares(&[1, 2, 3, 0, 5])
             .compute_bucket_owners(Members::first_n(5).without(2));
         let sum = owners.iter().fold(0_u64, |sum, owner| {
@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_weight_servers_own_no_buckets() {
+    fn zero_weight_servers_get_no_clients() {
         assert!(
             make_weighted_shares(&[0, 0])
                 .compute_bucket_owners(Members::first_n(2))
@@ -374,7 +374,7 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(60))]
 
         #[test]
-        fn server_loss_moves_only_its_buckets(
+        fn server_loss_moves_only_its_own_clients(
             weights in prop::collection::vec(0_u32..=100, 2..=32), alive in any::<u32>(), dead in 0_u8..32,
         ) {
             let serving: Members = (0..weights.len() as Member).filter(|m| alive & (1 << m) != 0).collect();
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn port_affects_bucket_only_when_given() {
+    fn client_port_affects_hash_bucket_only_when_given() {
         let ip: IpAddr = "10.0.0.1".parse().unwrap();
         assert_eq!(
             compute_client_bucket(ip, None, 7),

@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn record_from_another_boot_is_ignored() {
+    fn address_record_from_another_boot_is_ignored() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
         write_held_addresses_file(&path, vec![sample_record()]).unwrap();
@@ -397,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_record_is_reported() {
+    fn damaged_address_record_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("addresses.json");
         for text in ["", "\0\0\0"] {

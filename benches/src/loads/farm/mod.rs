@@ -157,7 +157,8 @@ impl Load for FarmLoad {
             BenchConfig::Plain => SocketAddr::new("10.9.0.3".parse()?, PORT),
             _ => virtual_socket_address()?,
         };
-        let time = rig.select_full_or_quick(Duration::from_secs(3), Duration::from_millis(300));
+        let time =
+            rig.value_for_full_or_quick_run(Duration::from_secs(3), Duration::from_millis(300));
         let client = servers.lan.hosts[CLIENT].clone();
         let mut readings = Readings::new();
         readings.insert(
@@ -176,7 +177,7 @@ impl Load for FarmLoad {
         if column == BenchConfig::Ours {
             readings.extend(measure_connection_distribution(
                 servers,
-                rig.select_full_or_quick(3_000, 300),
+                rig.value_for_full_or_quick_run(3_000, 300),
             )?);
             readings.extend(measure_server_failures(servers)?);
         }
@@ -241,7 +242,7 @@ fn measure_server_failures(servers: &mut Servers) -> Result<Vec<(&'static str, f
     let third = (1..=SERVERS)
         .rfind(|number| *number != arp && *number != other)
         .context("the farm needs three servers")?;
-    let ports = find_ports_assigned_to(servers, arp, &server_name(other))?;
+    let ports = find_client_ports_assigned_to(servers, arp, &server_name(other))?;
     let long = LongConnections::start(&client, virtual_socket_address()?, LONG_CONNECTIONS)?;
 
     long.take_stats();
@@ -319,7 +320,7 @@ fn find_arp_responder(servers: &Servers, queried_server: usize) -> Result<usize>
 }
 
 /// Returns client source ports whose connections the farm assigns to `server`.
-fn find_ports_assigned_to(
+fn find_client_ports_assigned_to(
     servers: &Servers,
     queried_server: usize,
     server: &str,

@@ -542,7 +542,7 @@ mod tests {
     }
 
     #[test]
-    fn primary_stop_waits_for_takeover_until_timeout() {
+    fn stopping_the_primary_waits_for_takeover_until_timeout() {
         let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),
@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn switchover_completes_in_sync_or_is_aborted() {
+    fn switchover_completes_once_in_sync_or_fails_if_aborted() {
         let before = build_module_status(&[
             ("a", "PRIM", "ready", "in_sync", "1"),
             ("b", "SECOND", "ready", "in_sync", "1"),

@@ -146,7 +146,7 @@ pub fn format_conflict_copies(subject: &Subject, status: &VerifyStatus) -> Strin
 }
 
 /// Returns the error for a verify that was stopped or has failed.
-pub fn build_incomplete_error(operation: String, status: &VerifyStatus) -> Failure {
+pub fn build_incomplete_verify_error(operation: String, status: &VerifyStatus) -> Failure {
     let waiver = "to overwrite without a conflict copy, use --no-preserve";
     let hint = match status.reason_code {
         Some(PreserveFailure::NoSpace) => format!(
@@ -176,7 +176,7 @@ pub fn verify_status_to_result(
     let (name, count) = (&subject.name, status.difference_count);
     if status.phase != VerifyPhase::Done {
         let action = if status.repair { "repair" } else { "verify" };
-        return Err(build_incomplete_error(
+        return Err(build_incomplete_verify_error(
             format!("failed to {action} {name}"),
             status,
         ));

@@ -83,7 +83,7 @@ pub fn run_full_resync(
     let mut declines = ResyncDeclineTracker::default();
     let mut status = primary.wait_for_verify(|| {
         declines
-            .check_resync_not_blocked(&subject.name, &primary.send_request(Request::Status {})?)?;
+            .fail_if_resync_blocked(&subject.name, &primary.send_request(Request::Status {})?)?;
         if started.elapsed() <= args.timeout {
             return Ok(());
         }
@@ -93,13 +93,13 @@ pub fn run_full_resync(
         );
         Err(Failure::new(FailureKind::TimedOut, &operation, cause, hint))
     })?;
-    fill_conflict_copy_nodes(&mut status, &subject, Side::Primary);
+    set_node_names_of_conflict_copies(&mut status, &subject, Side::Primary);
     if !global.json {
         output::print_text(&messages::format_conflict_copies(&subject, &status));
     }
     match status.phase {
         VerifyPhase::Done => Ok(status.conflict_copies),
-        _ => Err(messages::build_incomplete_error(operation, &status)),
+        _ => Err(messages::build_incomplete_verify_error(operation, &status)),
     }
 }
 
@@ -168,7 +168,7 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
 /// Fills in the name of the node that stores each conflict copy. `subject` holds the roles at the
 /// start of the command, which may have been swapped since. `ran_on` is the role that the node that
 /// ran this verify had at the start.
-fn fill_conflict_copy_nodes(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
+fn set_node_names_of_conflict_copies(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
     for copy in &mut status.conflict_copies {
         let side = if copy.side == ran_on {
             Side::Primary
@@ -282,7 +282,8 @@ impl Verification<'_> {
                 args,
             ));
         }
-        let mut status = self.run_verify_on(Side::Primary, self.build_first_request())?;
+        let mut status =
+            self.run_verify_on(Side::Primary, self.build_request_for_initial_primary())?;
         if args.no_wait {
             self.print_json(&status);
             return Ok(ExitCode::SUCCESS);
@@ -325,7 +326,7 @@ impl Verification<'_> {
     }
 
     /// Returns the request for the node that is the primary when the command starts.
-    fn build_first_request(&self) -> VerifyRequest {
+    fn build_request_for_initial_primary(&self) -> VerifyRequest {
         let args = self.args;
         let preserve = if args.dry_run || args.no_preserve {
             Preserve::Nothing
@@ -369,7 +370,7 @@ impl Verification<'_> {
                 "use a longer --timeout",
             ));
         }
-        fill_conflict_copy_nodes(&mut status, &self.subject, on);
+        set_node_names_of_conflict_copies(&mut status, &self.subject, on);
         Ok(status)
     }
 

@@ -87,7 +87,7 @@ fn read_process_check<'a>(
     let (line, name) = (attrs.line, attrs.take("name").unwrap_or_default());
     let (class, service) = (
         attrs.take("class"),
-        attrs.take_and_compare("service", "yes"),
+        attrs.take_and_check_equals("service", "yes"),
     );
     let on_failure = read_failure_policy(reader, &mut attrs, "stopstart", element);
     let min_count = reader

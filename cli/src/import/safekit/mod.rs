@@ -67,7 +67,7 @@ pub fn import_module(
             .notes
             .add_action_required_note(line, "<service>", note);
     }
-    draft.adapt_failure_actions();
+    draft.adapt_failure_actions_to_module_kind();
     let files = match draft.application {
         Some(_) => convert_scripts(scripts, draft.kind, &mut notes),
         None => Vec::new(),
@@ -100,7 +100,7 @@ fn read_service<'a>(
         reader.notes.add_action_required_note(0, "nodes", format!("there is no cluster.toml yet, so {names} are placeholders for its nodes. Create it \
              with `understudy init`"));
     }
-    if attrs.take_and_compare("boot", "off") {
+    if attrs.take_and_check_equals("boot", "off") {
         draft.boot = "off";
     }
     reader.report_replaced_attributes(
@@ -162,7 +162,7 @@ fn read_primary_selection_settings(
     draft: &mut Draft,
 ) {
     let (line, element) = (attrs.line, "<service>");
-    if attrs.take_and_compare("failover", "off") {
+    if attrs.take_and_check_equals("failover", "off") {
         reader.notes.add_action_required_note(
             line,
             element,
@@ -217,7 +217,7 @@ fn read_heartbeat_networks<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, netw
         }
         let mut attrs = reader.read_attributes(child);
         let name = attrs.take("name").unwrap_or_default();
-        if attrs.take_and_compare("ident", "flow") {
+        if attrs.take_and_check_equals("ident", "flow") {
             let text = format!(
                 "replication used only the network {name}: set `roles = [\"heartbeat\"]` on the \
                  addresses of the other networks in cluster.toml"
@@ -349,7 +349,7 @@ pub fn import_cluster(file: &str, text: &str) -> Result<(Vec<String>, Vec<Note>)
 fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &mut Draft) {
     let mut attrs = reader.read_attributes(node);
     let line = attrs.line;
-    draft.ack = Some(if attrs.take_and_compare("async", "none") {
+    draft.ack = Some(if attrs.take_and_check_equals("async", "none") {
         "disk"
     } else {
         "memory"
@@ -358,7 +358,7 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
         .take_number::<u32>(&mut attrs, "reiallowedbw")
         .filter(|rate| *rate > 0)
         .map(|rate| format!("{rate}kB/s"));
-    if attrs.take_and_compare("scripts", "on") {
+    if attrs.take_and_check_equals("scripts", "on") {
         reader.notes.add_action_required_note(
             line,
             "<rfs>",

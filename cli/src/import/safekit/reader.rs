@@ -77,7 +77,7 @@ impl Attributes {
             .filter(|value| !value.is_empty())
     }
 
-    pub(super) fn take_and_compare(&mut self, name: &str, word: &str) -> bool {
+    pub(super) fn take_and_check_equals(&mut self, name: &str, word: &str) -> bool {
         self.take(name).is_some_and(|value| value == word)
     }
 

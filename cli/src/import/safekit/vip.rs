@@ -14,8 +14,10 @@ pub(super) fn read_virtual_ips<'a>(
     context: &ImportContext,
 ) {
     let mut attrs = reader.read_attributes(node);
-    let reset = attrs.take_and_compare("tcpreset", "off").then_some(false);
-    if attrs.take_and_compare("scriptcontrol", "on") {
+    let reset = attrs
+        .take_and_check_equals("tcpreset", "off")
+        .then_some(false);
+    if attrs.take_and_check_equals("scriptcontrol", "on") {
         let text = "in SafeKit, scripts enabled and disabled the address: use \
              `understudy undrain` and `understudy drain` instead; see docs/farm.md";
         reader
@@ -54,7 +56,10 @@ fn read_interface<'a>(
         return reader.report_unknown_element(node);
     }
     let mut attrs = reader.read_attributes(node);
-    let (name, checked) = (attrs.take("name"), !attrs.take_and_compare("check", "off"));
+    let (name, checked) = (
+        attrs.take("name"),
+        !attrs.take_and_check_equals("check", "off"),
+    );
     // These ARP settings are not needed, because understudy always announces an address repeatedly.
     attrs.ignore_attributes(&["arpreroute", "arpinterval", "arpelapse"]);
     reader.report_unused_attributes(attrs);
@@ -88,7 +93,7 @@ fn read_address<'a>(
     let mut attrs = reader.read_attributes(node);
     let (line, element) = (attrs.line, "<virtual_addr>");
     attrs.ignore_attributes(&["where", "connections"]);
-    let checked = !attrs.take_and_compare("check", "off") || checked;
+    let checked = !attrs.take_and_check_equals("check", "off") || checked;
     let (given, mask) = (
         attrs.take("addr").unwrap_or_default(),
         attrs.take("netmask"),

@@ -404,7 +404,7 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
         time("interval", DEFAULT_CHECK_INTERVAL, false),
         time(
             "timeout",
-            DEFAULT_CHECK_TIMEOUT.min(read_check_interval_silently(section)),
+            DEFAULT_CHECK_TIMEOUT.min(read_check_interval_ignoring_errors(section)),
             false,
         ),
     );
@@ -429,10 +429,10 @@ fn read_check_timing(section: &Section<'_>) -> Option<CheckTiming> {
 
 /// Returns the check's interval without reporting parse errors. The caller needs it to cap the
 /// check's default timeout.
-fn read_check_interval_silently(section: &Section<'_>) -> Duration {
+fn read_check_interval_ignoring_errors(section: &Section<'_>) -> Duration {
     let set = section
         .get("interval")
-        .and_then(|value| value.parse_silently(parse::parse_duration));
+        .and_then(|value| value.parse_without_reporting_errors(parse::parse_duration));
     set.filter(|time| !time.is_zero())
         .unwrap_or(DEFAULT_CHECK_INTERVAL)
 }

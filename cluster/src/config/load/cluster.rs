@@ -1,6 +1,6 @@
 //! Parses `cluster.toml`.
 
-use super::{read_command, read_host_address, read_path, transpose_optional_setting};
+use super::{optional_setting_unless_invalid, read_command, read_host_address, read_path};
 use crate::NodeId;
 use crate::config::load;
 use crate::config::read::{Section, Value};
@@ -58,10 +58,10 @@ pub(super) fn read_cluster(root: &Section<'_>, dir: &Path, digest: String) -> Op
         key_file: key_file?,
         profile: profile?,
         nodes: nodes?,
-        quorum: transpose_optional_setting(quorum)?,
+        quorum: optional_setting_unless_invalid(quorum)?,
         ports: ports?,
         http: http?,
-        fence: transpose_optional_setting(fence)?,
+        fence: optional_setting_unless_invalid(fence)?,
         notify: notify?,
         digest,
     })
@@ -144,7 +144,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
         let addresses = section.require("addresses", "the node's IP addresses, in network order");
         let networks = addresses.and_then(|value| {
             let networks = read_networks(&value, &mut taken)?;
-            check_networks_match(&value, &networks, nodes.first()).then_some(networks)
+            check_networks_match_first_node(&value, &networks, nodes.first()).then_some(networks)
         });
         let serial = section
             .get("serial")
@@ -236,7 +236,7 @@ fn read_network(section: &Section<'_>) -> Option<Network> {
 
 /// Checks that a node has a heartbeat network and a replication network, and that its networks
 /// match the first node's in number, address family and roles.
-fn check_networks_match(
+fn check_networks_match_first_node(
     value: &Value<'_>,
     networks: &[Network],
     first: Option<&NodeConfig>,
@@ -414,7 +414,7 @@ fn read_etcd(section: &Section<'_>, dir: &Path) -> Option<Etcd> {
     }
     Some(Etcd {
         endpoints: endpoints?,
-        ca: transpose_optional_setting(ca)?,
+        ca: optional_setting_unless_invalid(ca)?,
         identity: identity?,
         login: login?,
     })
@@ -565,10 +565,10 @@ fn read_notify(section: &Section<'_>, dir: &Path) -> Option<Notify> {
         .then(|| read_mail(section));
     section.report_unknown_keys();
     Some(Notify {
-        command: transpose_optional_setting(program)?,
-        webhook: transpose_optional_setting(webhook)?,
-        webhook_body: transpose_optional_setting(body)?,
-        mail: transpose_optional_setting(mail)?,
+        command: optional_setting_unless_invalid(program)?,
+        webhook: optional_setting_unless_invalid(webhook)?,
+        webhook_body: optional_setting_unless_invalid(body)?,
+        mail: optional_setting_unless_invalid(mail)?,
     })
 }
 

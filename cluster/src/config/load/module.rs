@@ -121,9 +121,9 @@ pub(super) fn read_module(
         transport: mirror.transport,
         start_after_power_cut: mirror.start_after_power_cut,
         virtual_ips,
-        application: load::transpose_optional_setting(application)?,
+        application: load::optional_setting_unless_invalid(application)?,
         checks,
-        drift_check: load::transpose_optional_setting(alike)?,
+        drift_check: load::optional_setting_unless_invalid(alike)?,
         variables,
         farm: if kind == ModuleKind::Farm {
             Some(farm?)
@@ -236,7 +236,7 @@ fn read_mirror_settings(root: &Section<'_>, context: &ModuleContext<'_>) -> Opti
         .map(|value| value.parse_with(parse::RATE, parse::parse_rate));
     let keep_budget = root
         .get("keep_budget")
-        .map(|value| value.parse_with(parse::BUDGET, parse::parse_space_budget));
+        .map(|value| value.parse_with(parse::BUDGET, parse::parse_size_limit));
     let (low_latency, idmap, start_after_power_cut) = (
         flag("low_latency"),
         flag("idmap"),

@@ -76,7 +76,7 @@ fn run_local_checks(dir: &TempConfigDir) -> Vec<String> {
 }
 
 #[test]
-fn valid_host_has_no_findings() {
+fn config_check_reports_nothing_on_valid_host() {
     let dir = TempConfigDir::new();
     let data = RemoveOnDrop(write_valid_config(&dir, 1));
     assert_eq!(run_local_checks(&dir), Vec::<String>::new());
@@ -111,7 +111,7 @@ fn local_nodes_are_identified_by_address() {
 }
 
 #[test]
-fn readable_key_and_missing_directory_are_reported() {
+fn insecure_key_permissions_and_missing_directory_are_reported() {
     let dir = TempConfigDir::new();
     let data = RemoveOnDrop(write_valid_config(&dir, 3));
     std::fs::set_permissions(

@@ -34,7 +34,7 @@ fn render_differences(a: &NodeFacts, b: &NodeFacts) -> Vec<String> {
 }
 
 #[test]
-fn equal_nodes_have_no_findings() {
+fn identical_nodes_report_no_differences() {
     assert_eq!(
         compare_node_facts(&sample_node_facts("n1"), &sample_node_facts("n2")),
         []
@@ -126,7 +126,7 @@ fn facts_are_collected_from_local_host() {
         .into_iter()
         .map(|(_, module)| module.unwrap())
         .collect();
-    let facts = gather_node_facts(&cluster, &modules, "node1", "1.0");
+    let facts = collect_node_properties_for_comparison(&cluster, &modules, "node1", "1.0");
     let metadata = data.path().metadata().unwrap();
     let owner = &facts.owners[&data.path().display().to_string()];
     assert_eq!((owner.uid, owner.gid), (metadata.uid(), metadata.gid()));

@@ -118,7 +118,7 @@ fn unpack_follows_symlinked_config_directory() {
     assert!(config_dir(&target).join("modules/db/start").exists() && link.is_symlink());
 }
 
-fn empty_file_image(path: &str) -> FileImage {
+fn empty_transferred_file(path: &str) -> FileImage {
     FileImage {
         path: path.into(),
         mode: 0o644,
@@ -150,14 +150,14 @@ fn unpack_rejects_invalid_paths() {
         "cluster.toml/x",
     ] {
         let mut images = pack_config_dir(create_source_config().path()).unwrap();
-        images.push(empty_file_image(path));
+        images.push(empty_transferred_file(path));
         let message = install_config(&config_dir(&target), &images)
             .unwrap_err()
             .to_string();
         assert!(message.starts_with(path), "{path}: {message}");
     }
     let mut twice = pack_config_dir(create_source_config().path()).unwrap();
-    twice.push(empty_file_image("modules/db/start"));
+    twice.push(empty_transferred_file("modules/db/start"));
     assert!(
         install_config(&config_dir(&target), &twice)
             .unwrap_err()
@@ -167,7 +167,7 @@ fn unpack_rejects_invalid_paths() {
     assert!(
         install_config(
             &config_dir(&target),
-            &[empty_file_image("modules/db/start")]
+            &[empty_transferred_file("modules/db/start")]
         )
         .unwrap_err()
         .to_string()
@@ -221,7 +221,7 @@ fn size_limits_are_enforced() {
             .to_string()
             .contains("modules/db/large: larger than 1 MiB")
     );
-    let mut images = vec![empty_file_image("cluster.toml")];
+    let mut images = vec![empty_transferred_file("cluster.toml")];
     images[0].bytes = vec![0; limits::MAX_PUSH_FILE_BYTES as usize + 1];
     assert!(install_config(dir.path(), &images).is_err());
     let full = |n: usize| FileImage {

@@ -96,7 +96,7 @@ fn directory_changes_require_restart() {
 }
 
 #[test]
-fn launch_changes_require_restart() {
+fn application_launch_method_changes_require_restart() {
     let (top, _) = MODULE.split_once("[application]").unwrap();
     let run = format!("{top}[application]\nrun = [\"/bin/x\"]\n");
     assert_eq!(

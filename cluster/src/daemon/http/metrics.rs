@@ -131,7 +131,7 @@ fn bool_to_gauge(on: bool) -> f64 {
 }
 
 /// Returns one sample for each of `variants`: 1 for `current` and 0 for the others.
-fn build_state_samples(
+fn build_one_hot_samples(
     labels: &Labels,
     name: &'static str,
     variants: &[&'static str],
@@ -181,7 +181,7 @@ fn write_node_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
 
 fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) -> fmt::Result {
     let state = |module: &ModuleMetrics| {
-        build_state_samples(
+        build_one_hot_samples(
             &build_module_labels(module),
             "state",
             &STATES,
@@ -206,7 +206,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         modules.iter().map(info),
     )?;
     let readiness = |module: &ModuleMetrics| {
-        build_state_samples(
+        build_one_hot_samples(
             &build_module_labels(module),
             "readiness",
             &READINESS,
@@ -219,7 +219,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         modules.iter().flat_map(readiness),
     )?;
     let role = |module: &ModuleMetrics| {
-        build_state_samples(
+        build_one_hot_samples(
             &build_module_labels(module),
             "role",
             &ROLES,
@@ -232,7 +232,7 @@ fn write_state_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) ->
         filter_mirror_modules(modules).flat_map(role),
     )?;
     let data = |module: &ModuleMetrics| {
-        build_state_samples(
+        build_one_hot_samples(
             &build_module_labels(module),
             "data",
             &DATA,
@@ -339,7 +339,7 @@ fn write_service_metrics(out: &mut MetricWriter<'_>, modules: &[ModuleMetrics]) 
     let checks = modules.iter().flat_map(|module| {
         module.snapshot.checks.iter().flat_map(|check| {
             let labels = with_label(build_module_labels(module), "check", &check.name);
-            build_state_samples(
+            build_one_hot_samples(
                 &labels,
                 "result",
                 &RESULTS,

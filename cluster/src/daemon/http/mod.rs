@@ -339,7 +339,7 @@ struct DeadlineStream {
 
 impl DeadlineStream {
     /// Returns the stream, or a timeout error once the deadline has passed.
-    fn stream_unless_timed_out(
+    fn stream_or_timeout_error(
         &mut self,
         context: &mut Context<'_>,
     ) -> io::Result<Pin<&mut TcpStream>> {
@@ -368,7 +368,7 @@ impl AsyncRead for DeadlineStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.stream_unless_timed_out(context)?
+        self.stream_or_timeout_error(context)?
             .poll_read(context, buffer)
     }
 }
@@ -380,7 +380,7 @@ impl AsyncWrite for DeadlineStream {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = self
-            .stream_unless_timed_out(context)?
+            .stream_or_timeout_error(context)?
             .poll_write(context, bytes);
         self.trust_client_after_write(written)
     }
@@ -391,7 +391,7 @@ impl AsyncWrite for DeadlineStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = self
-            .stream_unless_timed_out(context)?
+            .stream_or_timeout_error(context)?
             .poll_write_vectored(context, slices);
         self.trust_client_after_write(written)
     }
@@ -402,11 +402,11 @@ impl AsyncWrite for DeadlineStream {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_unless_timed_out(context)?.poll_flush(context)
+        self.stream_or_timeout_error(context)?.poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream_unless_timed_out(context)?
+        self.stream_or_timeout_error(context)?
             .poll_shutdown(context)
     }
 }

@@ -106,7 +106,7 @@ impl LocalReplica {
 
     /// Returns true if the directories have never held a complete copy of this module's data, so
     /// that they may be replaced with the peer's.
-    pub fn has_no_generation(&self) -> bool {
+    pub fn is_awaiting_first_full_copy(&self) -> bool {
         self.identity
             .as_ref()
             .is_none_or(|identity| identity.current.is_nil())
@@ -182,7 +182,7 @@ impl LocalReplica {
             .iter()
             .filter(|directory| directory.path.join(META_DIR).join("identity").exists())
         {
-            if mount::has_write_guard(&directory.path) {
+            if mount::has_read_only_cover_mount(&directory.path) {
                 continue;
             }
             if let Err(failure) = ReadOnlyCover::attach(&directory.path) {

@@ -49,7 +49,7 @@ impl Mirror {
                 // A directory that has never been a replica is replaced with the peer's, because
                 // the operator has chosen the initial copy.
                 let role = RoleSpec::Secondary {
-                    discard: save_conflict_copy || self.disk.has_no_generation(),
+                    discard: save_conflict_copy || self.disk.is_awaiting_first_full_copy(),
                 };
                 inputs.extend(
                     self.start_engine(role)
@@ -122,7 +122,7 @@ impl Mirror {
                     let _ = reply.send(Some(response));
                 }
             }
-            Effect::Record(change) => self.persist_identity_change(&change, inputs),
+            Effect::Record(change) => self.persist_replica_metadata_change(&change, inputs),
             Effect::MoveLease(holder, session, follow_ups) => {
                 match self.disk.record_lease_holder(
                     holder,
@@ -149,7 +149,9 @@ impl Mirror {
                 }
                 self.make_directories_read_only_if_idle();
             }
-            Effect::OverrideWitness(generation) => self.force_generation_on_witness(generation),
+            Effect::OverrideWitness(generation) => {
+                self.report_forced_promotion_to_witness(generation)
+            }
             Effect::SendLeaseMessage(session, lease_message) => {
                 self.send_lease_message(session, lease_message)
             }
@@ -209,7 +211,7 @@ impl Mirror {
         } = promotion;
         let generation = generation.unwrap_or_else(Uuid::new_v4);
         if accepted {
-            self.force_generation_on_witness(generation);
+            self.report_forced_promotion_to_witness(generation);
         }
         if fence {
             self.fence_peer()?;
@@ -314,7 +316,7 @@ impl Mirror {
         is_late: bool,
         inputs: &mut VecDeque<Input>,
     ) {
-        self.persist_identity_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
+        self.persist_replica_metadata_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
         if self.disk.unavailable.is_some() {
             // The intent could not be recorded, so send nothing. The controller withdraws the
             // promotion request, and the local data is not marked as outdated.
@@ -378,7 +380,7 @@ impl Mirror {
         }
     }
 
-    fn force_generation_on_witness(&mut self, next: Generation) {
+    fn report_forced_promotion_to_witness(&mut self, next: Generation) {
         let (Some(witness), Some(set)) = (self.node.witness_client(), self.disk.replica_set_id())
         else {
             return;
@@ -413,7 +415,11 @@ impl Mirror {
         }
     }
 
-    fn persist_identity_change(&mut self, change: &IdentityChange, inputs: &mut VecDeque<Input>) {
+    fn persist_replica_metadata_change(
+        &mut self,
+        change: &IdentityChange,
+        inputs: &mut VecDeque<Input>,
+    ) {
         let engine_running = self.engine.is_some();
         let app_running = if engine_running {
             self.app.is_running()

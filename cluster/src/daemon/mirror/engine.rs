@@ -138,7 +138,7 @@ impl Mirror {
         self.feed_input_to_controller(Input::Stored(self.disk.build_persisted_controller_state()));
         let app_running = view.is_primary() && view.serving && self.app.adopt_running_application();
         if app_running {
-            self.stale.mark_running_application_not_stale();
+            self.stale.mark_application_as_started_after_mount();
         }
         self.feed_input_to_controller(Input::FoundRunning(to_engine_report(&view), app_running));
         if self.controller.should_hold_virtual_ips()

@@ -579,7 +579,7 @@ struct ConfigComparison {
 /// Files are edited on one node, pushed, and then reloaded on one node after the other. The peer
 /// may therefore match either the configuration that this node runs (`running`) or its current
 /// files (`files`). `peer` is `None` if the peer has not reported its configuration.
-fn is_peer_config_stale(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
+fn peer_has_unexpected_config(peer: Option<&str>, running: &str, files: Option<&str>) -> bool {
     peer.is_some_and(|peer| peer != running && Some(peer) != files)
 }
 
@@ -590,7 +590,7 @@ impl Mirror {
         let peer_digest = self
             .status_store
             .remote_config_digest(self.peer, &self.module.name);
-        let differs = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, None);
+        let differs = peer_has_unexpected_config(peer_digest.as_deref(), &self.module.digest, None);
         let comparison = &mut self.configuration;
         if !differs {
             comparison.files = None;
@@ -605,7 +605,7 @@ impl Mirror {
             .files
             .as_ref()
             .and_then(|(_, files)| files.as_deref());
-        let stale = is_peer_config_stale(peer_digest.as_deref(), &self.module.digest, files);
+        let stale = peer_has_unexpected_config(peer_digest.as_deref(), &self.module.digest, files);
         if std::mem::replace(&mut comparison.stale, stale) != stale {
             self.feed_event_to_controller(Event::PeerStale(stale));
         }
@@ -614,27 +614,27 @@ impl Mirror {
 
 #[cfg(test)]
 mod tests {
-    use super::is_peer_config_stale;
+    use super::peer_has_unexpected_config;
 
     /// Regression test: the files were pushed to both nodes but reloaded only on the primary. A
     /// switchover then ran the old files and failed four times.
     #[test]
-    fn peer_with_unexpected_configuration_is_stale() {
-        assert!(is_peer_config_stale(Some("old"), "new", Some("new")));
+    fn unexpected_peer_configuration_is_detected() {
+        assert!(peer_has_unexpected_config(Some("old"), "new", Some("new")));
         assert!(
-            !is_peer_config_stale(Some("new"), "old", Some("new")),
+            !peer_has_unexpected_config(Some("new"), "old", Some("new")),
             "the secondary reloaded first, and the switchover reloads this node too"
         );
         assert!(
-            !is_peer_config_stale(Some("old"), "old", Some("new")),
+            !peer_has_unexpected_config(Some("old"), "old", Some("new")),
             "neither node has reloaded yet"
         );
         assert!(
-            is_peer_config_stale(Some("own"), "old", Some("old")),
+            peer_has_unexpected_config(Some("own"), "old", Some("old")),
             "the files were edited only on the peer"
         );
         assert!(
-            !is_peer_config_stale(None, "old", Some("old")),
+            !peer_has_unexpected_config(None, "old", Some("old")),
             "the peer has not reported a digest"
         );
     }

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_request_runs_with_full_environment() {
+    fn address_script_runs_only_latest_request_and_gets_environment() {
         let long = Duration::from_secs(60);
         let (dir, worker, messages) = create_test_worker(
             "#!/bin/sh\n\

@@ -65,7 +65,7 @@ impl StaleGuard {
     /// If several nodes share the machine, an instance might be the primary's, so nothing is done.
     pub(super) fn kill_application_on_secondary(&mut self) {
         if self.is_system_node {
-            let result = self.kill_stale_application_instances();
+            let result = self.kill_instances_started_before_mount();
             self.evicted_at = result.is_ok().then(Instant::now);
             result.unwrap_or_else(|err| self.log_failure(&err));
         }
@@ -79,7 +79,7 @@ impl StaleGuard {
         if evicted_at.is_some_and(|at| at.elapsed() < EVICTION_VALIDITY) {
             return Ok(());
         }
-        match self.kill_stale_application_instances() {
+        match self.kill_instances_started_before_mount() {
             Ok(()) => Ok(()),
             // A failed search for running application instances does not cancel the promotion: it
             // is repeated before the application starts, and a failure at that point fails the
@@ -117,7 +117,7 @@ impl StaleGuard {
     /// error fails the application's start.
     pub(super) fn kill_stale_application_before_start(&mut self) -> Result<(), String> {
         if !self.is_mount_verified {
-            self.kill_stale_application_instances()
+            self.kill_instances_started_before_mount()
                 .map_err(|err| err.to_string())?;
             self.is_mount_verified = true;
         }
@@ -125,11 +125,11 @@ impl StaleGuard {
     }
 
     /// Records that a previous daemon started the application on the current mount.
-    pub(super) fn mark_running_application_not_stale(&mut self) {
+    pub(super) fn mark_application_as_started_after_mount(&mut self) {
         self.is_mount_verified = true;
     }
 
-    fn kill_stale_application_instances(&self) -> Result<(), StaleError> {
+    fn kill_instances_started_before_mount(&self) -> Result<(), StaleError> {
         let Some(inspector) = &self.inspector else {
             return Ok(());
         };

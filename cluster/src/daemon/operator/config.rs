@@ -150,8 +150,12 @@ pub fn collect_local_config_summary(node: &Node) -> NodeFacts {
         .values()
         .map(|handle| (*handle.module).clone())
         .collect();
-    let facts =
-        config::compare::gather_node_facts(&node.cluster, &modules, node.name(), &node.version);
+    let facts = config::compare::collect_node_properties_for_comparison(
+        &node.cluster,
+        &modules,
+        node.name(),
+        &node.version,
+    );
     NodeFacts {
         // Do not use the digest in `node.cluster`: it dates from the daemon's start, and
         // `understudy node replace` may have edited `cluster.toml` since.

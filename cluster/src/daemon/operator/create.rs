@@ -6,7 +6,9 @@ use super::{build_refusal_failure, build_usage_failure, config};
 use crate::api::setup::{FieldFinding, ModuleCheckResult, NewModule, NodeService};
 use crate::api::{Diff, Request, SCHEMA};
 use crate::config::check::{Severity, check_module};
-use crate::config::compare::{NodeFacts, compare_node_facts, gather_node_facts};
+use crate::config::compare::{
+    NodeFacts, collect_node_properties_for_comparison, compare_node_facts,
+};
 use crate::config::create::{detect_template_values, validate_module_name, write_module};
 use crate::config::load::{MODULE_FILE, MODULES_DIR, load_module, load_module_as_if_installed};
 use crate::config::{Module, Problem};
@@ -83,7 +85,7 @@ pub fn create_module(node: &Arc<Node>, mut new: NewModule) -> Result<ModuleCheck
     for pair in facts.windows(2) {
         let (node, differences) = (&pair[1].node, compare_node_facts(&pair[0], &pair[1]));
         report.findings.extend(differences.iter().map(|one| {
-            build_field_validation_issue(
+            build_form_field_problem(
                 node,
                 one.severity,
                 format!("{}; {}", one.text, one.hint),
@@ -268,7 +270,7 @@ fn find_enabled_unit(template: &Template) -> Option<String> {
         .map(|()| unit)
 }
 
-fn build_field_validation_issue(
+fn build_form_field_problem(
     node: &str,
     severity: Severity,
     text: String,
@@ -290,7 +292,7 @@ fn validate_module_on_node(
 ) -> ModuleCheckResult {
     let mut checked = ModuleCheckResult::default();
     let mut add = |severity, text| {
-        checked.findings.push(build_field_validation_issue(
+        checked.findings.push(build_form_field_problem(
             node.name(),
             severity,
             text,
@@ -366,7 +368,7 @@ fn validate_module_on_node(
         }
     }
     // Omit the file digests, because the requesting node compares the files on disk.
-    let facts = gather_node_facts(
+    let facts = collect_node_properties_for_comparison(
         &node.cluster,
         &[module],
         node.name(),
@@ -414,7 +416,7 @@ fn find_application_unit<'a>(cgroups: &'a str, service: &str) -> Option<&'a str>
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_application_units_are_matched() {
+    fn only_systemd_units_of_the_application_are_found() {
         let unit = |cgroups| super::find_application_unit(cgroups, "postgresql");
         assert_eq!(
             unit("0::/system.slice/system-postgresql.slice/postgresql@15-main.service"),

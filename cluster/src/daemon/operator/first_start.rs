@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn plausible_source_needs_no_confirmation() {
+    fn plausible_initial_sync_source_needs_no_confirmation() {
         let good = sample_summary(1000, 1 << 30, 100);
         for other in [
             sample_summary(0, 0, 0),
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn smaller_or_older_source_needs_confirmation() {
+    fn smaller_or_older_initial_sync_source_needs_confirmation() {
         let good = sample_summary(1000, 1 << 30, 100);
         assert_eq!(
             find_reason_to_doubt_sync_source(&sample_summary(0, 0, 0), &good),
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn incomplete_count_is_a_lower_bound() {
+    fn incomplete_file_count_is_treated_as_a_lower_bound() {
         let (good, partial) = (
             sample_summary(1000, 1 << 30, 100),
             DataSummary {

@@ -50,7 +50,7 @@ pub struct StatusFingerprint {
 pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
     let farms: Vec<_> = node.farms.lock().values().cloned().collect();
     let mut nodes = build_node_statuses(node);
-    zero_heartbeat_age_of_healthy_links(&mut nodes);
+    reset_heartbeat_age_of_healthy_links(&mut nodes);
     // Cap the time since the last heartbeat, so that a long silence changes the fingerprint only
     // once a minute.
     nodes
@@ -68,7 +68,7 @@ pub fn compute_status_fingerprint(node: &Node) -> StatusFingerprint {
 
 /// Zeroes the time since the last heartbeat for networks that are up, because it varies even when
 /// nothing changes.
-pub fn zero_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
+pub fn reset_heartbeat_age_of_healthy_links(nodes: &mut [api::NodeStatus]) {
     let up = nodes
         .iter_mut()
         .flat_map(|node| &mut node.networks)

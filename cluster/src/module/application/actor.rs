@@ -398,7 +398,7 @@ impl Actor {
                 self.stop_killed_unit()
             }
             (ProcessPurpose::Stop | ProcessPurpose::Force, ApplicationStage::Killing)
-                if !self.sweeping && self.is_no_stop_script_running() =>
+                if !self.sweeping && self.have_stop_scripts_finished() =>
             {
                 self.start_killing_remaining_processes(true)
             }
@@ -407,7 +407,7 @@ impl Actor {
     }
 
     /// Returns true if no stop script is running.
-    fn is_no_stop_script_running(&self) -> bool {
+    fn have_stop_scripts_finished(&self) -> bool {
         !self.watched.iter().any(|watched| {
             !watched.killed
                 && matches!(

@@ -281,7 +281,7 @@ fn module_and_unit_checks_report_status() {
 }
 
 #[test]
-fn no_checks_produce_no_events() {
+fn module_without_checks_reports_no_events() {
     let (checks, events) = Fixture::new().start_checks();
     checks.set_application_running(true);
     checks.set_enabled(false);

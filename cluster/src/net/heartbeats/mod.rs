@@ -607,7 +607,7 @@ impl HeartbeatThread {
             ) {
                 SenderKind::Stale => return,
                 SenderKind::Successor => {
-                    other.peer.reset_peer_identity();
+                    other.peer.forget_peer_daemon_run();
                     other.window = ReplayWindow::default();
                 }
                 SenderKind::Same => {}

@@ -123,7 +123,7 @@ fn wait_until(description: &str, condition: impl Fn() -> bool) {
 }
 
 #[test]
-fn peers_detect_presence_loss_and_restart() {
+fn peers_detect_reachability_loss_and_restart() {
     let cluster = build_cluster(101);
     let (a, of_a) = start_heartbeat_service(&cluster, 0, 1, build_keys(&[1]));
     let (b, _of_b) = start_heartbeat_service(&cluster, 1, 1, build_keys(&[1]));
@@ -392,7 +392,7 @@ fn slow_consumer_misses_no_peer_change_event() {
 }
 
 #[test]
-fn epoch_increases_regardless_of_the_clock() {
+fn daemon_run_epoch_increases_regardless_of_the_clock() {
     let state = tempfile::tempdir().unwrap();
     let numbers: Vec<u64> = [100, 50, 100, 300, 300]
         .iter()

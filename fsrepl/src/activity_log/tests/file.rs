@@ -170,7 +170,7 @@ fn truncated_or_foreign_log_forces_full_compare() {
 }
 
 #[test]
-fn note_survives_reopening() {
+fn superblock_metadata_survives_reopening() {
     let (_dir, handle) = create_cleanly_closed_log();
     let (activity_log, recovered) = ActivityLog::open(&handle, SMALL).unwrap();
     assert!(recovered.note.is_empty());

@@ -4,7 +4,7 @@
 use super::*;
 
 #[test]
-fn active_regions_and_new_objects_need_no_write() {
+fn already_dirty_regions_and_new_objects_need_no_log_write() {
     let (activity_log, recorder) = create_recording_log(64, 100);
     let op = activity_log.begin_op();
     op.mark_extent_dirty(ObjectId(5), 0, 4096).unwrap();
@@ -28,7 +28,7 @@ fn active_regions_and_new_objects_need_no_write() {
 }
 
 #[test]
-fn concurrent_marks_share_flushes() {
+fn concurrent_dirty_marks_share_log_flushes() {
     let (activity_log, recorder) = create_recording_log(4096, 1 << 20);
     recorder.0.lock().slow = true;
     std::thread::scope(|scope| {
@@ -168,7 +168,7 @@ fn full_table_coarsens_without_losing_regions() {
 }
 
 #[test]
-fn attribute_burst_marks_neighbours_together() {
+fn many_attribute_changes_mark_whole_id_groups_dirty() {
     let (activity_log, recorder) =
         create_recording_log(limits::ACTIVITY_LOG_SLOTS, crate::limits::MAX_OBJECT_ID);
     (1..=100_000).for_each(|n| mark_attrs_and_finish(&activity_log, n, n));

@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn old_headers_are_trusted_only_while_recording() {
+    fn old_format_header_is_accepted_only_in_recording_stage() {
         let decode = |stage: &str| {
             let id = Uuid::nil();
             op::decode::<UndoHeader>(&op::encode(&(id, stage, id, id, "time", "boot", 1u64)))

@@ -278,7 +278,7 @@ impl SnapshotWriter for PreResyncSnapshot {
                 return Ok(());
             }
             inner.consume_space_budget(stat.st_blocks as u64 * 512)?;
-            let trash_name = allocate_trash_name(inner);
+            let trash_name = next_removed_object_name(inner);
             inject_at_disk_step("snapshot-move")?;
             match rustix::fs::linkat(dir, name, &self.removed_dir, &*trash_name, AtFlags::empty()) {
                 // The file is immutable, so it cannot be linked into the snapshot. The caller's
@@ -313,7 +313,7 @@ impl SnapshotWriter for PreResyncSnapshot {
             // Moving the directory into the snapshot also removes it from the tree, so its undo
             // record must be durable first.
             inner.log.flush()?;
-            let trash_name = allocate_trash_name(inner);
+            let trash_name = next_removed_object_name(inner);
             inject_at_disk_step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
                 Err(err @ (Errno::PERM | Errno::BUSY)) => moved = Err(err),
@@ -347,7 +347,7 @@ impl SnapshotWriter for PreResyncSnapshot {
                 return Ok(());
             }
             let object = open_file_or_dir(dir, name)?;
-            let trash_name = allocate_trash_name(inner);
+            let trash_name = next_removed_object_name(inner);
             let fds: Vec<_> = object.iter().map(AsFd::as_fd).collect();
             inject_at_disk_step("snapshot-move")?;
             match rustix::fs::renameat(dir, name, &self.removed_dir, &*trash_name) {
@@ -408,7 +408,7 @@ impl SnapshotWriter for PreResyncSnapshot {
     }
 }
 
-fn allocate_trash_name(inner: &mut Inner) -> CString {
+fn next_removed_object_name(inner: &mut Inner) -> CString {
     inner.last_removed_number += 1;
     CString::new(inner.last_removed_number.to_string()).expect("a number should contain no NUL")
 }

@@ -219,7 +219,7 @@ fn nothing_is_written_while_a_directory_is_unavailable() {
 }
 
 #[test]
-fn consent_on_one_disk_outranks_an_unfinished_change_on_the_missing_one() {
+fn outdated_state_on_one_disk_overrides_unfinished_update_on_missing_disk() {
     let disks = Disks::in_sync(Side::Primary);
     let old_files = disks.read_files();
     disks.update(&ALL, begin_generation);
@@ -233,7 +233,7 @@ fn consent_on_one_disk_outranks_an_unfinished_change_on_the_missing_one() {
 }
 
 #[test]
-fn remount_of_one_disk_loses_the_cache_of_the_replica() {
+fn remount_of_one_disk_counts_as_page_cache_loss_for_whole_replica() {
     let (disks, boot) = (Disks::in_sync(Side::Primary), boot_id().unwrap());
     // An open descriptor keeps the inode, and with it the marker, in memory.
     let roots = ALL.map(|name| File::open(disks.0.path().join(name)).unwrap());
@@ -257,7 +257,7 @@ fn write_schema_2(file: &Path, identity: &Identity) {
 }
 
 /// Returns the identities of three separate engines that were stopped in sync.
-fn separate_identities(side: Side) -> [Identity; 3] {
+fn create_per_directory_identities(side: Side) -> [Identity; 3] {
     let generation = Uuid::new_v4();
     ALL.map(|name| {
         let mut identity = Identity::for_new_replica_set(name);
@@ -279,14 +279,14 @@ fn adopt(identities: &[Identity]) -> (Disks, Identity) {
 
 #[test]
 fn single_directory_of_schema_2_is_adopted_without_a_full_comparison() {
-    let [old, ..] = separate_identities(Side::Secondary);
+    let [old, ..] = create_per_directory_identities(Side::Secondary);
     let (_disks, adopted) = adopt(std::slice::from_ref(&old));
     assert_eq!(adopted.for_directory(0), Some(old));
 }
 
 #[test]
-fn separate_identities_are_adopted_even_if_the_first_write_is_interrupted() {
-    let old = separate_identities(Side::Secondary);
+fn legacy_metadata_is_merged_even_if_first_write_is_interrupted() {
+    let old = create_per_directory_identities(Side::Secondary);
     let (disks, adopted) = adopt(&old);
     assert_eq!(
         (adopted.set, adopted.data_state()),
@@ -303,8 +303,8 @@ fn separate_identities_are_adopted_even_if_the_first_write_is_interrupted() {
 }
 
 #[test]
-fn adoption_keeps_the_most_cautious_state_of_any_directory() {
-    let mut interrupted = separate_identities(Side::Primary);
+fn legacy_metadata_merge_keeps_most_pessimistic_sync_state() {
+    let mut interrupted = create_per_directory_identities(Side::Primary);
     begin_generation(&mut interrupted[1]);
     let (_disks, adopted) = adopt(&interrupted);
     assert_eq!(
@@ -313,19 +313,19 @@ fn adoption_keeps_the_most_cautious_state_of_any_directory() {
     );
     assert!(adopted.state.has_unreplicated_writes());
 
-    let mut yielded = separate_identities(Side::Secondary);
+    let mut yielded = create_per_directory_identities(Side::Secondary);
     yielded[2].yield_to_peer_generation(Uuid::new_v4());
     assert_eq!(adopt(&yielded).1.data_state(), DataState::Outdated);
 
-    let mut torn = separate_identities(Side::Secondary);
+    let mut torn = create_per_directory_identities(Side::Secondary);
     torn[1].begin_receiving(boot_id().unwrap());
     assert_eq!(adopt(&torn).1.data_state(), DataState::Inconsistent);
 }
 
 /// Regression test: the missing directory was recorded as added, and was refused when it returned.
 #[test]
-fn separate_identities_are_not_adopted_while_a_directory_is_unavailable() {
-    let (disks, _) = adopt(&separate_identities(Side::Primary));
+fn legacy_metadata_is_not_merged_while_a_directory_is_unavailable() {
+    let (disks, _) = adopt(&create_per_directory_identities(Side::Primary));
     let locations = vec![
         Location::unavailable("data", "data".into()),
         disks.location("wal", "wal"),
@@ -335,7 +335,7 @@ fn separate_identities_are_not_adopted_while_a_directory_is_unavailable() {
 }
 
 #[test]
-fn advanced_revision_reveals_an_image_from_before_the_last_change() {
+fn rewriting_metadata_detects_disk_restored_from_before_last_change() {
     let disks = Disks::in_sync(Side::Secondary);
     let image = disks.read_files();
     let (store, identity) = disks.open(&ALL).unwrap();

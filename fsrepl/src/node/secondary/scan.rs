@@ -9,7 +9,7 @@ use crate::activity_log::RegionKey;
 use crate::conflict_copy::{self, Budget, Provenance};
 use crate::identity::ConflictScope;
 use crate::limits::SESSION_CLOSE_TIMEOUT;
-use crate::node::ctime_scan::{Finding, Scan, Span, is_changed_in};
+use crate::node::ctime_scan::{Finding, Scan, Span, is_ctime_in_periods};
 use crate::node::markers::Marker;
 use crate::node::out_of_band::whole_object_regions;
 use crate::objects::{MODIFIED_OUT_OF_BAND, Objects};
@@ -27,7 +27,7 @@ impl Secondary {
         self: &Arc<Secondary>,
         directory: &Arc<SecondaryDirectory>,
     ) -> io::Result<()> {
-        let Some(spans) = directory.scan.running_spans() else {
+        let Some(spans) = directory.scan.periods_being_scanned() else {
             return Ok(());
         };
         let (secondary, directory) = (self.clone(), directory.clone());
@@ -50,8 +50,8 @@ impl Secondary {
                 Ok(())
             }
             Ok(findings) => self
-                .preserve_findings(directory, &findings)
-                .map(|()| directory.mark_findings_dirty(spans, &findings)),
+                .save_conflict_copy_of_modified_objects(directory, &findings)
+                .map(|()| directory.mark_modified_objects_dirty(spans, &findings)),
             // Something was modified, but the extent is unknown.
             Err(_) if directory.scan.has_findings() => self.update_identity(|identity| {
                 identity.require_conflict_copy(ConflictScope::Everything);
@@ -67,7 +67,7 @@ impl Secondary {
             );
         }
         if directory.scan.has_findings() {
-            self.close_session_after_findings();
+            self.close_session_to_resync_modifications();
         }
         let objects = directory.objects.lock();
         if let Some(objects) = &*objects {
@@ -78,13 +78,13 @@ impl Secondary {
 
     /// Marks the objects that changed in `span` as dirty, so that the next session reverts them. No
     /// conflict copy is made.
-    pub fn rescan_after_unguarded_period(&self, directory: &SecondaryDirectory, span: Span) {
+    pub fn mark_out_of_band_changes_dirty(&self, directory: &SecondaryDirectory, span: Span) {
         if let Ok(findings) = self.find_modifications(directory, &[span], false)
             && !findings.is_empty()
             && !self.stopping.load(SeqCst)
         {
-            directory.mark_findings_dirty(&[span], &findings);
-            self.close_session_after_findings();
+            directory.mark_modified_objects_dirty(&[span], &findings);
+            self.close_session_to_resync_modifications();
         }
     }
 
@@ -106,7 +106,7 @@ impl Secondary {
             };
             Ok(scan.run(|finding| {
                 if is_startup {
-                    directory.scan.record_finding();
+                    directory.scan.record_modification_found();
                 }
                 findings.push(finding);
             })?)
@@ -131,7 +131,7 @@ impl Secondary {
     /// # Errors
     /// The copy failed, and the need for it could not be recorded on disk either. The objects must
     /// not be reverted.
-    fn preserve_findings(
+    fn save_conflict_copy_of_modified_objects(
         &self,
         directory: &SecondaryDirectory,
         findings: &[Finding],
@@ -148,7 +148,7 @@ impl Secondary {
             // Select by inode number, because a new replication session may discard the object IDs
             // meanwhile.
             let inodes = findings.iter().map(|finding| (finding.inode, finding.kind));
-            conflict_copy::preserve_inodes(
+            conflict_copy::save_inodes_as_conflict_copy(
                 &objects,
                 &directory.meta_dir,
                 inodes,
@@ -163,7 +163,7 @@ impl Secondary {
 
     /// Ends the session, so that the next one covers the new dirty regions, and waits until it
     /// applies no more operations.
-    fn close_session_after_findings(&self) {
+    fn close_session_to_resync_modifications(&self) {
         if let Some(session) = self.active_session() {
             let reason = "the directory was modified while replication was stopped";
             session.close_with_reason(reason.into(), "changed_underneath");
@@ -180,13 +180,13 @@ impl SecondaryDirectory {
     /// While the startup scan is running, checks each object's ctime before it is changed, and
     /// refuses all changes once an out-of-band modification has been found.
     pub(super) fn start_ctime_checks(&self, objects: &Objects) {
-        let Some(spans) = self.scan.running_spans() else {
+        let Some(spans) = self.scan.periods_being_scanned() else {
             return;
         };
         let scan = self.scan.clone();
         objects.start_ctime_checks(move |_, stat| {
-            if is_changed_in(&spans, stat) {
-                scan.record_finding();
+            if is_ctime_in_periods(&spans, stat) {
+                scan.record_modification_found();
             }
             if scan.has_findings() {
                 Err(MODIFIED_OUT_OF_BAND)
@@ -213,7 +213,7 @@ impl SecondaryDirectory {
         )
     }
 
-    fn mark_findings_dirty(&self, spans: &[Span], findings: &[Finding]) {
+    fn mark_modified_objects_dirty(&self, spans: &[Span], findings: &[Finding]) {
         let keys: Vec<RegionKey> = findings
             .iter()
             .flat_map(|finding| whole_object_regions(finding.dirty.0, finding.dirty.1))

@@ -25,7 +25,7 @@ impl Secondary {
     ///
     /// A long copy can outlast its session. The primary then repeats `request`, and the repetition
     /// waits for the first copy instead of making a second one.
-    pub(super) fn save_conflict_copy_of_modified(
+    pub(super) fn save_conflict_copy_of_files_modified_on_primary(
         &self,
         directory: &SecondaryDirectory,
         session: &Session,
@@ -77,7 +77,7 @@ impl Secondary {
     /// Saves a conflict copy of the local files that were excluded only by the `removed` patterns,
     /// then records the current patterns. Must be called before any operation from the primary is
     /// applied.
-    pub(super) fn save_conflict_copy_of_newly_included(
+    pub(super) fn save_conflict_copy_of_formerly_excluded_files(
         &self,
         directory: &SecondaryDirectory,
         removed: &Exclude,

@@ -58,7 +58,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
     for (directory, highest_id) in directories() {
         directory.activity_log.end_epoch(highest_id);
     }
-    wait_for_epoch_drain(&shared.directories);
+    wait_for_pre_checkpoint_operations(&shared.directories);
     let started = SystemTime::now();
     let mirrored = shared.in_sync_session_epoch();
     let (seq, _) = shared.primary.assigned_and_acked_seq();
@@ -107,7 +107,7 @@ fn take_checkpoint(shared: &PrimaryShared) -> bool {
 ///
 /// Otherwise, under continuous load, dirty regions would remain for one more checkpoint. That is
 /// costly after an initial sync, when the whole tree is dirty.
-fn wait_for_epoch_drain(directories: &[PrimaryDirectory]) {
+fn wait_for_pre_checkpoint_operations(directories: &[PrimaryDirectory]) {
     let deadline = Instant::now() + CHECKPOINT_SEQUENCE_TIMEOUT;
     for directory in directories {
         while !directory.activity_log.is_epoch_drained() && Instant::now() < deadline {

@@ -207,7 +207,7 @@ impl Table {
             store.remove_ids_above(floor)?;
             self.stored_count.store(store.len()? as i64, Relaxed);
         }
-        self.drop_matching(|id| id.0 > floor.0);
+        self.drop_matching_cached_entries(|id| id.0 > floor.0);
         Ok(())
     }
 
@@ -220,11 +220,11 @@ impl Table {
             store.clear(&self.current_metadata())?;
             self.stored_count.store(0, Relaxed);
         }
-        self.drop_matching(|id| id != ObjectId::ROOT);
+        self.drop_matching_cached_entries(|id| id != ObjectId::ROOT);
         Ok(())
     }
 
-    fn drop_matching(&self, should_drop: impl Fn(ObjectId) -> bool) {
+    fn drop_matching_cached_entries(&self, should_drop: impl Fn(ObjectId) -> bool) {
         let mut changes = self.changes.lock();
         changes.discard_pending(&should_drop);
         *self.evicted_epochs.lock() = EvictedEpochs::default();

@@ -256,7 +256,7 @@ fn id_can_be_rebound_to_another_file() {
 }
 
 #[test]
-fn remove_above_applies_to_memory_and_disk() {
+fn removing_ids_above_a_limit_applies_to_memory_and_disk() {
     let fixture = Fixture::new();
     let objects = fixture.open();
     let all: Vec<_> = (1000..1100)

@@ -35,7 +35,7 @@ impl ResyncTarget {
         if op.kind != kind::SYNC_NAMES {
             return Ok(());
         }
-        match self.displace_surplus_entries(objects, op) {
+        match self.set_aside_entries_absent_on_primary(objects, op) {
             // The directory is missing, possibly because there was no space to create it.
             Err(error) if is_tree_mismatch(&error) => {
                 self.unlisted.clear();
@@ -55,7 +55,7 @@ impl ResyncTarget {
 
     /// Processes one batch of a directory listing by setting aside (parking) the entries that the
     /// primary does not have, without creating anything.
-    fn displace_surplus_entries(
+    fn set_aside_entries_absent_on_primary(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -71,7 +71,7 @@ impl ResyncTarget {
         }
         if op.flags & op::MORE == 0 {
             self.displace_unlisted_entries(objects, &dir)?;
-            dir.invalidate_entries();
+            dir.discard_buffered_dir_entries();
         }
         Ok(())
     }

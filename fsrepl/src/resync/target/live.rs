@@ -40,7 +40,7 @@ pub(crate) fn is_tree_mismatch(error: &ApplyError) -> bool {
 
 impl ResyncTarget {
     /// Applies one frame of an application operation or of resync content.
-    pub fn apply_live_op(
+    pub fn apply_application_op(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -57,7 +57,7 @@ impl ResyncTarget {
         let mut touched = FlushSet::Nothing;
         self.apply_deferring_no_space_error(objects, op, |target| {
             target.run_tolerating_tree_mismatch(objects, &affected, |target| {
-                touched = target.try_apply_live_op(objects, op)?;
+                touched = target.try_apply_application_op(objects, op)?;
                 Ok(())
             })
         })?;
@@ -98,7 +98,7 @@ impl ResyncTarget {
         Ok(())
     }
 
-    fn try_apply_live_op(
+    fn try_apply_application_op(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,

@@ -241,7 +241,7 @@ impl ResyncTarget {
                     target.apply_directory_listing(objects, op)
                 })
             }
-            kind::PARK => self.apply_displace_op(objects, op),
+            kind::PARK => self.apply_move_into_unsynced_dir(objects, op),
             kind::PLACE => self.apply_move_into_synced_dir(objects, op),
             kind::SYNC_PURGE => {
                 inject_at("purge-before");
@@ -324,7 +324,7 @@ impl ResyncTarget {
         }
         if op.flags & op::MORE == 0 {
             self.displace_unlisted_entries(objects, &dir)?;
-            dir.invalidate_entries();
+            dir.discard_buffered_dir_entries();
             objects.times.set_pending_mtime(op.object, op.mtime);
             self.pending.lock().mark_resolved(op.object);
         }
@@ -461,7 +461,7 @@ impl ResyncTarget {
         }
         self.mark_dirty(std::iter::once((id, expected_kind)))?;
         if let Some(stat) = present {
-            if self.try_adopt_existing_entry(objects, dir, id, create, &path, &stat)? {
+            if self.try_assign_id_to_existing_entry(objects, dir, id, create, &path, &stat)? {
                 self.pending.lock().mark_content_unknown(id);
                 return Ok(());
             }
@@ -645,7 +645,7 @@ impl ResyncTarget {
 
     /// Assigns `id` to the object that already has this name, if it has the right type and no other
     /// ID. Returns true if the ID was assigned.
-    fn try_adopt_existing_entry(
+    fn try_assign_id_to_existing_entry(
         &self,
         objects: &Objects,
         dir: &OpenObject,
@@ -691,12 +691,12 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         let parked_as = match id_of_entry(objects, dir.as_fd(), path, inode) {
             Some(id) => displaced_entry_name(id),
-            None => self.next_anonymous_displaced_name(),
+            None => self.next_name_for_entry_without_id(),
         };
         self.displace_entry_as(objects, dir, path, &parked_as)
     }
 
-    fn next_anonymous_displaced_name(&mut self) -> CString {
+    fn next_name_for_entry_without_id(&mut self) -> CString {
         self.name_counter += 1;
         CString::new(format!("x{}", self.name_counter))
             .expect("a generated name should contain no NUL byte")
@@ -705,7 +705,7 @@ impl ResyncTarget {
     /// Gives an entry of the parking directory a name without an object ID, because the ID in its
     /// current name belongs to another object.
     fn rename_displaced_to_anonymous(&mut self, parked_as: &CStr) -> Sys<()> {
-        let other = self.next_anonymous_displaced_name();
+        let other = self.next_name_for_entry_without_id();
         let entry = open_file_or_dir(self.parked.as_fd(), parked_as)?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).collect();
         retry_with_immutable_and_append_cleared(&fds, || {
@@ -770,7 +770,7 @@ impl ResyncTarget {
     }
 
     /// Handles PARK: the primary moved an object to a directory that is not in sync yet.
-    fn apply_displace_op(
+    fn apply_move_into_unsynced_dir(
         &mut self,
         objects: &Objects,
         op: &Incoming<'_>,
@@ -787,7 +787,7 @@ impl ResyncTarget {
                 &validate_name_in(dir.id, &name.name)?,
                 &displaced_entry_name(op.object),
             )?;
-            dir.invalidate_entries();
+            dir.discard_buffered_dir_entries();
             objects
                 .times
                 .set_pending_mtime(name.parent, name.parent_mtime);
@@ -806,7 +806,7 @@ impl ResyncTarget {
             let dir = with_context("move into place", objects.get_or_open(create.parent))?;
             with_context("move into place", objects.check_ctime(&*dir))?;
             target.create_or_link_object_in_dir(objects, &dir, op.object, &create, op.offset)?;
-            dir.invalidate_entries();
+            dir.discard_buffered_dir_entries();
             objects
                 .times
                 .set_pending_mtime(create.parent, create.parent_mtime);
@@ -840,8 +840,8 @@ impl ResyncTarget {
         if names.is_empty() {
             return Ok(());
         }
-        let old_name = self.next_anonymous_displaced_name();
-        match self.rotate_displaced_dir(&old_name) {
+        let old_name = self.next_name_for_entry_without_id();
+        match self.replace_parking_directory(&old_name) {
             // The parked objects may occupy the space that is needed, so remove them synchronously.
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never_cancelled = AtomicBool::new(false);
@@ -882,7 +882,7 @@ impl ResyncTarget {
     }
 
     /// Creates a new parking directory and moves the old one into it as `old_name`.
-    fn rotate_displaced_dir(&mut self, old_name: &CStr) -> Sys<()> {
+    fn replace_parking_directory(&mut self, old_name: &CStr) -> Sys<()> {
         crate::faults::inject_at_disk_step("resync-purge")?;
         rustix::fs::mkdirat(&self.meta_dir, PARKED_TEMP, Mode::RWXU)?;
         let next = open_directory(&self.meta_dir, PARKED_TEMP)?;

@@ -74,7 +74,7 @@ fn exchange_with_excluded_name_is_replicated() {
 
 /// Mimics mail delivery: write a temporary file, link it, and remove the first name.
 #[test]
-fn file_is_replicated_while_any_link_is_included() {
+fn file_is_replicated_while_it_has_a_replicated_name() {
     let pair = create_in_sync_pair(|_| ());
     let v = &pair.primary;
     create_file_with_content(v, "mail.tmp", b"mail").unwrap();

@@ -259,7 +259,7 @@ impl Model {
         let (mut ahead, mut last) = (VecDeque::new(), false);
         loop {
             while ahead.len() < 3 && !last {
-                let mut part = file.take_part(
+                let mut part = file.take_next_range_batch(
                     ID,
                     CHUNK * (1 + self.rng.next_below(4)),
                     |at| seek_data_or_hole(&self.primary, at, false),
@@ -281,7 +281,7 @@ impl Model {
                 }
                 ahead.push_back(part);
             }
-            file.begin_part(ahead.pop_front().expect("the last part completes the pass"));
+            file.begin_range_batch(ahead.pop_front().expect("the last part completes the pass"));
             loop {
                 if self.rng.one_in(3) {
                     self.run_random_op();

@@ -118,7 +118,7 @@ impl Pipe {
             }
             let outcome = match (op.kind, &mut state.target) {
                 (30..=34 | 36, Some(target)) => target.apply_resync_op(objects, &op),
-                (_, Some(target)) => target.apply_live_op(objects, &op).map(drop),
+                (_, Some(target)) => target.apply_application_op(objects, &op).map(drop),
                 (_, None) => apply_incoming_op(objects, &op).map(drop),
             };
             state.error = outcome.err();

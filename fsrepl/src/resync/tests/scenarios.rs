@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt;
 
 const SLOTS: usize = 1024;
 
-fn run_resync_without_live_ops(pair: &mut Pair, plan: Plan) -> SessionStats {
+fn run_resync_with_idle_application(pair: &mut Pair, plan: Plan) -> SessionStats {
     let stats = pair.run_session(plan, &|| (), None).unwrap();
     assert_eq!(stats.mismatches, 0);
     pair.disconnect_replicas();
@@ -27,7 +27,7 @@ fn run_resync_without_live_ops(pair: &mut Pair, plan: Plan) -> SessionStats {
 fn create_disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
     let mut pair = Pair::new(SLOTS);
     prepare(&pair);
-    run_resync_without_live_ops(&mut pair, Plan::compare_everything());
+    run_resync_with_idle_application(&mut pair, Plan::compare_everything());
     pair.assert_equal("after the first session");
     pair
 }
@@ -36,7 +36,7 @@ fn create_disconnected_pair(prepare: impl FnOnce(&Pair)) -> Pair {
 fn resync_and_compare(pair: &mut Pair) -> SessionStats {
     let plan = pair.build_resync_plan();
     assert!(!plan.dirty.is_everything());
-    let stats = run_resync_without_live_ops(pair, plan);
+    let stats = run_resync_with_idle_application(pair, plan);
     pair.assert_equal("after the second session");
     stats
 }
@@ -168,7 +168,7 @@ fn inverted_directory_nesting_is_resynced() {
 }
 
 #[test]
-fn live_move_into_stale_descendant_succeeds() {
+fn directory_moves_into_its_former_child_during_resync() {
     // During the resync, `x` is moved from the root into `y`. Both the root and `y` are in sync,
     // but on the secondary `y` is still inside `x`.
     let mut pair = create_disconnected_pair(|pair| {
@@ -309,15 +309,15 @@ fn untracked_change_needs_a_full_comparison() {
         .unwrap();
     create_file(&pair.primary, "new").unwrap();
     let plan = pair.build_resync_plan();
-    run_resync_without_live_ops(&mut pair, plan);
+    run_resync_with_idle_application(&mut pair, plan);
     assert_eq!(pair.diff_replicas().len(), 1, "{:?}", pair.diff_replicas());
     // Size and modification time are equal, so only a content comparison finds the change.
     let mut plan = Plan::compare_everything();
     plan.hash = false;
-    assert_eq!(run_resync_without_live_ops(&mut pair, plan).content, 0);
+    assert_eq!(run_resync_with_idle_application(&mut pair, plan).content, 0);
     assert_eq!(pair.diff_replicas().len(), 1);
     assert_eq!(
-        run_resync_without_live_ops(&mut pair, Plan::compare_everything()).content,
+        run_resync_with_idle_application(&mut pair, Plan::compare_everything()).content,
         10_000
     );
     pair.assert_equal("after a full comparison");
@@ -418,7 +418,7 @@ fn file_immutable_only_on_secondary_is_resynced() {
 /// An entry that is immutable only on the secondary, and whose attributes have not been sent, must
 /// still be removed. Otherwise its replacement and everything below it would be missing.
 #[test]
-fn live_unlink_removes_entry_immutable_on_secondary() {
+fn unlink_during_resync_removes_entry_immutable_on_secondary() {
     use crate::objects::flags;
     let mut pair = create_disconnected_pair(|pair| {
         ["dir", "dir/inner"]
@@ -472,7 +472,7 @@ fn live_unlink_removes_entry_immutable_on_secondary() {
 /// its default ACL is not. Objects created in it during the resync inherit a different ACL on the
 /// secondary.
 #[test]
-fn objects_created_under_stale_default_acl_are_resynced() {
+fn objects_created_before_parent_acl_is_synced_are_resynced() {
     let mut pair = create_disconnected_pair(|pair| {
         // This file is resynced first, so the directory's default ACL is still outdated on the
         // secondary when the application continues.
@@ -506,7 +506,7 @@ fn objects_created_under_stale_default_acl_are_resynced() {
 /// such files can be matched only by name. Their directory must therefore be listed although it is
 /// not dirty.
 #[test]
-fn resync_lists_clean_parent_of_file_without_shared_id() {
+fn resync_lists_unchanged_directory_if_secondary_lacks_a_file_id() {
     let mut pair = create_disconnected_pair(|pair| {
         mkdir(&pair.primary, "dir").unwrap();
         create_file_with_content(&pair.primary, "dir/file", b"file").unwrap();
@@ -520,7 +520,7 @@ fn resync_lists_clean_parent_of_file_without_shared_id() {
 /// A file cannot be created in a directory that is immutable on the secondary, and is then renamed
 /// over another file. A second rename must not move the secondary's old file in its place.
 #[test]
-fn live_rename_does_not_move_a_stale_object() {
+fn rename_during_resync_does_not_move_secondarys_outdated_file() {
     use crate::objects::flags::LOCKING;
     let mut pair = create_disconnected_pair(|pair| {
         create_file_with_content(&pair.primary, "other", b"other").unwrap();

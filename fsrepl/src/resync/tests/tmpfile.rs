@@ -32,7 +32,7 @@ fn assert_replicated(pair: &Pair) {
 }
 
 #[test]
-fn a_large_file_does_not_disconnect_the_secondary() {
+fn linking_a_large_tmpfile_does_not_disconnect_the_secondary() {
     for during_resync in [false, true] {
         let mut pair = create_in_sync_pair();
         let volume = pair.primary.clone();
@@ -57,7 +57,7 @@ fn a_large_file_does_not_disconnect_the_secondary() {
 }
 
 #[test]
-fn a_failed_link_discards_the_staged_copy_and_can_be_repeated() {
+fn failed_tmpfile_link_discards_secondarys_copy_and_can_be_retried() {
     let pair = create_in_sync_pair();
     let id = create_tmpfile(&pair.primary, "").unwrap();
     write_by_id(&pair.primary, id, 0, b"first").unwrap();
@@ -126,7 +126,7 @@ fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
 /// Regression test: the secondary receives `O_TMPFILE` files in a staging directory, which passed
 /// on to them the default ACL that it had inherited from the root.
 #[test]
-fn a_staged_file_inherits_nothing_on_the_secondary() {
+fn tmpfile_inherits_no_default_acl_on_the_secondary() {
     let mut pair = Pair::new(1024);
     let staging = pair.secondary_root.join(META_DIR).join("unnamed");
     rustix::fs::setxattr(

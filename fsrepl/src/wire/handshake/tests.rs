@@ -261,7 +261,7 @@ fn key_mismatch_is_reported_on_both_sides() {
 }
 
 #[test]
-fn mode_mismatch_is_reported_on_both_sides() {
+fn insecure_mode_on_one_side_only_is_reported_on_both() {
     let (near, far) = handshake_with_auth(Auth::Insecure, auth_with_keys(&[1]), Channel::Ordered);
     assert!(matches!(
         (near, far),
@@ -523,7 +523,7 @@ fn record_handshake(auth: &Auth) -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn replayed_connector_is_rejected() {
+fn replayed_connector_handshake_is_rejected() {
     let auth = auth_with_keys(&[1]);
     let (recording, _) = record_handshake(&auth);
     let mut replay = Playback(&recording, 0);
@@ -534,7 +534,7 @@ fn replayed_connector_is_rejected() {
 }
 
 #[test]
-fn replayed_acceptor_receives_no_hello() {
+fn connector_sends_no_hello_to_replayed_acceptor_messages() {
     let auth = auth_with_keys(&[1]);
     let (_, recording) = record_handshake(&auth);
     let mut replay = Playback(&recording, 0);
@@ -558,7 +558,7 @@ proptest! {
 
     /// Uses plausible field values, so that the random bytes get past the greeting.
     #[test]
-    fn hostile_peer_fails_without_receiving_a_hello(
+    fn hostile_peer_fails_handshake_before_hello_message_is_sent(
         random in proptest::collection::vec(any::<u8>(), 0..600),
         status in 0u8..6, mode in 0u8..3, channel in 0u8..4,
         newest in VERSIONS.oldest - 1..=VERSIONS.newest + 1, nonce in any::<[u8; 32]>(),

@@ -233,7 +233,7 @@ fn names_exposed_through_debug_are_unchanged() {
 }
 
 #[test]
-fn inventory_detects_only_renames_that_change_the_format() {
+fn serde_name_scan_detects_only_renames_that_change_the_format() {
     let describe = |item: &str| {
         let source = format!("#[derive(serde::Serialize)] {item}");
         let mut inventory = Inventory::default();

@@ -224,7 +224,7 @@ fn load_identity_file(content: &Value) -> Identity {
 }
 
 #[test]
-fn identities_of_old_schemas_are_adopted() {
+fn replica_metadata_in_old_schemas_is_still_loaded() {
     for &(name, schema) in OLD_IDENTITY_SCHEMAS {
         let samples = read_golden(&format!("samples/{name}.txt"));
         assert!(!samples.is_empty(), "{name} has no samples");

@@ -145,7 +145,7 @@ impl World {
 
     /// Treats the early-acknowledged (write-behind) operations numbered below `before` as fully
     /// acknowledged, so that losing them from now on counts as data loss.
-    pub(super) fn mark_early_acks_as_guaranteed(&mut self, node: usize, before: u32) {
+    pub(super) fn treat_write_behind_ops_as_fully_acked(&mut self, node: usize, before: u32) {
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -160,7 +160,7 @@ impl World {
 
     pub(super) fn handle_primary_tick(&mut self, node: usize, now: Moment) {
         let profile = self.config.policy.profile;
-        self.step_engine_arbitration(node, ArbitrationEvent::Tick);
+        self.advance_engine_arbitration(node, ArbitrationEvent::Tick);
         let Some(primary) = self.primary(node) else {
             return;
         };
@@ -336,10 +336,14 @@ impl World {
         if self.defects.acks_before_grant {
             self.release_suspended_replies(node);
         }
-        self.step_engine_arbitration(node, ArbitrationEvent::Tick);
+        self.advance_engine_arbitration(node, ArbitrationEvent::Tick);
     }
 
-    pub(in crate::sim) fn step_engine_arbitration(&mut self, node: usize, event: ArbitrationEvent) {
+    pub(in crate::sim) fn advance_engine_arbitration(
+        &mut self,
+        node: usize,
+        event: ArbitrationEvent,
+    ) {
         let now = self.hosts[node].clock.local_time(self.now);
         let Some(primary) = self.primary(node) else {
             return;
@@ -442,7 +446,7 @@ impl World {
             .engine(node)
             .is_some_and(|engine| !engine.fails_requests)
         {
-            self.mark_early_acks_as_guaranteed(node, u32::MAX);
+            self.treat_write_behind_ops_as_fully_acked(node, u32::MAX);
         }
         self.remove_engine(node);
         self.send_to_daemon(node, Input::EngineExited(None));

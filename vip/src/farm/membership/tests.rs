@@ -230,7 +230,7 @@ impl SimFarm {
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 #[test]
-fn new_farm_accepts_all_buckets() {
+fn new_farm_assigns_every_client_to_exactly_one_server() {
     for servers in [2, 3, 5, 32] {
         let mut farm = SimFarm::new(servers);
         farm.run_for(SETTLE_TIME);
@@ -240,7 +240,7 @@ fn new_farm_accepts_all_buckets() {
 }
 
 #[test]
-fn single_server_accepts_all_until_others_join() {
+fn single_server_serves_all_clients_until_others_join() {
     let mut farm = SimFarm::new(3);
     farm.kill_server(0);
     farm.kill_server(1);
@@ -536,7 +536,7 @@ proptest! {
     /// Under any sequence of crashes, restarts and drains, no bucket is accepted by two servers,
     /// and the farm converges.
     #[test]
-    fn no_bucket_is_accepted_by_two_servers(faults in prop::collection::vec(arbitrary_fault(4), 1..12), rng_state in any::<u64>()) {
+    fn no_client_is_accepted_by_two_servers(faults in prop::collection::vec(arbitrary_fault(4), 1..12), rng_state in any::<u64>()) {
         let mut farm = SimFarm::new(4);
         farm.rng_state = rng_state;
         farm.run_for(SETTLE_TIME);

@@ -619,7 +619,7 @@ pub fn build_router(console: Arc<Console>) -> Router {
 }
 
 fn build_openapi_description() -> Value {
-    setup::add_setup_routes(build_api_routes().into_empty_router_keeping_openapi())
+    setup::add_setup_routes(build_api_routes().drop_routes_but_keep_openapi())
         .build_openapi_document()
 }
 
@@ -1246,7 +1246,7 @@ async fn collect_support_bundles(
 /// Removes the fields that the page never shows and those that change continuously, so that the
 /// feed reports only real changes.
 fn strip_volatile_fields(mut status: status::ClusterStatus) -> status::ClusterStatus {
-    operator::status::zero_heartbeat_age_of_healthy_links(&mut status.nodes);
+    operator::status::reset_heartbeat_age_of_healthy_links(&mut status.nodes);
     status
         .modules
         .iter_mut()
