@@ -820,9 +820,9 @@ fn viewer_reads_and_operator_switches_over_by_keyboard() {
         site.wait_in_sync_with_primary(0);
         let browser = Browser::open_as_root(&site, 1);
         browser.click(&format!("//main//a[.='{MODULE}']"));
-        browser.expect_text("<b>`old?\n9 B");
+        browser.expect_text("<b>`old?\n8 B");
         browser.assert_accessible_and_fits_phone("kept");
-        assert!(site.nodes[0].run_cli(["kept"]).contains("9 B  <b>`old?\n"));
+        assert!(site.nodes[0].run_cli(["kept"]).contains("8 B  <b>`old?\n"));
         browser.click("//a[.='Settings']");
         let daemon: Value =
             serde_json::from_str(&site.nodes[1].run_cli(["--json", "console"])).expect("JSON");

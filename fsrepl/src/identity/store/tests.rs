@@ -102,8 +102,11 @@ fn rolled_back_directory_makes_the_replica_inconsistent() {
     for (index, name) in ALL.iter().enumerate() {
         let disks = Disks::in_sync(Side::Primary);
         let image = disks.read_files();
-        disks.update(&ALL, begin_generation);
-        let newest = disks.update(&ALL, |_| ());
+        let (store, identity) = disks.open(&ALL).unwrap();
+        let mut newest = identity.unwrap();
+        begin_generation(&mut newest);
+        store.store(&newest).unwrap();
+        store.advance_revision(&newest);
         fs::write(disks.identity_file(name), &image[index]).unwrap();
         // Recording another change must not erase the evidence.
         let loaded = disks.update(&ALL, |_| ());
