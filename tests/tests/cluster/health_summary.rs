@@ -195,7 +195,7 @@ fn missing_directory_is_reported() {
             code != Some(0) && output.contains("inner"),
             "{code:?} {output}"
         );
-        let (_, output) = wait_for_health_code(&site, 0, "peer_cannot_follow");
+        let (_, output) = wait_for_health_code(&site, 0, "peer_directory_unavailable");
         assert!(output.contains("inner"), "{output}");
         fs::create_dir(dir_on_b).expect("create the directory on the other node");
         site.wait_in_sync_with_primary(0);

@@ -19,7 +19,8 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The reason codes of a waiting node that cannot proceed until an operator intervenes or the other
 /// node returns.
-const BLOCKING_REASON_CODES: [&str; 16] = [
+const BLOCKING_REASON_CODES: [&str; 17] = [
+    "directory_unavailable",
     "first_start",
     "split",
     "unrelated",
