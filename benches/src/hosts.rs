@@ -118,8 +118,8 @@ impl Drop for Relay {
 
 fn accept_connections(listener: &TcpListener, to: SocketAddr, delay: &Arc<AtomicU64>) {
     while let Ok((near, _)) = listener.accept() {
-        // If the server is not listening yet, close the client's connection, which resembles a
-        // refusal.
+        // If the server is not listening yet, close the client's connection. To the client, this
+        // resembles a refused connection.
         let Ok(far) = TcpStream::connect(to) else {
             continue;
         };

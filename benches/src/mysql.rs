@@ -1,6 +1,6 @@
-//! MySQL servers for the `sysbench` benchmark. In the `peer` configuration the server has a
-//! semisynchronous replica on host B; in every other configuration it runs alone in that
-//! configuration's directory.
+//! MySQL servers for the `sysbench` benchmark. In the `peer` benchmark configuration, which
+//! measures MySQL's own replication, the server has a semisynchronous replica on host B. In every
+//! other configuration it runs alone in that configuration's directory.
 
 use crate::hosts::{Host, run_and_capture_stdout};
 use crate::options::BenchConfig;
@@ -58,7 +58,8 @@ pub struct Database {
 }
 
 impl Database {
-    /// Starts a server on a copy of the loaded tables, in the directory of the given configuration.
+    /// Starts a server in the directory of the given benchmark configuration, on a copy of the
+    /// template data directory that holds sysbench's tables.
     pub fn start(rig: &Rig, config: BenchConfig) -> Result<Database> {
         let seed = rig.path_in_benchmark_dir("mysql-seed");
         if !seed.exists() {
@@ -151,7 +152,8 @@ impl Database {
         self.replica.iter().chain([&self.source])
     }
 
-    /// InnoDB has no checkpoint statement, but it flushes at once if no dirty pages are allowed.
+    /// Forces a checkpoint. InnoDB has no statement for that, but it flushes at once when its limit
+    /// for dirty pages is set to 0.
     fn flush_dirty_pages(&self) -> Result<()> {
         for instance in self.instances() {
             instance.run_sql(

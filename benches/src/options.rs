@@ -4,8 +4,8 @@ use clap::{Parser, ValueEnum};
 use serde::Serialize;
 use std::path::PathBuf;
 
-/// The CPU configuration during a measurement. Results for the same code differ by a factor of five
-/// between regimes.
+/// The CPU setting during a measurement. Results for the same code differ by a factor of five
+/// between these settings.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Regime {

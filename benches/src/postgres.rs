@@ -229,8 +229,8 @@ impl Database {
         self.run_sql("CHECKPOINT").map(drop)
     }
 
-    /// Copies the database cluster to host B and makes commits wait for the standby's flush, just
-    /// as fsync waits for both disks with `ack = memory`.
+    /// Copies the database cluster to a standby on host B and makes commits wait for the standby's
+    /// flush. This matches understudy with `ack = memory`, where fsync waits for both disks.
     fn add_standby(&mut self, rig: &mut Rig) -> Result<()> {
         let primary = rig.hosts().a.socket_addr(PORT);
         rig.add_latency_relay(PORT, primary)?;

@@ -369,7 +369,8 @@ const IDLE_DIRTY_LIMIT: u64 = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(360);
 /// The `statfs` type of a FUSE file system.
 const FUSE_SUPER_MAGIC: rustix::fs::FsWord = 0x6573_5546;
-/// The file that is written on the primary and expected on the secondary.
+/// The file that is written on the primary and then looked up on the secondary, to check that
+/// replication works.
 const PROBE_FILE: &str = ".bench-probe";
 
 /// A running `understudy mount`.
@@ -610,8 +611,8 @@ impl Pair {
             })
     }
 
-    /// Returns true if the primary has reported `PRIM` since its output was last read. Consumes
-    /// that output.
+    /// Returns true if the primary has printed the state `PRIM` (in sync) since its output was last
+    /// read. Consumes that output.
     pub fn is_in_sync(&self) -> bool {
         self.primary
             .server()

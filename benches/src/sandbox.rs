@@ -18,7 +18,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 
-/// The first argument of the inner process.
+/// The first argument with which this program re-executes itself inside the sandbox's namespaces.
 pub const INNER: &str = "__inner";
 const LOCK_FILE: &str = "lock";
 /// Candidate mount points for the data directory. Other users (PostgreSQL has its own) can access
@@ -69,8 +69,8 @@ fn remove_stale_run_dirs(parent: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Runs the inner process with the same arguments and cleans up after it. Called in the outer
-/// process.
+/// Re-executes this program with the same arguments inside private namespaces, and cleans up after
+/// it. Called in the original (outer) process.
 pub fn run_in_namespaces(parent: &Path, binary: &Path) -> Result<u8> {
     if !rustix::process::getuid().is_root() {
         bail!("namespaces and mounts require root; run the benchmarks as root");

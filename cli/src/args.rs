@@ -68,7 +68,7 @@ impl Global {
         .map(Path::new))
     }
 
-    /// Returns the directories to pass to an engine.
+    /// Returns the state and run directories, which a replication engine needs.
     pub fn runtime_dirs(&self) -> RuntimeDirs {
         RuntimeDirs {
             state: self.state.clone(),

@@ -1,4 +1,4 @@
-//! The only place where this crate calls the entry points of the data plane.
+//! The only place where this crate calls the entry points of the replication engine (`fsrepl`).
 
 use fsrepl::report::{Failure, FailureKind};
 use fsrepl::wire::keys::{Auth, KeyRing};

@@ -85,8 +85,8 @@ pub enum DaemonStart {
 /// The polling interval while the daemon restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Enables and starts one of the product's units. Returns false if systemd does not manage it on
-/// this machine.
+/// Enables and starts one of understudy's systemd units. Returns false if systemd does not manage
+/// that unit on this machine.
 pub fn start_systemd_unit(global: &Global, unit: &str) -> Result<bool, Failure> {
     // The systemd units use the default directories, so they cannot be used if others were
     // specified.

@@ -67,7 +67,7 @@ pub fn create_event_reporter(json: bool) -> Reporter {
     })
 }
 
-/// Renders events and numbers the state lines.
+/// Renders an engine's events, and gives each line that reports a state change a sequence number.
 struct Printer {
     json: bool,
     seq: u64,

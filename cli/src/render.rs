@@ -345,7 +345,8 @@ pub fn render_pending_conflict_copy(name: &str, node: Option<&str>, copy: &Pendi
     ])
 }
 
-/// Describes a directory in which waiving the conflict copy would discard data.
+/// Describes the data in one directory that would be lost if the resync ran without first making a
+/// conflict copy (`kept waive`).
 pub fn render_data_at_risk(node: &str, data: &DataAtRisk) -> String {
     let mut lines = vec![
         format!("{} on {node}", data.path.display()),

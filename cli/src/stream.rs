@@ -20,7 +20,7 @@ const CHUNK_LEN: usize = 4096;
 /// waiting until the reader resumes.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// A lossy writer for one output stream.
+/// A writer for one output stream that drops lines rather than block.
 pub struct LossyWriter {
     state: Mutex<State>,
     /// Whether to insert a note about dropped lines when writing resumes. It is off for

@@ -26,7 +26,7 @@ pub use crate::ping::ping;
 /// The minimum timeout of one request on one network. The peer must write to its disk before it
 /// responds.
 const MIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// The bounds of the polling interval.
+/// The minimum and maximum interval at which a pending arbitration is re-evaluated.
 const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(50));
 
 /// The configured quorum and the settings needed to reach it.
@@ -51,8 +51,8 @@ pub enum QuorumClient {
 }
 
 impl QuorumClient {
-    /// Builds the settings from the configuration of `cluster`, reading the witness's key file.
-    /// `state` is the node's state directory.
+    /// Builds the quorum settings from the configuration of `cluster`, reading the witness's key
+    /// file. `state` is the node's state directory.
     pub fn from_config(
         configured: &config::Quorum,
         cluster: &str,
@@ -89,12 +89,13 @@ pub struct ArbiterSettings {
     pub local: NodeIdentity,
     /// The peer's node ID.
     pub peer: NodeId,
-    /// The addresses of the peer's daemon, in network order.
+    /// The addresses of the peer's daemon, one per network, in the configured order of the
+    /// networks.
     pub peer_addresses: Vec<SocketAddr>,
     /// The cluster's keys.
     pub keys: SharedKeys,
-    /// The current serial number of each node. A peer with an older number is a server that has
-    /// been replaced, and is rejected.
+    /// The serial number of each node, which is raised when its server is replaced. A peer that
+    /// presents a lower number is a replaced server and is rejected.
     pub serials: Serials,
     /// The module's name.
     pub module: String,
@@ -121,8 +122,8 @@ pub enum ArbiterDecision {
     Granted {
         /// The party that granted the request.
         by: Granter,
-        /// The generations that the peer has abandoned in favour of this one. They must be recorded
-        /// as past generations.
+        /// The data generations that the peer had requested for itself and has now abandoned. They
+        /// must be recorded as past generations.
         superseded: Vec<Generation>,
     },
     /// The request was refused, because the peer has newer data or another generation has already
@@ -131,8 +132,8 @@ pub enum ArbiterDecision {
         /// The reason, for the operator.
         reason: String,
     },
-    /// No response arrived within [`Profile::suspend_timeout`]. Suspended requests must fail, and
-    /// arbitration may be retried.
+    /// No response arrived within [`Profile::suspend_timeout`]. Suspended I/O requests must fail,
+    /// and arbitration may be retried.
     SuspendTimeout,
     /// The caller cancelled the request.
     Cancelled,
@@ -146,7 +147,7 @@ pub struct ClusterArbiter {
     /// One client for each network. All are queried concurrently.
     peers: Vec<Arc<Client>>,
     quorum: QuorumHandle,
-    /// `None` unless fencing takes the place of a quorum.
+    /// Powers off the peer. `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
 }
 

@@ -196,7 +196,7 @@ fn witness_decides_when_the_peer_is_unreachable() {
         keys: ring.into(),
     };
     let arbiter = ClusterArbiter::new(arbiter_settings(vec![dead], quorum));
-    // The witness has no record of the module, so it grants nothing.
+    // The witness has no record of the module, so it does not permit the new generation.
     let waits = AtomicUsize::new(0);
     let decision = arbiter.request_new_generation(
         SET,

@@ -33,7 +33,7 @@ struct Record {
     /// The boot ID. The times in this record are on the monotonic clock of that boot.
     boot: String,
     attempt: Attempt,
-    /// The error of the latest attempt that has ended.
+    /// The error of the latest completed fencing attempt, if it failed.
     error: Option<String>,
 }
 
@@ -189,9 +189,8 @@ impl Fencer {
 
     fn read_latest_record(&self) -> Option<Record> {
         let shared = Record::read(&state_file_path(&self.run, self.peer, AGENT));
-        // Take the newer of the two records, in the shared file and in memory. `max_by_key` returns
-        // the last element on a tie, so the copy in memory, which is then at least as current,
-        // comes last.
+        // Take the newer of the record in the shared file and the one in memory. On a tie, the one
+        // in memory is at least as current, so it is listed last, where `max_by_key` prefers it.
         [shared, self.latest.lock().clone()]
             .into_iter()
             .flatten()

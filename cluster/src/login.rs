@@ -329,8 +329,8 @@ impl Authenticator {
     }
 }
 
-/// The lifetime of a console session. Sessions opened with a login link are shorter, because only a
-/// change of the cluster key can end them early.
+/// The lifetime of a console session. Sessions opened with a single-use login link are shorter,
+/// because only a change of the cluster key can end them early.
 const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 const LINK_SESSION_LIFETIME: Duration = Duration::from_secs(3600);
 

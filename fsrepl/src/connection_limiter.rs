@@ -121,8 +121,8 @@ impl EvictionPolicy {
         Some((self.next, evicted))
     }
 
-    /// Marks `ip` as trusted, if the table has capacity. Slot `number` is then counted against that
-    /// address.
+    /// Marks `ip` as trusted, unless the table of trusted addresses is full. The connection in slot
+    /// `number` then counts towards the limit of that address.
     fn trust_address(&mut self, number: Option<u64>, ip: IpAddr, now: Instant) {
         let ip = ip.to_canonical();
         if !self.trusted.contains_key(&ip) {

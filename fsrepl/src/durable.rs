@@ -123,7 +123,7 @@ mod tests {
     }
 
     /// Regression test: with a full disk, an operator's stop was lost at the next boot, and a
-    /// witness could not grant any request.
+    /// witness could not grant any failover request.
     #[test]
     fn rewriting_reuses_the_same_inodes() {
         use std::os::unix::fs::MetadataExt;

@@ -60,7 +60,8 @@ pub fn inject_at(name: &str) {
 /// can list the steps of a procedure with `UNDERSTUDY_TEST_STEP=trace`.
 ///
 /// `UNDERSTUDY_TEST_STEP_FILE=FILE` takes the same setting from FILE, so that a test can arm a
-/// running process. Steps are counted only while the file exists, and the fault removes it.
+/// running process. Steps are counted only while the file exists, and the file is removed when the
+/// fault triggers.
 ///
 /// # Errors
 /// The injected error. Release builds never fail.
@@ -89,7 +90,7 @@ pub fn inject_at_disk_step(name: &str) -> Result<(), Errno> {
     }
     print(format!("test fault: {setting}\n"));
     if let Some(file) = file {
-        // The file is absent if the setting came from the environment.
+        // Ignore errors: there is no file if the setting came from `UNDERSTUDY_TEST_STEP`.
         let _ = std::fs::remove_file(file);
     }
     match fault {

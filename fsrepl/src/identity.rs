@@ -31,8 +31,8 @@ pub use crate::objects::META_DIR;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LeaseHolder {
-    /// This node may start the next generation without consent, because the peer has recorded that
-    /// it may not start one.
+    /// This node may start the next generation without the peer's consent, because the peer has
+    /// durably given up the right to start one.
     Here,
     /// The quorum decides which node may start the next generation.
     Quorum,
@@ -61,7 +61,7 @@ pub struct Identity {
     pub history: Vec<Uuid>,
     /// The durable sync state. Change it only through the transition methods of `ReplicaState`.
     pub state: ReplicaState,
-    /// Whether data must be preserved before the next resync.
+    /// Whether local data must be saved as a conflict copy before the next resync.
     pub conflict_copy: ConflictCopy,
     /// The kernel's boot ID at the time when the node last began a generation, began a resync or
     /// became in sync.
@@ -69,8 +69,8 @@ pub struct Identity {
     /// The number of checkpoints that both nodes completed together. It never decreases, so a disk
     /// that was rolled back has a lower count than its peer.
     pub checkpoint: u64,
-    /// The number of the last replication session with the peer. Both nodes record it before the
-    /// session starts, which exposes a disk that was rolled back to an earlier time.
+    /// The sequence number of the last replication session with the peer. Both nodes record it
+    /// before the session starts, which exposes a disk that was rolled back to an earlier time.
     #[serde(default)]
     pub session: u64,
     /// When the pair was last in sync (RFC 3339).
@@ -79,7 +79,8 @@ pub struct Identity {
     #[serde(default)]
     #[serde(rename = "led")]
     pub primary_generations: Vec<Uuid>,
-    /// A generation that this node has requested and for which it has no response yet.
+    /// A generation that this node has asked the peer or the quorum for permission to start,
+    /// without a response so far.
     #[serde(default)]
     pub intent: Option<Uuid>,
     /// Generations that this node requested and then abandoned.
@@ -193,7 +194,8 @@ impl Identity {
         }
     }
 
-    /// Records that both replicas are equal and flushed. Change tracking counts from here.
+    /// Records that both replicas are equal and flushed. From now on, the activity log tracks
+    /// changes relative to this state.
     pub fn record_in_sync(&mut self, side: Side, boot: String) {
         self.base = self.current;
         self.state = ReplicaState::in_sync(side);
@@ -284,8 +286,8 @@ impl Identity {
 
     /// Starts generation `next` in boot `boot`, without the peer.
     ///
-    /// `superseded` lists the generations that were claimed and abandoned in favour of `next`. They
-    /// enter the history so that they are not mistaken for a competing history.
+    /// `superseded` lists the generations that a node requested and then abandoned in favour of
+    /// `next`. They enter the history so that they are not mistaken for a competing history.
     pub fn begin_generation(&mut self, next: Uuid, superseded: &[Uuid], boot: String) {
         let was_primary = self.state.role() == Role::Primary;
         let previous = std::mem::replace(&mut self.current, next);
@@ -316,8 +318,9 @@ impl Identity {
         }
         self.mark_directories_current();
         // This node's data is now authoritative and will not be overwritten, so a pending conflict
-        // copy is no longer required. If that copy was to cover the whole directory, force a full
-        // comparison, so that a conflict copy after a later split brain covers everything too.
+        // copy is no longer required. If that copy was to contain the whole directory, the activity
+        // log is incomplete. Keep that fact by forcing a full comparison, so that a conflict copy
+        // after a later split brain also contains everything.
         if let ConflictCopy::Required {
             scope: ConflictScope::Everything,
             ..
@@ -392,8 +395,9 @@ impl Identity {
     /// both replicas were equal.
     pub fn record_rollback(&mut self, source_generation: Uuid) {
         self.state = ReplicaState::rolled_back();
-        // A snapshot is taken only if every directory is complete or has just been added, so a
-        // directory whose first copy is unfinished goes back to `Added`.
+        // Reset directories whose initial sync is unfinished to `Added`. That was their state at
+        // the time of the snapshot, which is taken only if every directory is complete or newly
+        // added.
         for member in &mut self.directories {
             if member.state == MemberState::Receiving {
                 member.state = MemberState::Added;

@@ -139,8 +139,9 @@ pub const ACTIVITY_LOG_SLOTS_MIN: usize = 16;
 pub const ACTIVITY_LOG_SLOTS_MAX: usize = 1 << 20;
 /// Maximum records per write of the activity log.
 pub const ACTIVITY_LOG_BATCH: usize = 16;
-/// The number of regions activated in the activity log's current epoch (normally one checkpoint
-/// interval) above which neighbouring objects are marked dirty together (a burst).
+/// A burst begins once more than this many regions have been activated in the activity log's
+/// current epoch (normally one checkpoint interval). During a burst, neighbouring objects are
+/// marked dirty together.
 pub const ACTIVITY_LOG_BURST_AFTER: u32 = 1024;
 /// During a burst (see [`ACTIVITY_LOG_BURST_AFTER`]), a group of 256 objects is marked dirty as a
 /// whole once this many regions in it have been activated.
@@ -160,8 +161,8 @@ pub const ACTIVITY_LOG_WALK_AHEAD: u64 = 15;
 /// When many files are written in random order, the first extents of this many objects with
 /// adjacent IDs are marked dirty together, which saves activity log writes.
 pub const ACTIVITY_LOG_NEIGHBOURS: u64 = 16;
-/// The number of activated first extents in a group of [`ACTIVITY_LOG_NEIGHBOURS`] objects at which
-/// the whole group is marked dirty.
+/// Once this many objects in a group of [`ACTIVITY_LOG_NEIGHBOURS`] have a dirty first extent, the
+/// first extents of the whole group are marked dirty.
 pub const ACTIVITY_LOG_NEIGHBOURS_AFTER: u32 = 4;
 /// A dirty region that is unused for this many activity log epochs (normally one per checkpoint) is
 /// cleared even if its slot is not needed.
@@ -185,7 +186,8 @@ pub const STALE_MOUNTS: usize = 32;
 pub const STALE_PROBE: Duration = Duration::from_secs(2);
 /// Clones of the replica's mount that are held to restore it after an external unmount.
 pub const SPARE_MOUNTS: usize = 2;
-/// Maximum foreign mounts over a replicated directory that are moved to another path.
+/// Maximum mounts that other programs placed over a replicated directory and that the engine moves
+/// to another path.
 pub const MAX_RELOCATED_MOUNTS: usize = 8;
 /// Maximum externally detached mounts that are remembered, so that their users can be listed when
 /// the engine exits.
@@ -232,7 +234,8 @@ pub const STREAM_BATCH: usize = 64 * 1024;
 /// Encrypted bytes in the send queue at which writers block. The last frame appended may exceed it,
 /// and one batch of the same size may be in transmission.
 pub const SEND_QUEUE_BYTES: usize = 256 * 1024;
-/// Longest time for which a write that was acknowledged early waits to be sent with later ones.
+/// Longest time for which a write that was already acknowledged to the application is buffered, to
+/// be sent to the secondary together with later ones.
 pub const SEND_DELAY: Duration = Duration::from_millis(20);
 /// Batches that one writer sends before it hands the send queue over to its background thread.
 pub const INLINE_SENDS: usize = 4;
@@ -251,8 +254,8 @@ pub const RESYNC_QUERY_BYTES: usize = 4 * RESYNC_CHUNK;
 /// Maximum dirty regions per response. At 16 bytes each plus encoding overhead, they stay below
 /// [`FRAME_BODY`].
 pub const RESYNC_MARKS: usize = 16 * 1024;
-/// Maximum bytes sent without comparison, after at least half as many were found to differ.
-/// Comparison then resumes.
+/// Maximum bytes that a resync sends without comparing them, before it compares again. It skips
+/// the comparison only after at least half as many bytes were found to differ.
 pub const RESYNC_MAX_UNCOMPARED: u64 = 256 * 1024 * 1024;
 /// Maximum objects covered by one query to the secondary.
 pub const RESYNC_ROUND: usize = 512;
@@ -260,7 +263,8 @@ pub const RESYNC_ROUND: usize = 512;
 pub const RESYNC_ROUND_BYTES: u64 = 8 * 1024 * 1024;
 /// The number of pipelined content queries. Their responses arrive while content is being sent.
 pub const RESYNC_PIPELINE_DEPTH: usize = 2;
-/// Maximum ID ranges in one response that lists recreated objects.
+/// Maximum ID ranges in one response that lists the objects that the secondary recreated during a
+/// resync.
 pub const RESYNC_CREATED_RANGES: usize = 8 * 1024;
 /// How often an operation may fail to apply to one object before the session is closed.
 pub const RESYNC_MAX_OBJECT_FAILURES: u32 = 3;
@@ -275,7 +279,8 @@ pub const RESYNC_STALL_BACKOFF: Duration = Duration::from_secs(60);
 pub const RESYNC_WINDOW: usize = 4 * 1024 * 1024;
 /// Maximum bytes of object details, or of names, in one verify response.
 pub const VERIFY_RESPONSE_BYTES: usize = 256 * 1024;
-/// A verify response ends with the directory that brings the number of hashed names to this limit.
+/// Soft limit on the directory entries hashed for one verify response. The directory that reaches
+/// the limit is still completed.
 pub const VERIFY_NAMES: usize = 64 * 1024;
 /// Holes of at least this many bytes are compared as holes instead of by block digests.
 pub const VERIFY_HOLE: u64 = 1024 * 1024;
@@ -289,7 +294,7 @@ pub const VERIFY_RANGES: usize = 64;
 /// Maximum dirty regions that a repair creates. If more are needed, everything is compared.
 pub const VERIFY_MARKS: usize = 16 * 1024;
 /// Maximum encoded size of the objects and names that one conflict copy request lists. Beyond it,
-/// the whole replica is preserved.
+/// the whole replica is saved as a conflict copy.
 pub const VERIFY_SELECTION_BYTES: usize = 768 * 1024;
 /// Maximum attempts to compare objects again after their repair. Retries are needed because
 /// repairing another directory of the module restarts the replication session, which interrupts the
@@ -363,7 +368,7 @@ pub const MAX_MANIFEST_BYTES: u64 = 1024 * 1024;
 /// empty it. Repeated passes are needed only while a process keeps writing to the directory.
 pub const CONFLICT_COPY_MAX_PASSES: usize = 8;
 /// Without reflinks, a tree of up to this many bytes is copied completely. Of a larger tree, only
-/// the changes are preserved.
+/// the changes are copied.
 ///
 /// The other node has no redundancy during the copy, which takes a few minutes at 200 MB/s.
 pub const CONFLICT_COPY_MAX_FULL_BYTES: u64 = 32 << 30;
@@ -371,7 +376,8 @@ pub const CONFLICT_COPY_MAX_FULL_BYTES: u64 = 32 << 30;
 pub const CONFLICT_COPY_CHUNK: usize = 1 << 20;
 /// Maximum conflict copies reported to the peer. The newest are reported.
 pub const MAX_REPORTED_CONFLICT_COPIES: usize = 16;
-/// The number of most recently modified files that are listed for a tree.
+/// The number of most recently modified files that are listed in the summary of a directory tree,
+/// such as a conflict copy.
 pub const NEWEST_FILES: usize = 5;
 /// Maximum characters in the path of each of the [`NEWEST_FILES`] most recently modified files.
 pub const NEWEST_PATH_CHARS: usize = 120;
@@ -409,7 +415,8 @@ pub const OBJECTS_PENDING_MAX: usize = 64 * 1024;
 pub const OBJECTS_CACHE: usize = 16 * 1024 * 1024;
 /// Bytes preallocated beyond the end of the database file.
 pub const OBJECTS_PREALLOCATION: u64 = 1024 * 1024;
-/// ID ranges up to this size are looked up individually instead of by scanning the whole cache.
+/// For a range of up to this many object IDs, each ID is looked up individually instead of scanning
+/// the object table's whole cache.
 pub const OBJECTS_RANGE: u64 = 8 * 1024;
 
 /// How long a secondary that stops accepting replication waits for its current session to close.

@@ -275,8 +275,8 @@ pub enum QueryRequest {
     Stats(Vec<ObjectId>),
     /// Requests the dirty regions of the secondary's activity log, starting at this index.
     Marks(u64),
-    /// Requests the objects that this session's resync has recreated, or whose content is
-    /// uncertain, since the previous such request.
+    /// Requests the objects that this session's resync has recreated on the secondary, or whose
+    /// content there is unknown. Objects that were already reported are omitted.
     #[serde(rename = "Made")]
     Created,
     /// Requests a conflict copy before the resync, because the primary was modified out of band.
@@ -315,7 +315,7 @@ pub enum QueryRequest {
 /// The objects of one replica that go into a conflict copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selection {
-    /// The whole replica is selected, because the lists would not fit into one request.
+    /// The whole replica is selected, because `objects` and `names` would not fit into one request.
     pub everything: bool,
     /// Objects whose content or attributes differ. A directory's entries are not included.
     pub objects: std::collections::BTreeSet<ObjectId>,
@@ -353,7 +353,7 @@ pub enum PreserveFailure {
     /// The connection closed before the secondary responded.
     #[serde(rename = "preserve_interrupted")]
     Interrupted,
-    /// Any other error, including codes of other versions.
+    /// Any other error, including unknown codes from a peer that runs another version.
     #[serde(rename = "preserve_failed", other)]
     Other,
 }
@@ -403,7 +403,7 @@ pub enum QueryResult {
     Marks {
         /// The regions, encoded as in [`crate::activity_log::RegionKey`].
         keys: Vec<(u64, u64)>,
-        /// The ID high-water mark. Objects above it may differ in every respect.
+        /// The ID high-water mark. Objects with higher IDs count as entirely dirty.
         #[serde(rename = "birth_floor")]
         id_high_water_mark: ObjectId,
         /// Whether more pages follow.

@@ -20,11 +20,11 @@ pub use check::{
 pub use state::{Observed, read_all_registers, read_register};
 pub use work::{OpHistory, OpObserver, Workload};
 
-/// The number of slots in each slot file.
+/// The number of slots (fixed ranges that are overwritten in place) in each thread's file.
 pub const SLOTS: usize = 16;
 /// The size of a slot in bytes.
 pub const SLOT: usize = 512;
-/// The number of published names per thread.
+/// The number of file names per thread that are created by rename and later unlinked.
 pub const NAMES: usize = 4;
 
 /// A location in the tree whose content encodes a version number.
@@ -41,12 +41,14 @@ pub enum Register {
 /// One operation on a register. Its version is its position in the register's list, starting at 1.
 #[derive(Clone, Copy, Debug)]
 pub struct Op {
-    /// The counter value when the operation was issued.
+    /// The logical time at which the operation was issued. Logical time is a counter that all
+    /// threads of the workload share.
     pub issued: u64,
-    /// The counter value after it was acknowledged, or `u64::MAX` until then.
+    /// The logical time at which the operation was acknowledged, or `u64::MAX` if it has not been
+    /// acknowledged yet.
     pub acknowledged: u64,
     /// True if the operation is an unlink, which leaves nothing to observe.
     pub removes: bool,
-    /// True if the operation was acknowledged by fsync.
+    /// True if the operation was also flushed with fsync before it was acknowledged.
     pub flushed: bool,
 }

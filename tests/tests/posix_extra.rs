@@ -219,8 +219,8 @@ fn xattrs_and_their_permissions_match_plain_directory() {
 #[test]
 fn inode_flags_are_enforced() {
     with_dir_pair("flags", |dirs| {
-        // Normalise the messages, because the mount rejects the first change where a plain
-        // directory rejects the open.
+        // Normalise the messages, because a plain directory rejects opening a protected file for
+        // writing, whereas the mount rejects only the first modification.
         dirs.assert_same_in_both_dirs(
             "{ echo data > f; chattr +i f; rm -f f; mv f g; ln f g; chmod 600 f; touch f; \
              truncate -s 0 f; cat f; chattr -i f\n\

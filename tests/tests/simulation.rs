@@ -1,4 +1,5 @@
-//! Runs random histories of a cluster in virtual time; see `tests::sim`.
+//! Runs random histories (sequences of faults) of a simulated cluster in virtual time; see
+//! `tests::sim`.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -7,8 +8,8 @@ use tests::sim::{Defects, Plan, Rule, Simulator, Verbosity, defects};
 
 mod transcripts;
 
-/// The number of histories in the full tier, which take about a minute. `UNDERSTUDY_SOAK=N`
-/// multiplies it by N.
+/// The number of simulated fault sequences in the full test tier, which take about a minute.
+/// `UNDERSTUDY_SOAK=N` multiplies it by N.
 const HISTORIES: u64 = 30_000;
 
 #[test]
@@ -39,7 +40,7 @@ fn no_simulated_fault_sequence_violates_a_guarantee() {
     );
 }
 
-/// The number of histories with fencing instead of a quorum, in the full tier.
+/// The number of simulated fault sequences with fencing instead of a quorum, in the full test tier.
 const FENCING_HISTORIES: u64 = 6_000;
 
 /// Unlike other clusters without a witness, a cluster with fencing must never have a split brain.
@@ -86,7 +87,8 @@ fn faulty_fencing_is_caught() {
     }
 }
 
-/// The number of histories within which a known defect must be detected.
+/// The number of simulated fault sequences within which a deliberately injected defect must be
+/// detected.
 const CONTROL_HISTORIES: u64 = 20_000;
 
 /// The rules that are violated when acknowledged operations are missing on a serving node.

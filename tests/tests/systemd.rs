@@ -381,7 +381,7 @@ fn build_debian_package() -> PathBuf {
         .expect("a Debian package")
 }
 
-/// Both servers and the third host.
+/// Both servers and the host that runs the client.
 struct Pair {
     hub: Host,
     nodes: [Machine; 2],
@@ -608,7 +608,8 @@ impl Machine {
         stdout
     }
 
-    /// Starts an invitation and returns its code.
+    /// Runs `understudy invite` and returns the code with which another machine can join the
+    /// cluster.
     fn start_invitation(&self) -> String {
         self.run_shell_command(
             ": > /run/invite; (understudy invite; echo ended with $?) >> /run/invite 2>&1 &",

@@ -534,8 +534,8 @@ fn rejected_acquire_leaves_nothing_behind() {
     });
 }
 
-/// Regression test: when the record could not be written (full disk), no node served. Holding the
-/// address takes priority over recording it.
+/// Regression test: when the file that lists the held addresses could not be written (full disk),
+/// no node served. Holding the address takes priority over recording it.
 #[test]
 fn address_is_acquired_despite_unwritable_record() {
     in_private_network("address_is_acquired_despite_unwritable_record", || {

@@ -283,8 +283,8 @@ pub fn start_many_modules(name: &str, modules: usize, limit: Duration) -> Result
     Ok((lab, site))
 }
 
-/// Runs `work` and converts a panic of the test hosts into an error, so that it fails only this
-/// benchmark.
+/// Runs `work` and converts a panic in the test cluster's code into an error, so that it fails only
+/// this benchmark.
 pub fn catch_panic<T>(lab: &Lab, work: impl FnOnce() -> T) -> Result<T> {
     catch_unwind(AssertUnwindSafe(work)).map_err(|panic| {
         lab.print_logs();

@@ -391,8 +391,8 @@ impl Load for Fdatasync {
     }
 }
 
-/// Returns the file that writer thread `job` writes. The `raw` configuration (no replication) has
-/// two files per thread, which stand for the disks of the two hosts.
+/// Returns the files that writer thread `job` writes: normally one, but two in the `raw`
+/// configuration (no replication), where they stand for the disks of the two hosts.
 fn writer_thread_file_paths(rig: &Rig, config: BenchConfig, job: u64) -> Vec<PathBuf> {
     let name = job.to_string();
     match config {

@@ -35,8 +35,8 @@ pub trait Load {
     fn default_rounds(&self, _quick: bool) -> u32 {
         5
     }
-    /// Returns the maximum number of rounds, for benchmarks that take too long to repeat and do not
-    /// compare configurations.
+    /// Returns the maximum number of rounds. It is unlimited by default; a benchmark overrides it
+    /// if it takes too long to repeat and does not compare configurations.
     fn max_rounds(&self) -> u32 {
         u32::MAX
     }
@@ -46,8 +46,8 @@ pub trait Load {
     }
     /// Runs the workload once.
     fn run_workload(&mut self, rig: &mut Rig, config: BenchConfig) -> Result<Readings>;
-    /// Returns the theoretical best values, derived from one round's readings of the other
-    /// configurations.
+    /// Returns the theoretical best results. They are not measured, but computed from the results
+    /// of the measured configurations in `round`.
     fn compute_theoretical_best(&self, _round: &Round) -> Option<Readings> {
         None
     }

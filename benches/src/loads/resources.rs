@@ -325,7 +325,8 @@ impl Load for Tracking {
             rig.value_for_full_or_quick_run(FILES, FILES / 100),
             rig.value_for_full_or_quick_run(COUNT, COUNT / 10),
         );
-        // Use two trees, so that neither workload finds regions that the other has marked dirty.
+        // Use two directory trees, so that neither workload finds its files already marked dirty in
+        // the activity log by the other.
         restart_pair_with_new_files(rig, |root| {
             for name in ["modes", "data"] {
                 fs::create_dir(root.join(name))?;

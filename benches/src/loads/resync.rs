@@ -482,8 +482,8 @@ fn restart_after_outage(rig: &Rig, mut pair: Pair, outage: &str) -> Result<(Pair
     Ok((pair, elapsed))
 }
 
-/// Changes the boot ID for programs that start from now on, which invalidates state that is tied to
-/// the running kernel.
+/// Changes the boot ID for programs that start from now on, so that they distrust saved state that
+/// is valid only until the next reboot.
 fn simulate_reboot(rig: &Rig) -> Result<()> {
     let file = rig.path_in_benchmark_dir("boot-id");
     fs::write(&file, fs::read_to_string("/proc/sys/kernel/random/uuid")?)?;

@@ -1,4 +1,4 @@
-//! Benchmarks the first copy of very many small files and of one large file. It is compared with
+//! Benchmarks the initial sync of very many small files and of one large file. It is compared with
 //! rsync over the same network, and with the raw network and disk throughput.
 
 use super::Load;

@@ -18,7 +18,7 @@ pub struct ResyncDeclineTracker {
 }
 
 impl ResyncDeclineTracker {
-    /// Evaluates a status of the primary of `name`.
+    /// Checks `status`, which the primary of `name` reported, for newly declined resync attempts.
     ///
     /// # Errors
     /// The resync of one of its directories is blocked.

@@ -27,7 +27,7 @@ pub fn run_fence_confirm_command(args: &FenceArgs, global: &Global) -> EngineRes
         fail(FailureKind::Usage, &Problem::summarize(&problems), hint)
     })?;
     if cluster.fence_agent_if_no_quorum().is_none() {
-        let cause = "the command applies only to a cluster with [fence] and without a quorum";
+        let cause = "this is needed only if cluster.toml has a [fence] section and no quorum";
         return Err(fail(FailureKind::Usage, cause, "see `understudy status`"));
     }
     let Some(peer) = cluster.nodes.iter().find(|peer| peer.name == *name) else {

@@ -87,7 +87,8 @@ fn import_safekit(
     ))
 }
 
-/// Returns the name by which the import notes refer to a file.
+/// Returns the name under which a file appears in the notes that the import prints for the
+/// operator.
 fn display_name(file: &Path) -> String {
     file.file_name()
         .unwrap_or(file.as_os_str())

@@ -24,7 +24,7 @@ pub(super) fn usage_error(summary: &str, reason: &dyn std::fmt::Display, hint: &
 fn find_template(name: &str) -> Result<&'static Template, Failure> {
     templates::find_template(name).map_err(|err| {
         usage_error(
-            "cannot use that template",
+            "cannot use the module template",
             &err,
             "see `understudy module templates`",
         )

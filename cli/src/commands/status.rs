@@ -35,7 +35,8 @@ pub fn run_status(args: &StatusArgs, global: &Global) -> EngineResult {
     } else {
         output::print_text(&status.render_text(stream::should_use_colours(&std::io::stdout())));
     }
-    // Fail if a module is running while the daemon is down, even if the module is still serving.
+    // A module that runs without the daemon is unsupervised, so exit with an error even if it is
+    // still serving.
     match status.daemon_error {
         Some(failure) if !status.unsupervised.is_empty() => Err(failure),
         _ => Ok(()),
@@ -245,8 +246,8 @@ fn nothing_running_error(run_dir: &Path) -> Failure {
     )
 }
 
-/// Implements `--check` for monitoring systems. To exit with a Nagios plugin code from 1 to 3, it
-/// returns the `FailureKind` that has the same exit code.
+/// Implements `--check` for monitoring systems, which expect a Nagios plugin exit code. For the
+/// codes 1 to 3, it returns a failure whose `FailureKind` maps to that exit code.
 fn run_monitoring_check(name: Option<&str>, global: &Global) -> EngineResult {
     let fetched = match name {
         Some(name) => node::fetch_module_status(global, name)

@@ -198,7 +198,7 @@ impl SettingCommand<'_> {
             let hint = format!("specify one of {}", nodes.join(", "));
             return Err(Failure::new(
                 FailureKind::Usage,
-                format!("cannot {} {}", self.command_line, module.name),
+                format!("cannot run `{}` for {}", self.command_line, module.name),
                 reason,
                 hint,
             ));

@@ -41,7 +41,8 @@ const MAX_LOG_FILES: usize = 200;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The directories in which applications keep their data, directly or one level further down.
 const DATA_ROOTS: [&str; 5] = ["/opt", "/srv", "/var/lib", "/var/opt", "/var/spool"];
-/// Users whose directories do not belong to a single service.
+/// System users that many services share, so that a directory's owner does not identify the
+/// service.
 const SHARED_USERS: [&str; 6] = ["root", "nobody", "daemon", "www-data", "apache", "nogroup"];
 
 /// Proposes a module for the service `name`. The administrator's `values` take precedence over

@@ -172,8 +172,8 @@ fn record_client_line(line: &str, now: Instant, state: &mut RecorderState) {
     }
 }
 
-/// Returns the lines of the acknowledgement record that belong to workers whose connection has
-/// closed. Those workers add no further lines.
+/// Filters `record`, the clients' log of acknowledged operations, to the lines of workers whose
+/// connection has closed. Those workers add no further lines.
 pub fn select_lines_of_closed_connections(record: &str) -> String {
     let complete_lines = record.rfind('\n').map_or("", |end| &record[..=end]);
     let worker = |line: &'_ str| {

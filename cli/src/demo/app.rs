@@ -44,7 +44,8 @@ impl App {
         }
     }
 
-    /// Returns the name of the acknowledged units of work, in the plural.
+    /// Returns the plural noun that the output uses for this application's acknowledged writes,
+    /// such as "transactions".
     pub fn work_unit_name(self) -> &'static str {
         if self == App::Ledger {
             "operations"

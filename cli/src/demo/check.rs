@@ -138,8 +138,8 @@ pub fn check_table_rows_against_acks(
     Ok(())
 }
 
-/// Parses the record into each worker's operations. An invalid line is an error in the record
-/// itself.
+/// Parses the clients' log of started and acknowledged operations, and groups them by worker. An
+/// invalid line is returned as an error, because it means that the log is damaged, not the replica.
 fn parse_acknowledgement_record(lines: impl BufRead) -> io::Result<BTreeMap<u32, Worker>> {
     let mut workers: BTreeMap<u32, Worker> = BTreeMap::new();
     for line in lines.lines() {
@@ -267,7 +267,7 @@ fn writes_same_file(a: &Operation, b: &Operation) -> bool {
     a.kind == b.kind || (in_place(a) && in_place(b))
 }
 
-/// Returns true if exactly this operation's record is present.
+/// Returns true if the file contains exactly the data that this operation wrote.
 fn is_record_present(path: &Path, operation: &Operation) -> bool {
     let Some(bytes) = read_record(path, operation) else {
         return false;

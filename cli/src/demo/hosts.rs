@@ -107,7 +107,7 @@ pub fn node_address(network: usize, node: usize) -> String {
     format!("10.99.{network}.{}", node + 1)
 }
 
-/// The address of the `outside` host, which runs the witness and the clients.
+/// The address of the third host, named `outside`, which runs the witness and the clients.
 pub const OUTSIDE_IP: &str = "10.99.2.9";
 /// The module's virtual IP.
 pub const VIRTUAL_IP: &str = "10.99.2.100";
@@ -116,7 +116,8 @@ fn bridge_port_name(network: usize, node: usize) -> String {
     format!("n{}p{network}", node + 1)
 }
 
-/// Creates the bridges and assigns the address of the `outside` host.
+/// Creates the network bridges in `outside`, the host of the witness and the clients, and assigns
+/// that host's address.
 pub fn create_bridges(outside: &Host) -> Result<(), Failure> {
     let mut lines = String::new();
     for network in 0..NETWORKS {
@@ -195,7 +196,7 @@ fn run_ip_batch(mut command: Command, lines: &str) -> Result<(), Failure> {
     let hint = "check that the kernel has veth and bridge (modprobe veth bridge)";
     Err(Failure::new(
         FailureKind::Failed,
-        "cannot connect the hosts",
+        "cannot connect the simulated hosts",
         stderr,
         hint,
     ))

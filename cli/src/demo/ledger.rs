@@ -46,7 +46,7 @@ const DIGEST: usize = 16;
 /// One in this many operations is `durable`: its write is followed by fdatasync.
 const DURABLE_EVERY: u64 = 250;
 
-/// The condition on which a worker stops.
+/// The condition on which a worker thread of the ledger application stops writing.
 #[derive(Clone, Copy, Debug)]
 pub enum StopCondition {
     Time(Instant),
@@ -137,8 +137,8 @@ impl Worker {
     }
 }
 
-/// Returns operation number `n` of worker `id`. `log_end` is the size of its log, and is advanced
-/// for an append.
+/// Builds operation number `n` of worker `id` without performing it. `log_end` is the size of the
+/// worker's append-only file, and is advanced for an append.
 pub fn plan_operation(id: u32, n: u64, log_end: &mut u64) -> Operation {
     let (kind, position, length) = match n % 10 {
         _ if n % DURABLE_EVERY == DURABLE_EVERY - 1 => ("durable", slot_offset(n), SLOT),
@@ -227,8 +227,8 @@ impl WorkerFiles {
     }
 }
 
-/// Returns the byte offset of the slot for operation `n`. 61 is coprime to the number of slots, so
-/// all slots are visited in a scattered order.
+/// Returns the byte offset of the 4 KiB block (slot) that operation `n` overwrites. 61 is coprime
+/// to the number of slots, so all slots are visited in a scattered order.
 fn slot_offset(n: u64) -> u64 {
     n * 61 % SLOTS * SLOT as u64
 }
@@ -267,7 +267,7 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the ledger server until the process is killed.
 pub fn run_server(dir: &Path, listen: SocketAddr) -> EngineResult {
-    let to_failure = io_error_mapper("the ledger application cannot serve");
+    let to_failure = io_error_mapper("cannot run the ledger server");
     fs::create_dir_all(dir).map_err(to_failure)?;
     let host = fs::read_to_string("/proc/sys/kernel/hostname").map_err(to_failure)?;
     let greeting: Arc<str> = format!(

@@ -341,7 +341,7 @@ pub fn rejoin_node(
     out.print_step(
         "resync",
         format!(
-            "{}, sent {} of {} marked as changed, in {:.1} s",
+            "{}, sent {} of the {} marked as changed, in {:.1} s",
             describe_resync_scan(everything, files),
             render::format_bytes(sent),
             render::format_bytes(estimate.bytes_at_most.max(sent)),

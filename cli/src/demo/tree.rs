@@ -84,7 +84,7 @@ fn next_random(state: &mut u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// The product's metadata directory, which is not visible through the mount.
+/// The metadata directory of understudy, which is not visible through the FUSE mount.
 const META_DIR: &str = ".understudy";
 /// The maximum size in bytes of an extended attribute's value or of the list of names.
 const MAX_XATTR_LEN: usize = 64 * 1024;

@@ -55,7 +55,8 @@ const BUILT_IN: [&str; 34] = [
     "virtual_router_id",
 ];
 
-/// Converts an instance of `source` to a module: the one named `instance`, or the only one.
+/// Converts a VRRP instance in `source` to a module. `instance` names it, and may be omitted if the
+/// file has only one.
 ///
 /// # Errors
 /// Fails if the file is invalid, or if it has several instances and none is selected.
@@ -639,7 +640,7 @@ fn parse_statements(text: &str) -> Result<Vec<Statement>, (u32, &'static str)> {
                     });
                     begun = true;
                 }
-                Token::Open if within.is_empty() => return Err((line, "a block without a name")),
+                Token::Open if within.is_empty() => return Err((line, "this block has no name")),
                 Token::Open if open.len() > MAX_DEPTH => {
                     return Err((line, "blocks are nested too deeply"));
                 }

@@ -155,7 +155,7 @@ pub enum Evidence {
     Owned,
 }
 
-/// A kind of file that stays local to each server although it is inside the data directory.
+/// A kind of file that need not be replicated although it is inside the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LocalKind {
     /// A directory named `log` or `logs` that contains only text files. The name alone is not

@@ -86,9 +86,9 @@ pub enum Refusal {
     Container,
     /// The service has its own root directory.
     OwnRoot,
-    /// The service is running, but no written data was found.
+    /// The service is running, but no directory in which it writes data was found.
     NoWrites,
-    /// The service is not running, and its unit names no data.
+    /// The service is not running, and its unit file names no data directory.
     Stopped,
 }
 
@@ -379,7 +379,7 @@ fn choose_data_dir_within_program_dir(
         return subdir.clone();
     }
     proposal.unknown.push(format!(
-        "how it is updated: {shown} is replicated with its programs, because the service writes \
+        "how to update it: {shown} is replicated with its programs, because the service writes \
          its data next to them. Install updates on the primary only, and install nothing in that \
          directory on the other server"
     ));
@@ -513,8 +513,9 @@ fn quote_toml_string(text: &str) -> String {
     format!("\"{}\"", text.replace('\\', "\\\\").replace('"', "\\\""))
 }
 
-/// Adds a check for each port. The first port that listens on all addresses determines the
-/// application's health, and a start waits for it. The others are only logged.
+/// Adds a TCP check for each port. The first port that is open on all addresses determines the
+/// application's health, and a start of the module waits until it is open. Failures of the other
+/// ports are only logged.
 fn add_port_checks(facts: &ServiceFacts, proposal: &mut Proposal) {
     let is_ephemeral = |port: &Port| {
         facts

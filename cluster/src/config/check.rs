@@ -13,7 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The severity of a finding.
+/// The severity of a configuration check's result.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
@@ -57,7 +57,7 @@ impl fmt::Display for ConfigFinding {
     }
 }
 
-/// Collects the findings for one subject.
+/// Collects the check results for one subject: the cluster, a node or a module.
 pub(super) struct ConfigFindings<'a> {
     pub(super) subject: String,
     pub(super) all: &'a mut Vec<ConfigFinding>,
@@ -340,8 +340,8 @@ fn check_directories(module: &Module, findings: &mut ConfigFindings<'_>) {
 fn check_directory(directory: &Path, findings: &mut ConfigFindings<'_>) {
     let shown = directory.display();
     let kind = system::find_file_system_type(directory);
-    // The directory is covered by the mount of a running or killed engine. Skip it, because the
-    // engine checks the directory when it starts.
+    // The FUSE mount of a running or killed replication engine hides the directory. Skip it,
+    // because the engine checks the directory when it starts.
     if kind.as_deref() == Some("fuse.understudy") {
         return;
     }

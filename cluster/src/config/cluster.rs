@@ -115,8 +115,8 @@ impl Etcd {
 }
 
 impl Quorum {
-    /// Returns the kind that the decision logic uses. etcd counts as a witness, because it stores
-    /// the same records under the same rules.
+    /// Returns the kind of quorum as the failover logic sees it. etcd counts as a witness, because
+    /// it stores the same records under the same rules.
     pub fn kind(&self) -> QuorumKind {
         match self {
             Quorum::Witness { .. } | Quorum::Etcd(_) => QuorumKind::Witness,
@@ -210,8 +210,8 @@ pub struct Notify {
     pub command: Option<Vec<String>>,
     /// A URL that receives the notification by POST.
     pub webhook: Option<String>,
-    /// The body template, with field names in braces. The default is the whole notification as
-    /// JSON.
+    /// The template of the webhook's request body, with field names in braces. The default is the
+    /// whole notification as JSON.
     pub webhook_body: Option<String>,
     /// The settings for notification by email.
     pub mail: Option<Smtp>,
@@ -263,7 +263,7 @@ impl Cluster {
     }
 
     /// Returns the configured serial number of a node, which is raised when its server is replaced.
-    /// The first server of a name has 0.
+    /// The node's original server has 0.
     pub fn node_serial(&self, id: NodeId) -> u32 {
         self.nodes
             .get(usize::from(id.0))

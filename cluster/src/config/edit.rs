@@ -123,7 +123,7 @@ pub fn set_node_serial(dir: &Path, node: &str, serial: u32) -> Result<Cluster, E
 }
 
 /// Adds a node to `cluster.toml`. `template_networks` are the networks of an existing node, whose
-/// roles are copied.
+/// roles (heartbeat, replication) are copied.
 ///
 /// # Errors
 /// On failure, the file is unchanged.
@@ -184,7 +184,7 @@ pub fn add_witness(dir: &Path, address: SocketAddr, key_file: &str) -> Result<Cl
     )
 }
 
-/// Generates a `cluster.toml` for `nodes`, with each node's addresses in network order.
+/// Generates a `cluster.toml` for `nodes`, with one address per node and network.
 ///
 /// The result loads unchanged if the names and addresses are valid (see [`super::load_cluster`]).
 pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAddr>]) -> String {
@@ -206,7 +206,7 @@ pub fn render_cluster_template(name: &str, nodes: &[&str], addresses: &[Vec<IpAd
             "\n[[node]]\nname = {name}\naddresses = [{}]\n",
             addresses.join(", ")
         )
-        .expect("writing to a String cannot fail");
+        .expect("writing to a String should succeed");
     }
     text + TEMPLATE_OPTIONAL_TABLES
 }

@@ -63,7 +63,7 @@ pub struct Module {
 }
 
 impl Module {
-    /// Returns the replicated directories as the engine takes them.
+    /// Converts the replicated directories to the replication engine's options.
     pub fn directory_options(&self) -> Vec<DirectoryOptions> {
         let options = |replicate: &ReplicateConfig| DirectoryOptions {
             name: replicate.name.clone(),

@@ -54,10 +54,10 @@ pub(super) fn parse_rate(text: &str) -> Option<u64> {
     parse_size(text.trim().strip_suffix("/s")?)
 }
 
-/// Describes a valid space budget.
+/// Describes a valid disk space limit, for error messages.
 pub(super) const BUDGET: &str = "a size with a unit, such as \"10GiB\", or \"0B\" for none";
 
-/// Parses a space budget in bytes. Unlike other sizes, it may be `0B`.
+/// Parses a disk space limit in bytes. Unlike other sizes, it may be `0B`.
 pub(super) fn parse_size_limit(text: &str) -> Option<u64> {
     if text.trim() == "0B" {
         Some(0)

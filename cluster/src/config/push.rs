@@ -173,8 +173,8 @@ fn check_size_limits(images: &[FileImage]) -> Result<(), PushError> {
 }
 
 /// Replaces the transferable files in `dir` with `images`, and preserves all others. The previous
-/// directory is kept as `NAME.previous`, replacing an older backup. If any step up to the exchange
-/// fails, nothing is changed.
+/// directory is kept as `NAME.previous`, replacing an older backup. If any step up to the atomic
+/// swap of the old and new directory fails, nothing is changed.
 pub fn install_config(dir: &Path, images: &[FileImage]) -> Result<(), PushError> {
     install_config_with_keys(dir, images, &[])
 }
@@ -194,7 +194,7 @@ pub fn install_config_with_keys(
     let (Some(parent), Some(name)) = (dir.parent(), dir.file_name()) else {
         return Err(file_refused_error(
             &dir,
-            "the root directory cannot be exchanged: use a dedicated configuration directory",
+            "the root directory cannot be replaced: use a dedicated configuration directory",
         ));
     };
     let beside = |before: &str, after: &str| {

@@ -411,7 +411,7 @@ impl<'d> Value<'d> {
     /// Returns the elements of a list. Each keeps the list's key for error messages.
     pub(super) fn read_list(&self) -> Option<Vec<Value<'d>>> {
         let DeValue::Array(list) = self.value else {
-            self.report_unexpected_value("a list (for tables: [[double brackets]])");
+            self.report_unexpected_value("a list (write a list of tables as [[name]])");
             return None;
         };
         if list.len() > limits::MAX_LIST_LEN {

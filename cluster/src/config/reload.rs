@@ -22,7 +22,8 @@ pub enum TakesEffect {
 /// One changed key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyChange {
-    /// The dotted key as in the file. A name selects one of several tables (`check.sql`).
+    /// The dotted key as in the file. For repeated tables it includes the table's name: `check.sql`
+    /// is the check named `sql`.
     pub key: String,
     /// Whether the key was added, removed or changed.
     #[serde(rename = "what")]

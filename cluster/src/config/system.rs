@@ -15,7 +15,7 @@ use std::time::Duration;
 
 /// The number of attempts to bind a port that is in use but has no visible owner.
 const BIND_ATTEMPTS: u32 = 5;
-/// The pause between those attempts.
+/// The pause between attempts to bind a port that is in use.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Returns true if this host has the address.

@@ -24,7 +24,7 @@ pub struct EngineReport {
     /// Set if the primary's engine is terminating. It fails requests with errors until the
     /// application has exited.
     pub exit_cause: Option<Cause>,
-    /// True if the secondary has rejected its primary.
+    /// True if the secondary has refused to replicate from the primary.
     pub refused: bool,
     /// True if the primary has shut down cleanly, so that both copies are equal and clean.
     pub primary_stopped_cleanly: bool,
@@ -45,7 +45,7 @@ impl Controller {
             self.dispatch_to_state_machine(Event::InSync);
         }
         // Between two engine reports, one replication session may have ended and the next one may
-        // have reached sync, so compare the sessions too.
+        // have reached sync, so also restart the failover lease if the session has changed.
         if report.primary
             && report.in_sync
             && (!previous.in_sync || self.lease.session() != self.stored.session)

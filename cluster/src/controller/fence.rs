@@ -45,8 +45,8 @@ impl Controller {
             if self.accepted {
                 return presence != Presence::Reachable;
             }
-            // This promotion comes from a granted request, and arbitration has already fenced the
-            // peer if that was necessary.
+            // This node has just won arbitration, which has already fenced the peer if that was
+            // necessary.
             if step.from == Phase::Asking {
                 return false;
             }

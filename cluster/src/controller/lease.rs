@@ -153,9 +153,9 @@ impl Controller {
         });
     }
 
-    /// Periodically tells the witness that this node is running degraded, if the witness did not
-    /// grant this itself (the peer consented, or this node held the failover lease). A peer whose
-    /// disk has been rolled back then learns from the witness that its data is outdated.
+    /// Periodically tells the witness that this node is running degraded, if the permission to do
+    /// so came from elsewhere (the peer's consent or the failover lease). A peer whose disk has
+    /// been rolled back then learns from the witness that its data is outdated.
     pub(super) fn notify_witness_while_degraded(&mut self) {
         let policy = &self.machine.decision_inputs().policy;
         let is_degraded = matches!(self.machine.phase(), Phase::Alone | Phase::Returning)

@@ -42,7 +42,7 @@ pub type Session = (Generation, u64);
 pub struct Stored {
     /// The state of the replica.
     pub replica: Replica,
-    /// True if a replica exists. Otherwise the directory holds data that is not protected yet.
+    /// True if a replica exists. Otherwise the directory's data has never been replicated.
     pub exists: bool,
     /// The current replication session, or `None` without a replica.
     pub session: Option<Session>,
@@ -55,7 +55,7 @@ pub struct Stored {
 pub enum Input {
     /// A periodic timer tick.
     Tick,
-    /// An event that the failover table handles directly.
+    /// An event that is passed directly to the failover state machine.
     Event(Event),
     /// The replica's metadata was read from disk or written to it.
     Stored(Stored),
@@ -110,7 +110,8 @@ pub struct Promotion {
     pub fence: bool,
 }
 
-/// An action for the driver. Effects are executed in order, before the next input.
+/// An action for the daemon or the simulator to perform. Effects are executed in order, before the
+/// next input.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Effect {
     /// Reports a state transition to the operator. The flag is true if clients may still be routed
@@ -342,7 +343,7 @@ impl Controller {
         std::mem::take(&mut self.effects)
     }
 
-    /// Returns the steps that `command` would cause, without executing it.
+    /// Returns the state machine transitions that `command` would cause, without executing it.
     ///
     /// # Errors
     /// The reason why the command would be refused.
@@ -390,7 +391,8 @@ impl Controller {
         ) && self.lease.has_no_pending_timer()
     }
 
-    /// Returns the script context for an action on the application outside of a state transition.
+    /// Returns the state information that is passed to the application's scripts when they run
+    /// outside of a state transition.
     pub fn script_context(&self) -> ScriptContext {
         ScriptContext {
             state: self.machine.phase().state(false),
@@ -585,7 +587,8 @@ impl Controller {
         }));
     }
 
-    /// Applies the operator's decision: all generations known only to the peer are superseded.
+    /// Applies a forced promotion (`--accept`): all data generations that only the peer has are
+    /// superseded by this node's data.
     fn apply_operator_override(&mut self, step: &Step) {
         let local = &self.stored.replica;
         let peer_replica = self

@@ -87,11 +87,11 @@ pub enum ModuleMessage {
     TransientCommand(Command, Sender<Result<String, Refusal>>),
     /// Restore the pre-resync snapshot. If the flag is true, only check that this is possible.
     RestoreSnapshot(bool, Sender<Result<RestoreResponse, Failure>>),
-    /// Enable or disable the read-only guard that protects the directory while the module is not
+    /// Enable or disable the read-only mount that protects the directory while the module is not
     /// running.
     Guard(bool),
-    /// The module's configuration directory has changed without any setting changing, so only the
-    /// digest differs.
+    /// Files in the module's configuration directory, such as scripts, have changed, but no setting
+    /// has. Only the directory's digest differs.
     ConfigFilesChanged(std::sync::Arc<crate::config::Module>),
     /// A farm heartbeat from the given node.
     FarmHeartbeat(NodeId, Vec<u8>),
@@ -111,7 +111,8 @@ pub enum ModuleMessage {
     Replaced(String),
     /// The peer's server was replaced by one with an empty disk.
     PeerReplaced(Sender<Result<(), Failure>>),
-    /// The current output of this node's drift check script, for comparison with the peer's.
+    /// The current output of this node's drift check script: unreplicated state that must be equal
+    /// on both nodes.
     Drift(DriftValues),
     /// The daemon is stopping. Engines and applications keep running.
     Shutdown,

@@ -82,7 +82,7 @@ pub struct Node {
     pub local_id: NodeId,
     /// The paths that engines use.
     pub paths: EnginePaths,
-    /// The current boot ID.
+    /// The kernel's boot ID, which changes at every reboot.
     pub boot: String,
     /// The cluster's keys.
     pub keys: SharedKeys,

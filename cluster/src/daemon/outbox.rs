@@ -23,7 +23,7 @@ const WORKERS: usize = 4;
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before retrying after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The interval at which the advertised state is resent even if it was acknowledged.
+/// The interval at which the state of this node's modules is resent even if it was acknowledged.
 const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -102,14 +102,14 @@ impl Outboxes {
         }
     }
 
-    /// Sends the latest advertised state to all nodes after a change.
+    /// Sends the latest state of this node's modules to all other nodes after a change.
     pub fn broadcast_state(&self) {
         for route in self.routes.values() {
             let _ = route.queue.try_send(Outgoing::StateChanged);
         }
     }
 
-    /// Resends the advertised state to a node whose daemon has restarted.
+    /// Resends the state of this node's modules to a node whose daemon has restarted.
     pub fn resend_state(&self, node: NodeId) {
         if let Some(route) = self.routes.get(&node) {
             route.acked_version.store(0, SeqCst);

@@ -65,7 +65,7 @@ pub fn build_application_spec(
     }
 }
 
-/// Returns a sink that forwards application events to `inputs`.
+/// Returns a callback that forwards application events to `inputs`.
 pub fn create_application_event_forwarder(
     inputs: &Sender<ModuleMessage>,
 ) -> application::ApplicationSink {
@@ -122,7 +122,7 @@ pub fn build_remote_virtual_ip_checks(module: &Module) -> Vec<Check> {
         .collect()
 }
 
-/// Returns a sink that forwards check events to `inputs`.
+/// Returns a callback that forwards health check events to `inputs`.
 pub fn create_check_event_forwarder(inputs: &Sender<ModuleMessage>) -> checks::CheckSink {
     let inputs = inputs.clone();
     Arc::new(move |event| drop(inputs.send(ModuleMessage::Check(event))))

@@ -289,7 +289,8 @@ pub fn stop_module_threads(node: &Node) {
     std::thread::sleep(Duration::from_millis(50));
 }
 
-/// Logs an event of a virtual IP and forwards a loss to its module if that requires a failover.
+/// Logs an event of a virtual IP and notifies its module if the loss of the address requires a
+/// failover.
 pub fn handle_virtual_ip_event(node: &Node, event: &AddressEvent) {
     match event {
         AddressEvent::ConflictDetected {

@@ -211,7 +211,7 @@ impl StatusStore {
         self.log_dir.join(format!("{module}.log"))
     }
 
-    /// Registers a module of this node with its initial snapshot, and returns its stored desired
+    /// Registers a module of this node with its initial status, and returns its stored desired
     /// state.
     pub fn add_module(
         &self,
@@ -480,7 +480,7 @@ impl StatusStore {
             .unwrap_or_default()
     }
 
-    /// Returns the local snapshot of a module.
+    /// Returns the latest status of a module on this node.
     pub fn local_module_status(&self, module: &str) -> Option<ModuleSnapshot> {
         self.inner
             .lock()

@@ -76,7 +76,7 @@ impl Arbiter for EngineArbiter {
                 is_cancelled,
             ) {
             arbiter::ArbiterDecision::Granted { superseded, by } => {
-                tracing::info!(?by, %next, "granted permission to continue degraded");
+                tracing::info!(?by, %next, "obtained permission to continue degraded");
                 ArbiterDecision::Granted { superseded }
             }
             arbiter::ArbiterDecision::Refused { reason } => ArbiterDecision::Refused {

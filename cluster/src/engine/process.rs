@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 
-/// The duration of one long poll for status changes. It keeps idle modules cheap, and an engine's
-/// exit is still detected immediately because its socket closes.
+/// The duration of one long poll for status changes. It is long so that idle modules cause little
+/// work. An engine's exit is still detected immediately because its socket closes.
 const LONG_POLL: Duration = Duration::from_secs(20);
 /// The minimum and maximum delay between polls of an unresponsive engine. The delay grows while the
 /// engine stays unresponsive.
@@ -330,8 +330,8 @@ impl Engine {
     /// Waits up to `timeout` for the engine to exit after `terminate`, and otherwise kills it.
     /// Returns true if it exited in time.
     ///
-    /// This does not send a second SIGTERM, which would make a primary cut off the processes that
-    /// still use its directories.
+    /// This does not send a second SIGTERM, which would make a primary engine stop serving its
+    /// directories even though processes still use them.
     pub fn wait_or_kill(&self, timeout: Duration) -> bool {
         let has_exited = self.wait_for_exit(timeout);
         if !has_exited {
@@ -458,7 +458,8 @@ pub fn write_exit_reason_file(run: &Path, engine: &str, failure: &Failure) {
     }
 }
 
-/// Removes the exit record. Call it before starting the next engine.
+/// Removes the file that records why the previous engine exited. Call it before starting the next
+/// engine.
 pub fn remove_exit_reason_file(run: &Path, engine: &str) {
     // A missing file is not an error.
     let _ = fs::remove_file(exit_reason_file_path(run, engine));

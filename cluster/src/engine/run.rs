@@ -107,8 +107,8 @@ fn build_arbiter(
         module: spec.module.clone(),
         peer_addresses: spec.peer_addresses.clone(),
         keys: keys.into(),
-        // The engine does not check for a peer server that `node replace` has retired, so it needs
-        // no server serial numbers. Such a server's daemon refuses the requests anyway.
+        // Serial numbers serve to detect a peer that `node replace` has replaced. The engine omits
+        // that check, because a replaced server's daemon refuses its requests anyway.
         serials: Serials::default(),
         quorum,
         profile: spec.profile,

@@ -80,7 +80,8 @@ pub enum RoleSpec {
 pub struct GenerationSpec {
     /// The ID of the generation.
     pub generation: Uuid,
-    /// The generations that the peer had requested and then abandoned in favour of this one.
+    /// The generations that the peer had asked to start as primary, and then abandoned in favour of
+    /// this one.
     pub superseded: Vec<Uuid>,
     /// True if an operator has accepted the possible data loss.
     pub accepted: bool,

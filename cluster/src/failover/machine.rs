@@ -387,8 +387,9 @@ impl Machine {
             row.on == trigger && row.from.contains(&self.view.phase) && (row.when.test)(&self.view)
         };
         let Some(&row) = self.rows.iter().find(matches_row) else {
-            // No row matches, so the phase stays the same. `view.in_sync` also keeps its value,
-            // even if the engine has died, until a later transition notifies the peer.
+            // No row of the transition table matches, so the phase stays the same. `view.in_sync`
+            // also keeps its value, even if the engine has died, until a later transition notifies
+            // the peer.
             return;
         };
         let from = self.view.phase;

@@ -111,8 +111,8 @@ pub enum Phase {
     HandSeal,
     /// Switchover: the primary role has been offered to the peer.
     HandOffer,
-    /// The application cannot run here. The engine continues without it until the peer is in sync
-    /// and takes the primary role back.
+    /// A switchover is being reversed, because the application cannot run here. The engine stays
+    /// primary until the peer is in sync and takes the role back.
     Returning,
     /// The node has lost the right to serve and is fencing itself.
     Fencing,
@@ -271,8 +271,8 @@ impl Policy {
     }
 
     /// Returns true if split brain is resolved automatically, in favour of the node that was
-    /// primary before the split. That applies when the quorum does not record which node it has
-    /// allowed to continue, so that both partitioned nodes may do so.
+    /// primary before the split. That applies when the quorum keeps no record of its decisions and
+    /// can therefore allow both partitioned nodes to continue.
     pub fn auto_resolves_split_brain(&self) -> bool {
         !self.kind.records_its_decisions()
     }

@@ -124,7 +124,7 @@ const COMMAND_ROWS: &[Row] = rows_of![
     &[Stopped, Waiting, Asking], Promote, PEER_IS_PRIMARY => None, [Refuse], "{peer} is primary; stop the module there, or use `understudy swap`", "peer_serves";
     &[Joining, Second], Promote, ALWAYS => None, [Refuse], "this node is the secondary of {peer}; use `understudy swap`, or stop the module \
          there first", "follows";
-    &[Returning], Promote, ALWAYS => None, [Refuse], "this node is already primary; restart the application here, or wait until {peer} is in sync and takes it back", "serves";
+    &[Returning], Promote, ALWAYS => None, [Refuse], "this node is already primary; restart the application here, or wait until {peer} is in sync and takes the primary role back", "serves";
     SERVING_PHASES, Promote, ALWAYS => None, [Refuse], "this node is already primary", "serves";
     &[Stopped], Promote, ALWAYS => None, [Refuse], "the module is stopped; start it first", "stopped";
     &[Waiting, Asking], Promote, ACCEPT_MATCHES => Some(Promoting), [CancelPromotionRequest, OverrideQuorum, FencePeer, PromoteEngine],
@@ -222,7 +222,7 @@ const PRIMARY_ROWS: &[Row] = rows_of![
 const HANDOVER_ROWS: &[Row] = rows_of![
     // The application keeps failing here after a switchover from the peer, which must be in sync
     // before it can take the primary role back. By then, the application has failed too often on
-    // this node to move here again, so each switchover is reversed at most once.
+    // this node to move here again, so the application cannot move back and forth.
     &[HandStop], AppStopped, RETURN_DUE => Some(Returning), [RemoveAddresses], "waiting for {peer} to be in sync and take the application back", "returning";
     &[Returning], Evaluate, PEER_READY => Some(HandSeal), [Quiesce, StartTimer(Timer::Quiesce)], "{peer} is in sync and is taking the application back", "handing_back";
     &[HandStop], AppStopped, HANDOVER_ABORTED => Some(Starting), [StartApplication, StartTimer(Timer::Start)],
@@ -253,8 +253,8 @@ const HANDOVER_ROWS: &[Row] = rows_of![
 const SECONDARY_ROWS: &[Row] = rows_of![
     &[Joining], InSync, ALWAYS => Some(Second), [], "in sync with {peer}", "in_sync";
     &[Second], ReplicationLost, ALWAYS => Some(Joining), [], "the replication connection to {peer} has closed", "replication_lost";
-    // After consenting, the secondary's engine has closed its replication session permanently. A
-    // new engine is needed to replicate again.
+    // After consenting to the primary continuing alone, the secondary's engine has closed its
+    // replication session permanently. A new engine is needed to replicate again.
     SECONDARY_PHASES, Consented, ALWAYS => Some(Waiting), [StopEngine], "yielded to {peer}, which continues as primary", "gave_way";
     SECONDARY_PHASES, EngineDied, ALWAYS => Some(Waiting), [StopEngine, Backoff], "the replication engine died: {why}", "engine_died";
     SECONDARY_PHASES, Quiesced, ALWAYS => Some(Waiting), [StopEngine], "the replication engine has exited", "engine_ended";
@@ -283,7 +283,7 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, PEER_SERVES_SPLIT => Some(Joining), [StartSecondaryWithConflictCopy],
         "split brain: {peer} is primary; local changes are preserved as a conflict copy", "split_lost";
     &[Waiting], Evaluate, NO_LEADER_UNRELATED => None, [], "the data on this node and the data on {peer} have no common history", "unrelated";
-    &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose one", "split";
+    &[Waiting], Evaluate, PEER_SERVES_OTHER => None, [], "{peer} is primary with data that differs from this node's; an operator must choose which data to keep", "split";
     &[Waiting], Evaluate, CHECK_FAILS => None, [], "the check `{check}` is failing; the service is suspended", "check_waits";
     &[Waiting], Evaluate, NO_LEADER_FIRST => None, [], "no initial data has been chosen yet: promote the node that has the correct data with `--accept first`", "first_start";
     &[Waiting], Evaluate, NO_LEADER_SPLIT => None, [], "split brain: promote the node whose data you want to keep, with --accept split", "split";
@@ -294,8 +294,8 @@ const WAIT_ROWS: &[Row] = rows_of![
     &[Waiting], Evaluate, NO_LEADER_UNUSABLE => None, [], "neither node has a complete, up-to-date copy; to use the available data anyway, promote a node with --accept", "unusable";
     &[Waiting], Evaluate, PEER_UNKNOWN => None, [], "looking for {peer}", "looking";
     &[Waiting], Evaluate, LOST_INCONSISTENT => None, [], "the data is inconsistent after an unfinished resync; waiting for {peer}", "inconsistent";
-    &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it", "outdated";
-    &[Waiting], Evaluate, LOST_LEASE_AT_PEER => None, [], "{peer} may have continued without this node; waiting for it", "right_at_peer";
+    &[Waiting], Evaluate, LOST_OUTDATED => None, [], "the data is outdated because {peer} continued without this node; waiting for it to return", "outdated";
+    &[Waiting], Evaluate, LOST_LEASE_AT_PEER => None, [], "{peer} may have continued without this node; waiting for it to return", "right_at_peer";
     &[Waiting], Evaluate, LOST_POWER_CUT => None, [], "unflushed writes may be missing after a crash; waiting for {peer}, which may have them", "power_cut";
     &[Waiting], Evaluate, LOST_CONSENT_NEEDED => None, [], "waiting for {peer}, which may have continued alone while this node was off or stopped", "consent_needed";
     &[Waiting], Evaluate, LOST_MAY_LAG => None, [], "{peer} is lost, and its last changes may be missing on this node; an operator must decide", "may_lag";

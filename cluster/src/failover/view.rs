@@ -100,7 +100,7 @@ pub struct View {
 }
 
 impl View {
-    /// Creates a view that contains only the configuration.
+    /// Creates the initial decision inputs, in which only the configuration is known.
     pub fn new(node: NodeId, policy: Policy, now: Moment) -> View {
         View {
             policy,
@@ -131,9 +131,9 @@ impl View {
         }
     }
 
-    /// Returns true unless the peer was lost within the last five heartbeat intervals. The peer may
-    /// then have entered degraded mode long ago, so a promotion request made now is marked as late
-    /// ([`crate::quorum::LeadRequest::new`]).
+    /// Returns true unless the peer was lost within the last five heartbeat intervals. If true, the
+    /// peer may have entered degraded mode long ago, so a promotion request made now is marked as
+    /// late ([`crate::quorum::LeadRequest::new`]).
     pub fn is_long_after_peer_loss(&self) -> bool {
         self.lost_at.is_none_or(|at| {
             self.now.saturating_sub(at) > self.policy.profile.heartbeat_interval * 5
@@ -337,7 +337,8 @@ pub enum PromotionBlocker {
     MayLag,
     /// The operator has disabled automatic failover.
     FailoverOff,
-    /// This node is a restarted secondary, and no quorum has a record of what happened meanwhile.
+    /// This node is a restarted secondary, and no quorum records whether the primary continued
+    /// alone in the meantime.
     SecondaryWaits,
 }
 

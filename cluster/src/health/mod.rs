@@ -356,7 +356,7 @@ impl MessageRenderer<'_> {
         text
     }
 
-    /// Returns the reason reported by the affected node.
+    /// Returns the text for `{why}`: the cause that the affected node reports.
     fn describe_failure_reason(&self, case: Case) -> String {
         let about_peer = matches!(
             case,

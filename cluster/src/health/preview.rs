@@ -5,9 +5,9 @@
 use crate::api::status::{ModuleOnNode, ModuleStatus};
 use crate::api::{NodeOutcome, Request};
 
-/// Returns the predicted steps as sentences, or an empty list if `first_steps`, which each node
-/// predicted for itself, already describe everything. `failback_node` is the node to which the
-/// module returns automatically.
+/// Returns the predicted steps of a command as sentences. `first_steps` holds the first step that
+/// each node predicted for itself. The result is empty if there is nothing to add to those.
+/// `failback_node` is the node to which the module returns automatically.
 pub fn predict_command_steps(
     module: &ModuleStatus,
     request: &Request,

@@ -46,7 +46,8 @@ fn with_node_fields(mut module: Value, index: usize, change: &Value) -> Value {
 fn all_health_messages_match_the_snap_file() {
     let mut module = make_healthy_status();
     module["served_until"] = json!("2026-11-23T17:43:50Z");
-    module["can_fail_over"]["reason"] = json!("the secondary is not ready");
+    module["can_fail_over"]["reason"] =
+        json!("the secondary has not yet confirmed that it can run the application");
     let trouble = json!({ "trouble": { "of": "application", "why": "the start script exited with status 1" },
                           "said": "FATAL:  could not open file \"pg_wal\": Permission denied", "reason": "looks for the other node" });
     let module = with_node_fields(with_node_fields(module, 0, &trouble), 1, &trouble);

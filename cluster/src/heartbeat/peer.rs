@@ -116,7 +116,7 @@ impl PeerMonitor {
             .map(|(epoch, _)| epoch)
     }
 
-    /// Returns the number, state and measured silence of each network.
+    /// Returns the index, the state and the time without a heartbeat of each network.
     pub fn link_statuses(&self) -> impl Iterator<Item = (u8, LinkState, Duration)> {
         self.links
             .iter()
@@ -317,8 +317,8 @@ pub struct Link {
     /// The newest heartbeat since the last tick that may be a replay, because it echoes no recent
     /// local heartbeat.
     unproven: Option<HeartbeatId>,
-    /// The heartbeat that was in `unproven` at the last tick. It may be a replay, so it is echoed
-    /// as a challenge: a live sender responds by echoing this node's heartbeat in its next one.
+    /// A possibly replayed heartbeat (`unproven` as of the last tick), which this node's next
+    /// heartbeat echoes as a challenge. A running peer echoes that one in turn; a replay cannot.
     challenge: Option<HeartbeatId>,
     /// The time at which the last accepted heartbeat arrived.
     received_at: Moment,

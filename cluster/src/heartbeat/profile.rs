@@ -28,8 +28,8 @@ pub struct Profile {
     /// failover lease (the right to continue without the peer) to the primary. It is long enough
     /// for a restart of the witness to have no effect.
     pub witness_away: Duration,
-    /// The interval between requests to the witness during normal operation (`witness_pulse`),
-    /// which keeps idle clusters cheap.
+    /// The interval between requests to the witness during normal operation (`witness_pulse`). It
+    /// limits the load that idle clusters cause.
     #[serde(rename = "witness_pulse")]
     pub witness_poll_interval: Duration,
     /// How long to wait for the peer after startup before it counts as lost (`look`). Two machines

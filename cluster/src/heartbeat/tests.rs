@@ -38,8 +38,8 @@ impl Pair {
         }
     }
 
-    /// Runs `heartbeats` heartbeat intervals. `delivers(network, to_one)` selects the links that
-    /// deliver.
+    /// Runs `heartbeats` heartbeat intervals. `delivers(network, to_one)` returns whether a
+    /// heartbeat to node 1 (`to_one`) or node 2 arrives on that network.
     fn exchange_heartbeats(&mut self, heartbeats: u64, delivers: impl Fn(u8, bool) -> bool) {
         for _ in 0..heartbeats {
             self.now += 100;

@@ -89,15 +89,16 @@ pub enum ExchangeError {
     /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The handshake failed after the code was proved.
+    /// The handshake failed after the guest had proved that it knows the invitation code.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
-    /// The secure connection failed after the code was proved.
+    /// The secure connection failed after the guest had proved that it knows the invitation code.
     #[error(transparent)]
     Secure(#[from] SecureError),
 }
 
-/// The host's OPAQUE registration of the code, with which it verifies guests.
+/// The OPAQUE registration of the invitation code, with which the inviting node verifies joining
+/// machines.
 pub struct CodeVerifier {
     setup: ServerSetup<Suite>,
     record: ServerRegistration<Suite>,
@@ -191,7 +192,8 @@ pub fn authenticate_joining_node(
         .map_err(|_| ExchangeError::WrongCode)
 }
 
-/// Runs the guest's side of the exchange. Returns the connection and the host's hello.
+/// Runs the joining machine's side of the key exchange. Returns the connection and the inviting
+/// node's first message.
 pub fn authenticate_to_inviting_node(
     stream: TcpStream,
     code: &Code,

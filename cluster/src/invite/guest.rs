@@ -1,5 +1,5 @@
-//! The joining machine: it proves the code, identifies itself, and installs the configuration that
-//! it receives.
+//! The joining machine: it proves that it knows the invitation code, identifies itself, and
+//! installs the configuration that it receives.
 
 use super::exchange::{self, ExchangeError};
 use super::{
@@ -35,8 +35,8 @@ pub struct JoinOptions {
     pub code: Code,
     /// The name of this node. The default is the host name.
     pub name: Option<String>,
-    /// This node's addresses, in network order. If empty, the source addresses of the routes to the
-    /// inviting node are used.
+    /// This node's addresses, one per network, in the same order as the inviting node's. If empty,
+    /// the source addresses of the routes to the inviting node are used.
     pub addresses: Vec<IpAddr>,
     /// The configuration directory to write.
     pub config: PathBuf,

@@ -1,8 +1,8 @@
 //! The inviting side, which runs as a separate process while the invitation is open.
 //!
 //! Only this process knows the code. The daemon merely hands over the guests' connections. If no
-//! daemon is running, this process listens on the daemon's port itself. It also adds a guest that
-//! has proved the code to the cluster's configuration.
+//! daemon is running, this process listens on the daemon's port itself. It also adds a guest
+//! (joining machine) that knows the code to the cluster's configuration.
 
 use super::exchange::{self, CodeVerifier, ExchangeError};
 use super::{
@@ -40,7 +40,7 @@ pub enum InvitationEvent {
         /// The number of further wrong codes that close the invitation, or 0 if it is now closed.
         remaining: u32,
     },
-    /// A client proved the code but cannot be admitted at present. It may try again.
+    /// A client knows the invitation code but cannot be admitted at present. It may try again.
     Refused {
         /// The client's address.
         from: IpAddr,
@@ -107,8 +107,8 @@ impl Attempts {
         allowed
     }
 
-    /// Finishes an attempt, refunding the guess if the code was proved. Returns the remaining
-    /// guesses, including those in progress.
+    /// Finishes an attempt at the invitation code. It does not count as a guess if the code was
+    /// correct. Returns the remaining guesses, including those in progress.
     fn finish_code_attempt(&mut self, proved: bool) -> u32 {
         self.in_progress -= 1;
         self.guesses += u32::from(proved);
@@ -358,8 +358,8 @@ impl Drop for Host {
     }
 }
 
-/// Listens on the control port in place of the daemon. Guests are handed over as the daemon would
-/// do, and other clients get an error.
+/// Listens on the control port in place of the daemon. Connections of joining machines are passed
+/// to the invitation, as the daemon would do, and other clients get an error.
 fn listen_without_daemon(
     cluster: &Cluster,
     me: &NodeConfig,
@@ -466,7 +466,7 @@ impl JoinHandler {
         }
     }
 
-    /// Handles a guest that has proved the code.
+    /// Handles a joining machine that has proved that it knows the invitation code.
     fn serve_join_requests(
         &self,
         mut secure: SecureConnection,

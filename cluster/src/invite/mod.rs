@@ -99,7 +99,8 @@ pub struct InviteHello {
     cluster: String,
     node: String,
     role: InvitedAs,
-    /// The inviting node's addresses, in network order. The guest needs an address on each network.
+    /// The inviting node's addresses, one per network. The joining machine needs an address on each
+    /// network.
     networks: Vec<IpAddr>,
 }
 

@@ -1,4 +1,5 @@
-//! Tests valid and hostile guests over real sockets. Each test has its own host and addresses.
+//! Tests valid and hostile attempts to join a cluster over real sockets. Each test has its own host
+//! and addresses.
 
 use super::guest::{self, JoinOptions, Joined};
 use super::host::{Host, InvitationEvent};

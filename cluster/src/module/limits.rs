@@ -41,8 +41,8 @@ pub const KILL_PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The timeout for a module's probe script, which reports whether the application is already
 /// running.
 pub const PROBE_SCRIPT_TIMEOUT: Duration = Duration::from_secs(15);
-/// The timeout for each health check when the checks substitute for a missing probe script, to
-/// detect an application instance that was started before the current mount.
+/// The timeout for each health check that is run to detect an application instance from before the
+/// current mount. Checks are used for this if the module has no probe script.
 pub const STALE_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time for an application instance that was started before the current mount to exit after it was
 /// killed.
@@ -68,7 +68,7 @@ pub const ECHO_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between drift checks, which collect values that are not replicated but must be
 /// equal on both nodes.
 pub const DRIFT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// The timeout for one drift check.
+/// The timeout for one run of the script that prints the unreplicated settings.
 pub const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The number of events buffered in memory for readers that follow the log.

@@ -36,7 +36,7 @@ pub struct Unit {
 enum UnitActivity {
     Inactive,
     Failed,
-    /// Active, or in any transition.
+    /// The unit is active, or is starting, stopping or reloading.
     Running,
 }
 
@@ -130,8 +130,8 @@ impl Inspector {
             report(&evidence);
             self.force_stop();
         }
-        // Clear failed units: starts that our drop-in refused count towards systemd's start limit,
-        // which must not block the real start.
+        // Reset failed units: starts that our systemd drop-in refused while this node was not
+        // primary count towards systemd's start limit, which must not block the real start.
         self.run_systemctl_on_units(
             &["reset-failed"],
             found.unit_names_in_state(UnitActivity::Failed),
@@ -201,7 +201,8 @@ impl Inspector {
         }
     }
 
-    /// Applies `verb` to each unit. Failures are normal: a socket, for example, has no process.
+    /// Runs `systemctl VERB` on each unit. Failures are normal: a socket unit, for example, has no
+    /// process to kill.
     fn run_systemctl_on_units<'a>(&self, verb: &[&str], units: impl Iterator<Item = &'a str>) {
         let Some(systemd) = &self.context.systemd else {
             return;
@@ -315,7 +316,7 @@ fn query_units_including_part_of_units(
     Ok(units)
 }
 
-/// Parses `systemctl show` into the unit and the names of its parts.
+/// Parses `systemctl show` into the unit and the names of the units that are `PartOf=` it.
 fn parse_unit(output: &str) -> Option<(Unit, Vec<String>)> {
     let property = |name: &str| {
         output

@@ -27,8 +27,8 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client. `addresses` are in network order. `peer` is the node expected there, or
-    /// `None` to accept any node of the cluster.
+    /// Creates a client. `addresses` has one entry per network, in the order of `cluster.toml`.
+    /// `peer` is the node expected there, or `None` to accept any node of the cluster.
     pub fn new(
         me: NodeIdentity,
         peer: Option<NodeId>,
@@ -88,7 +88,8 @@ impl Client {
     }
 }
 
-/// Connects to the engine of `module` on the node with these addresses, given in network order.
+/// Connects to the engine of `module` on the node with these addresses, which are in the order in
+/// which `cluster.toml` lists the networks.
 ///
 /// The stream is ready for the engine handshake. Only that handshake shows whether an engine is
 /// listening.
@@ -237,7 +238,8 @@ impl ConnectionPool {
         }
     }
 
-    /// Returns the remote addresses in network order.
+    /// Returns the addresses to which this pool connects, in the order in which they are
+    /// configured.
     pub fn addresses(&self) -> &[SocketAddr] {
         &self.addresses
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 /// Maximum bytes per message. The status of a hundred modules takes a few hundred KiB.
 pub const MAX_MESSAGE_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum message bytes per frame.
+/// Maximum bytes of a message that one frame carries. Longer messages are split.
 pub const MAX_PART_BYTES: usize = 128 * 1024;
 /// The initial receive buffer size. It is small because there are many connections, most with
 /// little traffic.

@@ -38,7 +38,7 @@ pub enum Message {
     /// The response to [`Message::ConsentRequest`].
     #[serde(rename = "Answer")]
     ConsentResponse {
-        /// The requested generation.
+        /// The generation that the requesting node asked to start.
         next: Generation,
         /// The decision.
         answer: ConsentResponse,
@@ -49,7 +49,7 @@ pub enum Message {
     Lease {
         /// The module's name.
         module: String,
-        /// The generation that both nodes are in.
+        /// The current data generation of both nodes.
         generation: Generation,
         session: u64,
         /// The lease message.

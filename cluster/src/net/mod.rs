@@ -162,8 +162,8 @@ impl Serials {
             .unwrap_or_default()
     }
 
-    /// Raises the serial number of `node`, so that its earlier servers are rejected. The value must
-    /// come from an authenticated peer.
+    /// Raises the recorded server serial number of `node` to `serial`, so that servers that it has
+    /// replaced are rejected. The value must come from an authenticated peer.
     pub fn raise_server_serial(&self, node: NodeId, serial: u32) {
         if let Some(known) = self.0.write().get_mut(usize::from(node.0)) {
             *known = serial.max(*known);
@@ -171,7 +171,8 @@ impl Serials {
     }
 }
 
-/// Returns the serial number for a replacement made now. It is greater than `previous`.
+/// Returns the serial number for a server that replaces another one now. It is greater than
+/// `previous`, the serial number of the replaced server.
 pub fn serial_for_replacement_server(previous: u32) -> u32 {
     let since = SystemTime::now()
         .duration_since(UNIX_EPOCH)
@@ -228,7 +229,8 @@ pub fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     Ok(socket.into())
 }
 
-/// Like [`listen`], but for a virtual address, whose absence is normal and is not logged.
+/// Creates a non-blocking listener like [`listen`], but for a virtual IP address. It is normal for
+/// that address not to be configured on this host, so no warning is logged.
 pub fn listen_on_virtual_address(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = bind_socket(address, Type::STREAM, Protocol::TCP, |_| ())?;
     socket.listen(BACKLOG)?;

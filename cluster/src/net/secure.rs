@@ -1,5 +1,5 @@
-//! Whole messages over an authenticated connection. A message consists of one or more
-//! [`fsrepl::wire`] frames.
+//! Sends and receives complete messages over an authenticated connection. A message consists of one
+//! or more [`fsrepl::wire`] frames.
 
 use super::{DeadlineStream, configure_stream, limits};
 use fsrepl::wire::{

@@ -64,9 +64,9 @@ pub fn may_reclaim_failover_lease(local: &Replica, peer: &Replica) -> bool {
         && is_cleanly_disconnected_secondary(peer)
 }
 
-/// Returns the part of the configured fencing delay that applies to `local`: all of it on the node
-/// that is listed later, and none on the other. It does not depend on the module, so all modules
-/// agree on the survivor.
+/// Returns how long `local` waits before it fences its peer: the configured delay on the node that
+/// is listed later, and zero on the other. The result is the same for every module, so all modules
+/// agree on which node survives.
 pub fn local_fence_delay(local: NodeId, peer: NodeId, configured: Duration) -> Duration {
     if local > peer {
         configured
@@ -75,8 +75,8 @@ pub fn local_fence_delay(local: NodeId, peer: NodeId, configured: Duration) -> D
     }
 }
 
-/// Returns the longest time for which a primary's I/O is suspended until one run of the fence agent
-/// against a silent peer has ended.
+/// Returns the worst-case time for which a primary's I/O stays suspended when its peer goes silent,
+/// up to the end of the first run of the fence agent.
 pub fn longest_io_suspension(profile: &Profile, delay: Duration, timeout: Duration) -> Duration {
     required_silence_before_fencing(profile, delay, true) + timeout
 }
@@ -107,8 +107,8 @@ fn required_silence_before_fencing(
 /// is evaluated against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FenceQuery {
-    /// A lower bound of the time since the last contact with the peer. Runs of the fence agent that
-    /// started before that contact do not count.
+    /// A lower bound on the time since the last contact with the peer. A run of the fence agent
+    /// that started before that contact does not prove that the peer is off.
     pub since_contact: Duration,
     /// Whether the fence agent may be started if no earlier run proves that the peer is off.
     pub may_run: bool,

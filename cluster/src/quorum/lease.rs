@@ -90,8 +90,8 @@ pub struct FailoverLease {
     stage: Stage,
     round: u64,
     quorum_seen_at: Moment,
-    /// A time by which the witness had registered the pair. Replies to queries sent before it are
-    /// out of date.
+    /// The time at or before which this pair of nodes registered with the witness. Replies to
+    /// queries sent before this time are out of date.
     registered_at: Moment,
     quorum_queried_at: Option<Moment>,
     message_sent_at: Option<Moment>,
@@ -148,9 +148,9 @@ impl FailoverLease {
             )
     }
 
-    /// Handles a failed [`LeaseAction::Record`], after which the disk may name either the old or
-    /// the new lease holder. After a delay, the secondary releases its claim and the protocol
-    /// restarts.
+    /// Handles a failure to store the lease holder ([`LeaseAction::Record`]), after which the disk
+    /// may name either the old or the new holder. After a delay, the secondary is made to give up
+    /// its right to claim the lease, and the lease transfer starts again.
     pub fn restart_after_failed_lease_write(&mut self, now: Moment) {
         self.begin_return_to_primary(now, &mut Vec::new());
     }

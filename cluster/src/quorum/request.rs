@@ -308,8 +308,9 @@ impl LeadRequest {
         };
         // If the tiebreaker's first ping reply arrives more than `late_after` into the request,
         // this node may have been cut off while the peer took over, so the tiebreaker must stay
-        // reachable for longer before a grant. A serving primary needs that reply before the peer
-        // can request promotion. Any other node needs a reply to one of its first pings.
+        // reachable for longer before this node may continue. For a serving primary, the limit is
+        // the earliest time at which the peer can request promotion. For any other node, it allows
+        // only for a reply to one of the first pings.
         let late_after = if serving {
             promote.saturating_sub(degrade)
         } else {
@@ -332,8 +333,9 @@ impl LeadRequest {
         self.consent_request.from.replica.lease_holder
     }
 
-    /// Returns true if this node holds the lease and may rely on it. After a reboot, the disk may
-    /// have been rolled back, so the witness must confirm if there is one.
+    /// Returns true if this node holds the failover lease and may rely on it. After a reboot, the
+    /// disk may have been restored to an older state, so the witness, if there is one, must confirm
+    /// the lease.
     fn holds_valid_lease(&self) -> bool {
         self.lease_holder() == LeaseHolder::Here
             && !(self.consent_request.from.replica.rebooted && self.kind.records_its_decisions())
@@ -432,9 +434,9 @@ impl LeadRequest {
             .then(|| fence.build_query(now, &self.profile, from.serving))
     }
 
-    /// Returns true if the request may now be sent to the quorum. It cannot be withdrawn from
-    /// there, so a node that is not serving first waits for the peer's response. A primary with
-    /// suspended I/O contacts the peer and the quorum at once.
+    /// Returns true if the request may now be sent to the quorum. A request to the quorum cannot be
+    /// withdrawn, so a node that is not serving first waits for the peer's response. A primary with
+    /// suspended I/O contacts the peer and the quorum at the same time.
     fn may_query_quorum(&self, now: Moment) -> bool {
         let peer_timed_out = now.saturating_sub(self.started_at) >= self.profile.peer_timeout;
         self.lease_holder() != LeaseHolder::Peer
@@ -491,8 +493,9 @@ pub fn decide_consent_to_peer_request(
         abandoned: local.replica.ungranted_requested_generations(),
     };
     let peer = &consent_request.from;
-    // Repeat a consent that was already given. Check `yielded_to` rather than the history, because
-    // a generation in the history may have been abandoned or superseded since.
+    // If this node has already consented to this generation, consent again. Check `yielded_to` (the
+    // generation that it last consented to) rather than the history, because a generation in the
+    // history may have been abandoned or superseded since.
     if local.replica.yielded_to == Some(consent_request.next) {
         return yes();
     }

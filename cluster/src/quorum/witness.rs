@@ -58,11 +58,11 @@ pub enum WitnessRequest {
     /// the secondary confirmed that it is replicating and makes no claim. The pair comprises all
     /// copies of the data, so the registration overrides any record of that version.
     Register {
-        /// The witness's storage ID, from the witness's reply that preceded the secondary's
-        /// confirmation.
+        /// The witness's storage ID, as the witness reported it before the secondary confirmed that
+        /// it is replicating.
         incarnation: Uuid,
-        /// The record version from the witness's reply that preceded the secondary's confirmation,
-        /// or 0 if there was no record.
+        /// The record version, as the witness reported it before the secondary confirmed that it is
+        /// replicating, or 0 if there was no record.
         version: u64,
         generation: Generation,
         /// The current primary.

@@ -52,10 +52,11 @@ fn is_up_to_date_relative_to(local: &Replica, remote: &Replica) -> bool {
     match local.data {
         DataState::Uptodate => true,
         DataState::Inconsistent => false,
-        // Outdated data is still current if the generation that this node consented to never
-        // started: the peer is still at the same generation and lists the new one only as requested
-        // or abandoned. A node that the quorum refused does not know the winning generation, but a
-        // peer at the same generation cannot have started it either.
+        // A copy marked as outdated is in fact still current if the generation that this node
+        // consented to never started: the peer is still at the same generation and lists the new
+        // one only as requested or abandoned. If this node became outdated because the quorum
+        // refused it, `yielded_to` is `None`; it is then enough that the peer is still at the same
+        // generation.
         DataState::Outdated => {
             local.current == remote.current
                 && local.yielded_to.is_none_or(|next| {

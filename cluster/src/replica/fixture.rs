@@ -71,7 +71,8 @@ impl Replica {
         result
     }
 
-    /// Returns durable replica metadata (an `Identity`) from which this `Replica` would be derived.
+    /// Builds the durable replica metadata (an `Identity`) that corresponds to this `Replica`
+    /// summary.
     fn to_identity(&self) -> Identity {
         let activity = match self.role {
             _ if self.alone => Activity::Alone(Origin::Complete),

@@ -143,8 +143,8 @@ impl Replica {
             role: identity.state.role(),
             alone: identity.state.has_run_degraded(),
             clean: matches!(identity.state.last_activity(), Some(Activity::Clean(_))),
-            // A primary records the `ack` mode in which it ran, so a later change of the
-            // configuration cannot hide lost writes.
+            // A primary records the `ack` mode (acknowledge from memory or from disk) in which it
+            // ran, so that changing the configuration later cannot hide that writes were lost.
             has_all_acked_writes: !identity.has_lost_page_cache(boot)
                 || durable && identity.state.role() != Role::Primary,
             rebooted: identity.boot_id != boot,

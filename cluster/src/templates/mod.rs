@@ -224,7 +224,8 @@ fn validate_values(template: &Template, values: &Values) -> Result<(), Error> {
                 known: known.join(", "),
             });
         };
-        // The default is always accepted, even if it is empty and the kind forbids empty values.
+        // A key's default value is always accepted, even if it is empty and the key's value kind
+        // forbids empty values.
         if known.default.as_ref() != Some(value) && !known.kind.accepts_value(value) {
             return Err(Error::BadValue {
                 key: key.clone(),

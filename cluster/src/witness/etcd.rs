@@ -40,11 +40,11 @@ const SCHEMA: u32 = 1;
 /// The etcd key of the [`StoreMetadata`]. It has the same prefix as the keys of the modules'
 /// records.
 const METADATA_KEY: &str = "memory";
-/// The file in the state directory that holds the highest value that this node has seen of the
-/// counter that detects a restored etcd.
+/// The file in the state directory that holds the highest value of etcd's rollback-detection
+/// counter that this node has seen. A lower value in etcd reveals a restore from a backup.
 const COUNTER_FILE: &str = "etcd-count";
-/// The interval between increments of the counter that detects a restored etcd. A snapshot taken at
-/// least two intervals before a node was lost is recognised as outdated.
+/// The interval between increments of the counter that reveals a restore of etcd from a backup. The
+/// restore is detected if the backup was taken at least two intervals before a node was lost.
 const COUNTER_INTERVAL: Duration = Duration::from_secs(30);
 /// The timeout for one increment of the rollback-detection counter, and the delay before a failed
 /// increment is retried.
@@ -254,9 +254,9 @@ impl EtcdStore {
         deadline: Instant,
     ) -> Result<(StoreMetadata, Vec<EtcdValue>), CallError> {
         loop {
-            // Read the counter from this node's disk before querying etcd. A value recorded during
-            // the request could be higher than the one in the response, which would look like a
-            // restored etcd.
+            // Read the rollback-detection counter from this node's disk before querying etcd. If it
+            // were read afterwards, it could already be higher than the value in etcd's response,
+            // which would wrongly suggest that etcd was restored from a backup.
             let local_counter = self.read_local_rollback_counter();
             let (etcd, stored) = self.read_metadata_and_records(sets, deadline)?;
             let found: Option<StoreMetadata> = stored[0].decode()?;
@@ -314,7 +314,7 @@ impl EtcdStore {
                 .run_transaction(&json!({ "success": ranges.collect::<Vec<_>>() }), deadline)?;
             if response.responses.len() != keys.len() {
                 return Err(CallError::Malformed(
-                    "etcd did not respond for every requested key".into(),
+                    "etcd's response lacks some of the requested keys".into(),
                 ));
             }
             etcd = response.header.cluster_id;

@@ -264,7 +264,7 @@ impl VoteHandler {
                 witness::encode_reply(&self.evaluate_query(cluster, &message.bytes)?),
             ),
             MessageKind::Response | MessageKind::Pong => {
-                return Err(SecureError::Malformed("unexpected response from a client"));
+                return Err(SecureError::Malformed("the client sent a response, not a request"));
             }
         };
         secure.send(
@@ -305,8 +305,8 @@ type Fingerprint = (u64, u64, i64, i64, i64, i64, u32);
 pub struct ClusterStore {
     keys_dir: PathBuf,
     state: PathBuf,
-    /// All clusters that have a record, even if they currently have no key. This ensures that a
-    /// cluster never has two records in memory.
+    /// All clusters that have a state file, even if they currently have no key file. Keeping them
+    /// ensures that a cluster's state is never loaded into memory twice.
     clusters: Vec<Arc<WitnessedCluster>>,
     by_key: HashMap<KeyId, Arc<WitnessedCluster>>,
     ring: Option<KeyRing>,
@@ -527,7 +527,7 @@ pub enum RecordError {
     #[error("the state file is corrupt: {0}")]
     Damaged(String),
     /// The file was written by a later version.
-    #[error("the file's schema is {0}, but this program supports only schema {SCHEMA}")]
+    #[error("the file has format version {0}, but this program supports only version {SCHEMA}")]
     Newer(u32),
     /// An I/O error.
     #[error(transparent)]

@@ -258,7 +258,7 @@ fn record_with_newer_schema_is_not_modified() {
     );
     fs::write(&path, &newer).unwrap();
     let failure = dirs.try_start_witness().err().unwrap();
-    assert!(failure.to_string().contains("schema is 2"), "{failure}");
+    assert!(failure.to_string().contains("version 2"), "{failure}");
     assert_eq!(fs::read_to_string(&path).unwrap(), newer);
 }
 

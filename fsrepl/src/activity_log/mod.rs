@@ -110,7 +110,7 @@ struct DrainedEpoch {
 
 struct Core {
     set: SlotTable,
-    /// The ticket (running number) of the last slot change that is durable.
+    /// The sequential number of the last change to the table of dirty regions that is on disk.
     written: Ticket,
     /// True while a thread writes the log with this lock released.
     flushing: bool,
@@ -123,14 +123,15 @@ struct Core {
     /// disks have flushed.
     resynced: bool,
     closed: bool,
-    /// The epoch that has ended but still has open operations, and the object ID high-water mark
-    /// that was published at its end.
+    /// The epoch (checkpoint interval) that has ended but still has unfinished operations, and the
+    /// object ID high-water mark that took effect when it ended.
     draining: Option<(Epoch, ObjectId)>,
     drained: VecDeque<DrainedEpoch>,
     /// All operations up to and including this epoch are stable, that is, flushed on both nodes.
     stable_epoch: Option<Epoch>,
-    /// The object ID high-water mark that may be written to disk. The one that operations see
-    /// (`published_high_water`) is raised first, so it can be higher.
+    /// The object ID high-water mark, above which objects are implicitly dirty, as it may be
+    /// written to disk. The copy that operations read (`published_high_water`) is raised first, so
+    /// that copy can be higher.
     high_water: ObjectId,
     high_water_written: ObjectId,
 }
@@ -319,9 +320,9 @@ impl ActivityLog {
             return;
         }
         let epoch = self.open_ops.current_epoch();
-        // Raise the ID high-water mark and retire regions (deactivate them so that they can be
-        // cleared) before the next epoch begins. Its operations then cannot rely on a retiring
-        // region or on the previous high-water mark.
+        // Do two things before the next epoch (checkpoint interval) begins: raise the object ID
+        // high-water mark, and deactivate the regions that are to be cleared. Operations of the
+        // next epoch then cannot rely on those regions or on the old high-water mark.
         let high_water = self
             .published_high_water
             .fetch_max(highest_id.0, SeqCst)
@@ -334,8 +335,8 @@ impl ActivityLog {
         self.record_finished_epoch_max_seq(&mut core);
     }
 
-    /// Returns true if every operation of the previous epoch has its sequence number. Flushing all
-    /// operations numbered so far then covers that epoch.
+    /// Returns true if every operation of the previous epoch (checkpoint interval) has its sequence
+    /// number. Flushing all operations numbered so far then makes that whole epoch durable.
     pub fn is_epoch_drained(&self) -> bool {
         let mut core = self.core.lock();
         self.record_finished_epoch_max_seq(&mut core);
@@ -458,8 +459,8 @@ impl ActivityLog {
         self.log.lock().set_superblock_note(note)
     }
 
-    /// Durably adds the peer's dirty regions at their original granularity. They bypass the
-    /// detection of bursts of new regions, which would widen them to groups of objects.
+    /// Durably adds the peer's dirty regions at their original granularity. Unlike a burst of
+    /// locally marked regions, they are not widened to whole groups of objects.
     pub fn merge_peer_regions(&self, keys: impl Iterator<Item = RegionKey>) -> io::Result<()> {
         crate::faults::inject_at_disk_step("log-adopt")?;
         let op = self.begin_op();
@@ -509,9 +510,9 @@ impl ActivityLog {
         self.wait_until_durable(core, required_ticket)
     }
 
-    /// Lets later operations skip the slot table for a region whose dirty mark is already on disk,
-    /// by adding it to the index of active regions. An example is a region that was about to be
-    /// cleared and has been marked again.
+    /// Adds a region to the index of active regions if its dirty mark is already on disk, so that
+    /// later operations need not lock the slot table. This happens, for example, when a region that
+    /// was about to be cleared is marked again.
     fn index_region_if_on_disk(&self, core: &Core, marked: MarkedRegion) {
         if marked.ticket <= core.written {
             self.index

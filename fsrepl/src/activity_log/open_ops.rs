@@ -41,8 +41,9 @@ impl OpenOps {
             let epoch = self.epoch.load(SeqCst);
             let open = &self.open[(epoch & 1) as usize];
             open.fetch_add(1, SeqCst);
-            // Retry if the epoch ended in the meantime, because its operations may already have
-            // been counted as all finished.
+            // Retry if the epoch (checkpoint interval) ended in the meantime: a checkpoint may
+            // already have concluded that all its operations are finished, without counting this
+            // one.
             if self.epoch.load(SeqCst) == epoch {
                 return epoch;
             }

@@ -378,8 +378,8 @@ pub fn rebuild_state(
     {
         return Err(LogLoadError::Records);
     }
-    // A torn block must belong to the newest write, or to the following one if none of that write's
-    // blocks is intact.
+    // A block that a power failure left partly written is valid only as part of the newest write,
+    // or of the write after it if that one left no intact block.
     if torn
         .iter()
         .any(|n| *n < first || *n >= first + 2 * limits::ACTIVITY_LOG_BATCH as u64)

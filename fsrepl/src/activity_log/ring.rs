@@ -262,8 +262,8 @@ pub struct RingLog {
     disk: Option<Box<dyn Disk>>,
     digest_key: DigestKey,
     superblock: Superblock,
-    /// The slot contents as of the records written so far. Each record repeats a range of slots,
-    /// which it takes from here so that it never includes unwritten changes.
+    /// The slot table as it is on disk, without queued changes. Each new record includes a copy of
+    /// a range of slots, which is taken from here so that it never includes unwritten changes.
     image: Vec<RegionKey>,
     high_water: ObjectId,
     next_number: u64,
@@ -300,8 +300,8 @@ impl RingLog {
     pub fn build_initial_blocks(&mut self) -> Vec<Block> {
         let ring = u64::from(self.superblock.ring);
         let mut blocks = vec![Block::default(); ring as usize + 2];
-        // Start the record numbers at `ring`, the ring length, so that subtracting it cannot
-        // underflow.
+        // Start the record numbers at the ring length, so that computing a record number minus the
+        // ring length cannot underflow.
         self.next_number = ring;
         for _ in 0..ring {
             let record = self.build_next_record(self.next_number, &[], WriteKind::Append);
@@ -449,7 +449,7 @@ impl RingLog {
     }
 }
 
-/// The state of the log after a write.
+/// The kind of a write to the activity log, described by the state in which it leaves the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum WriteKind {
     /// The log stays open and keeps its regions.

@@ -54,10 +54,11 @@ pub trait ActiveRegions {
 #[derive(Clone, Copy)]
 struct Slot {
     key: RegionKey,
-    /// The epoch of the last use that went through this table. Uses of an active region bypass the
-    /// table and are recorded only in the index of active regions.
+    /// The last epoch (checkpoint interval) in which an operation marked the region through this
+    /// table. Later uses of an active region bypass the table and are recorded only in the index of
+    /// active regions.
     last_used: Epoch,
-    /// The number of the slot change that stored the key here.
+    /// The sequential number of the table change that stored this region in the slot.
     ticket: Ticket,
     /// True if the region is waiting to be freed: new operations no longer use it, and it is freed
     /// once the earlier ones are flushed on both nodes.
@@ -83,8 +84,8 @@ pub struct SlotTable {
     queue: VecDeque<SlotChange>,
     last_ticket: Ticket,
     clock_hand: usize,
-    /// The stable epoch (the latest whose operations are flushed on both nodes) for which a full
-    /// scan found no idle slot. The scan is skipped until the stable epoch advances.
+    /// The latest epoch that was flushed on both nodes when a full scan last found no slot to
+    /// evict. Scanning again is pointless until a later epoch has been flushed.
     no_idle_slots_at: Option<Epoch>,
     /// The number of regions added in this epoch, used to detect a burst of new regions. `recent`
     /// counts them per range of object IDs.
@@ -355,8 +356,8 @@ impl SlotTable {
     fn group_slots_by_coarser_region(&self, level: Level) -> FxHashMap<RegionKey, Vec<u32>> {
         let mut groups: FxHashMap<RegionKey, Vec<u32>> = FxHashMap::default();
         for (i, slot) in self.slots.iter().enumerate() {
-            // Include regions at `level` itself, so that a slot that already holds the coarser
-            // region, but is waiting to be freed, is merged too.
+            // Also include a slot that holds the coarser region itself but is waiting to be freed,
+            // so that it is merged too.
             if !slot.key.is_empty_slot() && slot.key.level() <= level {
                 groups
                     .entry(slot.key.at_level(level))
@@ -433,7 +434,7 @@ impl SlotTable {
         }
     }
 
-    /// Resets the counters that detect a burst of new regions.
+    /// Resets the counters that detect when many regions are marked dirty in a short time.
     pub fn reset_burst_detection(&mut self) {
         self.new_regions = 0;
         self.recent.clear();

@@ -131,9 +131,9 @@ impl ReplicatedDir {
         }
     }
 
-    /// Returns true if a change to the file's layout (size, holes) must be replicated. If the file
-    /// is currently being resynced, the change is replicated and the resync stops trusting the
-    /// secondary's block checksums for the rest of the file.
+    /// Returns true if a change to the file's size or holes must be replicated. If the file is
+    /// currently being resynced, the change is replicated, and the block checksums that the
+    /// secondary has sent for the rest of the file are no longer used.
     pub(super) fn should_replicate_size_or_hole_change(
         &self,
         resync_epoch: Option<u32>,

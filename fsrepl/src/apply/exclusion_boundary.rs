@@ -374,9 +374,9 @@ impl ReplicatedDir {
                 continue;
             };
             let entries = {
-                // While the directory is locked, an entry that is created concurrently either has
-                // its ID already, so it is updated here, or is checked against the exclude patterns
-                // under its new path.
+                // Lock the directory so that no concurrently created entry is missed: it either has
+                // its ID already and is updated here, or is created afterwards and checked against
+                // the exclude patterns under its new path.
                 let _guard = self.objects.locks.lock_one(dir);
                 read_directory(&open_dir).unwrap_or_default()
             };

@@ -75,9 +75,9 @@ impl ReplicatedDir {
             }
             other => other?,
         };
-        // A newly assigned ID is above the activity log's ID high-water mark, so changes to the
-        // object are not logged, and a crash may lose the ID. Mark the directory dirty first, so
-        // that a resync finds the object through it.
+        // The object is about to get a new ID. Changes to objects with new IDs (above the activity
+        // log's high-water mark) are not logged, and a crash may lose the ID. Mark the parent
+        // directory dirty first, so that a resync still finds the object.
         let tracked = self.begin_op();
         let is_excluded = self.has_exclusions() && self.is_name_excluded(parent, dir.as_fd(), name);
         let id =
@@ -671,8 +671,9 @@ impl ReplicatedDir {
         let name = |name: &Name| std::ffi::OsString::from(OsStr::from_bytes(&name.name));
         let (from_name, to_name) = (name(&body.from), name(&body.to));
         let id_or_zero = |unplaced: Option<ObjectId>| unplaced.map_or(0, |id| id.0);
-        // An exchange between an in-sync and a dirty directory is split: first handle the object
-        // that enters the source directory, then the one that leaves it.
+        // Replicate a `RENAME_EXCHANGE` between an in-sync directory and one that is not resynced
+        // yet as two moves: first the object that enters the source directory, then the one that
+        // leaves it.
         if exchange && let Some(other) = replaced {
             self.submit_op(
                 is_excluded,
@@ -696,7 +697,8 @@ impl ReplicatedDir {
                 },
             );
         }
-        // The replaced object may have other links in directories that are not in sync yet.
+        // The replaced object may have other hard links in directories that have not been resynced
+        // yet, so the secondary must keep it.
         if let Some(still_linked) = still_linked {
             self.submit_op(is_excluded, Box::new(|_| ()), |resync_epoch| {
                 (dirs_in_sync(resync_epoch?) == (true, true))

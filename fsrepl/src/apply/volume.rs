@@ -109,7 +109,7 @@ impl TrackedOp<'_> {
         mark_regions(op).map_err(|err| {
             tracing::error!(
                 %err,
-                "failed to write the activity log: the application's write fails with an error"
+                "failed to write the activity log, so the application's request fails with EIO"
             );
             Errno::IO
         })
@@ -366,9 +366,9 @@ impl ReplicatedDir {
         Ok(chain)
     }
 
-    /// Returns the nearest directory, from `dir` upwards, whose parent is dirty in the running
-    /// resync. That parent has not been resynced yet, so on the secondary the returned directory
-    /// may be located anywhere, even below the directory that is about to be moved into `dir`.
+    /// Walks up from `dir` and returns the first directory whose parent has not been resynced yet.
+    /// On the secondary, that directory may still be located anywhere, even below the directory
+    /// that is about to be moved into `dir`.
     pub(super) fn find_nearest_dir_with_dirty_parent(&self, dir: ObjectId) -> Option<ObjectId> {
         let scope = self
             .resync_state

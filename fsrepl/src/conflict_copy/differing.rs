@@ -53,7 +53,7 @@ pub fn save_selection_as_conflict_copy(
     // instead, which makes the ID unique among the nodes and directories of a module.
     let mut builder = Budget::from_free_space(objects.root())
         .and_then(|budget| CopyBuilder::begin(meta_dir, Uuid::new_v4(), budget))
-        .map_err(|err| build_conflict_copy_error("creating the conflict copy", err.into()))?;
+        .map_err(|err| build_conflict_copy_error("cannot create the conflict copy", err.into()))?;
     let id = builder.id.to_string_lossy().into_owned();
     let copier = Copier {
         objects,
@@ -74,7 +74,7 @@ pub fn save_selection_as_conflict_copy(
         builder
             .finish(provenance, Vec::new(), false)
             .map_err(|err| {
-                build_conflict_copy_error("flushing the conflict copy", to_errno(&err).into())
+                build_conflict_copy_error("cannot flush the conflict copy", to_errno(&err).into())
             })
     });
     match finished {
@@ -211,7 +211,7 @@ impl Copier<'_> {
             self.copy_object(*id)?;
         }
         self.write_metadata()
-            .map_err(|err| build_conflict_copy_error("writing the conflict copy", err.into()))
+            .map_err(|err| build_conflict_copy_error("cannot write the conflict copy", err.into()))
     }
 
     /// Opens a selected directory entry, and returns its path.

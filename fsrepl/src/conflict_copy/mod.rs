@@ -110,7 +110,7 @@ pub struct Manifest {
     pub reason: String,
     /// The generation whose data was replaced.
     pub generation: Uuid,
-    /// The replication session that required this conflict copy before its resync, if any.
+    /// The replication session whose resync was about to overwrite the copied data, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub session: Option<u64>,
     /// The number of files, links and device nodes in the copy.
@@ -140,7 +140,7 @@ pub struct Manifest {
 pub struct Provenance<'a> {
     /// The generation of the copied data, or nil if the data belongs to none.
     pub generation: Uuid,
-    /// The replication session that required this conflict copy before its resync, if any.
+    /// The replication session whose resync is about to overwrite the copied data, if any.
     pub session: Option<u64>,
     /// Why the copy was made, for the operator.
     pub reason: &'a str,
@@ -154,7 +154,7 @@ pub enum MoveStage {
     Names,
     /// The entries have been moved, and excluded files are being returned to the directory.
     Excluded,
-    /// The move is complete, and the content is being counted.
+    /// The move is complete, and the files and bytes in the conflict copy are being counted.
     Counted,
 }
 

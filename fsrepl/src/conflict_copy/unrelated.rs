@@ -250,8 +250,8 @@ fn restore_excluded_files(
         let returned = if is_top_level {
             move_entry(dir, name, root)
         } else if is_directory {
-            // `entry` is a dummy name. Creating its parents creates the directory itself, even if
-            // that is empty.
+            // Create the directory at `path`, even if it is empty, by creating the parents of a
+            // dummy child named `entry`.
             create_parents(tree, root, &path.join("entry"))?;
             return Ok(true);
         } else {

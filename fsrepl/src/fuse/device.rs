@@ -430,7 +430,8 @@ impl Filesystem for Device {
         if objects.is_orphan(to_object_id(ino))
             && objects.stat(to_object_id(ino)).is_ok_and(is_large)
         {
-            // The first link of an `O_TMPFILE` file blocks while the whole file is sent.
+            // Giving an `O_TMPFILE` file its first name blocks while the whole file is sent to the
+            // secondary.
             let (bridge, span) = (self.bridge.clone(), enter_request_span(request, ino).exit());
             let name = newname.to_owned();
             return self.linkers.run(Box::new(move || {

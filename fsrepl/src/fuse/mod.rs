@@ -84,7 +84,8 @@ impl Bridge {
         }
     }
 
-    /// Wraps the completion callback of a request that adds an entry to `dir`.
+    /// Wraps the completion callback of a request that adds an entry to `dir`, so that it first
+    /// invalidates the cached attributes of `dir` and increments the entry's lookup count.
     fn wrap_new_entry_callback<F: FnOnce(Sys<ObjectStat>)>(
         self: &Arc<Self>,
         dir: ObjectId,
@@ -212,7 +213,8 @@ impl Bridge {
         );
     }
 
-    /// Returns the reply to a writeback of `requested` bytes, and records a failure for `sync`.
+    /// Returns the reply to a writeback of `requested` bytes, and remembers any failure so that
+    /// `sync` can report it.
     fn complete_writeback(&self, id: ObjectId, requested: u32, result: Sys<u32>) -> Sys<u32> {
         let err = match result {
             Ok(written) if written == requested => return result,

@@ -227,7 +227,8 @@ impl FuseMount {
     pub fn wait_for_pending_requests(&self, timeout: Duration) -> io::Result<bool> {
         let deadline = Instant::now() + timeout;
         while !self.has_exited() {
-            // The kernel samples the counter once for each open file.
+            // Reopen `waiting` each time, because the kernel computes the number of pending
+            // requests only once for each open file.
             let waiting = open_fusectl_file(&self.control, "waiting", OFlags::RDONLY)?;
             if matches!(io::read_to_string(File::from(waiting))?.trim(), "0" | "") {
                 break;

@@ -1,4 +1,4 @@
-//! The directories of a replica, as its identity records them (ADR 68).
+//! The directories of a replica, as recorded in its metadata file (ADR 68).
 //!
 //! All directories share one generation and one [`super::ReplicaState`]. The state of a directory
 //! only records whether its content belongs to that shared history.
@@ -24,8 +24,8 @@ pub struct Member {
 pub enum MemberState {
     /// The directory is at the same point in the history as the others.
     Current,
-    /// The directory was added to the module and has not been replicated yet. Its content becomes
-    /// the module's data only on the node that was last primary.
+    /// The directory was added to the module and has not been replicated yet. Its content counts as
+    /// valid data only on the node that was last primary.
     Added,
     /// The directory has lost its metadata, typically because its disk was replaced.
     Replaced,

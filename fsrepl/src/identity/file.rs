@@ -15,7 +15,8 @@ use uuid::Uuid;
 pub(crate) const FILE: &str = "identity";
 const SPARE_FILE: &str = "identity.new";
 const SCHEMA: u64 = 3;
-/// The first schema, which stores the state as [`flags`]. It and schema 2 have no [`Placement`].
+/// The first schema, which stores the state as [`flags`]. Schemas 1 and 2 store no directory ID or
+/// revision ([`Placement`]).
 const FLAGS_SCHEMA: u64 = 1;
 /// The file is padded to a multiple of this size. It fits the longest generation history, so
 /// rewriting the identity never needs more space.
@@ -24,7 +25,8 @@ const BLOCK: usize = 16 * 1024;
 /// One directory's copy of the replica's identity (its generation and sync state).
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// The identity. Its state accounts for a reboot since the file was written.
+    /// The replica's metadata. If the host has rebooted since the file was written, its state
+    /// already counts the page cache as lost.
     pub identity: Identity,
     /// The directory ID and revision of this copy. `None` in files of schemas 1 and 2, in which
     /// each directory had its own identity.
@@ -137,7 +139,7 @@ fn write_identity_file(root: impl AsFd, bytes: &[u8]) -> io::Result<()> {
         RenameFlags::EXCHANGE,
     ) {
         Ok(()) => {}
-        // This is the replica's first identity, or the file system lacks `RENAME_EXCHANGE`.
+        // There is no file to exchange with yet, or the file system lacks `RENAME_EXCHANGE`.
         Err(Errno::NOENT | Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             renameat(&meta_dir, SPARE_FILE, &meta_dir, FILE)?;
             // Without a spare file the next write needs free space, but this write has succeeded.
@@ -184,7 +186,7 @@ struct Version {
     schema: u64,
 }
 
-/// The fields of the file that are not part of the identity.
+/// The fields of the metadata file that are stored in addition to those of `Identity`.
 #[derive(Debug, Deserialize)]
 struct FileHeader {
     schema: u64,
@@ -266,7 +268,7 @@ fn decode(bytes: &[u8]) -> Result<(Identity, FileHeader), Failure> {
             .any(|member| member.id == own.directory)
     };
     if header.placement.as_ref().is_some_and(|own| !is_listed(own)) {
-        return Err(damaged("it does not list its own directory"));
+        return Err(damaged("its directory list lacks this directory"));
     }
     Ok((identity, header))
 }

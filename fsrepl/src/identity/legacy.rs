@@ -1,4 +1,5 @@
-//! Adopts identity files of schemas 1 and 2, in which each directory was a replica of its own.
+//! Migrates replica metadata files of schemas 1 and 2, in which each directory was a replica of its
+//! own.
 
 use super::store::Location;
 use super::{Activity, Cache, ConflictScope, Identity, LeaseHolder, Member, MemberState, Role};
@@ -37,7 +38,8 @@ pub(super) fn merge_identities(locations: &[Location]) -> Option<Identity> {
             state: classify_directory(&record.identity, newest),
         },
     };
-    // Keep the IDs of the first directory, because the quorum and the peer know the module by them.
+    // Keep the replica set ID and node ID of the first directory, because the quorum and the peer
+    // identify the module by them.
     let mut merged = Identity {
         set: first.set,
         name: first.name.clone(),

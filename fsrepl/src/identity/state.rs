@@ -199,7 +199,7 @@ impl ReplicaState {
         ReplicaState::Uptodate(Activity::Alone(self.origin()))
     }
 
-    /// Transition: an operator chose the generation of this node over the peer's data.
+    /// Transition: an operator forced this node's promotion, choosing its data over the peer's.
     #[must_use]
     pub fn mark_force_promoted(self) -> ReplicaState {
         self.map_activity(|activity| match activity {
@@ -222,7 +222,7 @@ impl ReplicaState {
     /// Transition: a resync is about to overwrite this copy.
     #[must_use]
     pub fn begin_receiving(self) -> ReplicaState {
-        // A lost page cache stays recorded until the resync has compared the data.
+        // Keep any record of lost unflushed writes until the resync has compared the data.
         ReplicaState::Inconsistent(self.page_cache_state().unwrap_or(Cache::Intact))
     }
 
@@ -306,7 +306,7 @@ impl ReplicaState {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConflictCopy {
-    /// No data needs to be preserved.
+    /// No conflict copy is needed.
     #[default]
     NotRequired,
     /// No resync may begin until the conflict copy is on disk.

@@ -1,4 +1,4 @@
-//! Stores one identity in all directories of a replica (ADR 68).
+//! Stores a replica's identity (its generation and sync state) in all of its directories (ADR 68).
 //!
 //! Every directory holds a complete copy of the identity with a revision number, and the copy with
 //! the highest revision is the valid one. A change is therefore committed by the first copy that
@@ -115,7 +115,8 @@ impl IdentityStore {
                     &locations, location, placement,
                 )?)
             }
-            // Each legacy record describes only its own directory, so all of them are needed.
+            // In schemas 1 and 2, each metadata file describes only its own directory, so merging
+            // them requires all directories.
             None if locations.iter().any(|location| location.root.is_none()) => None,
             None => legacy::merge_identities(&locations),
         };
@@ -215,9 +216,9 @@ impl IdentityStore {
         Ok(())
     }
 
-    /// Writes the stored `identity` again if there are several directories, so that a directory
-    /// that is later rolled back to before the previous write is recognised. Without this, each
-    /// copy lists only the revision before its own as durable. A failure is logged.
+    /// Rewrites the unchanged `identity` with a new revision, if there are several directories.
+    /// Each copy lists only earlier revisions as durable, so without this extra write, a disk that
+    /// is restored to just before the last change would go undetected. A failure is logged.
     pub fn advance_revision(&self, identity: &Identity) {
         if self.directories.len() > 1
             && let Err(err) = self.store(identity)
@@ -293,7 +294,8 @@ impl StoredDirectory {
     }
 }
 
-/// Returns the identity in `newest`, with one member for each of `locations`.
+/// Returns the metadata from the `newest` copy, with its directory list updated to match
+/// `locations`.
 fn reconcile_identity_with_directories(
     locations: &[Location],
     newest: &Location,

@@ -25,7 +25,7 @@ pub struct Local {
     pub lost_power: bool,
 }
 
-/// The local data that a receiver must preserve before it accepts the sender's data.
+/// The local data that a receiver must save as a conflict copy before it accepts the sender's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Preserve {
     /// The receiver has no unique data.
@@ -271,7 +271,7 @@ fn has_all_acked_writes(local: &Local) -> bool {
     }) && !local.lost_power
 }
 
-/// Returns what the receiver must preserve because the sender may lack it.
+/// Returns the data that the receiver must save as a conflict copy because the sender may lack it.
 ///
 /// `has_diverged` is true if neither history continues the other. A receiver that is merely behind
 /// needs no copy, because the sender's history contains all of its writes.
@@ -1041,7 +1041,8 @@ mod tests {
     /// if both activity logs reach back to a point at which the disks were equal.
     #[test]
     fn partial_resync_requires_activity_logs_reaching_back_to_last_sync() {
-        /// A disk's identity, and the time at which its activity log really begins.
+        /// A simulated disk: its replica metadata, and the time since which its activity log has
+        /// actually recorded changes.
         #[derive(Clone)]
         struct Disk {
             identity: Identity,
@@ -1098,7 +1099,8 @@ mod tests {
                         }
                     }
                     4 => (snapshot, taken_at) = (disks.clone(), now),
-                    // Restoring a snapshot matters only if something has been replicated since.
+                    // Restoring an old disk image matters only if something was replicated after it
+                    // was taken.
                     5 if !rolled_back && equal_at > taken_at => {
                         disks[index] = snapshot[index].clone();
                         rolled_back = true;

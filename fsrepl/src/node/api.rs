@@ -236,7 +236,8 @@ pub struct EngineView {
     pub directories: Vec<Directory>,
 }
 
-/// The reason code of a secondary that cannot preserve its data, and therefore declines the resync.
+/// The reason code that a secondary reports when it declines a resync because it failed to save the
+/// data that would be overwritten as a conflict copy.
 pub const RESYNC_BLOCKED: &str = "resync_blocked";
 
 /// The key in [`Status::counters`] that counts the replication sessions which the secondary ended
@@ -302,7 +303,8 @@ pub enum ResyncPhase {
     Content,
 }
 
-/// The replication lag: writes that were acknowledged early and have not reached the secondary.
+/// The replication lag: writes that were acknowledged to the application but have not reached the
+/// secondary.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Lag {
@@ -363,7 +365,7 @@ pub struct Status {
     pub by_directory: Vec<Status>,
 }
 
-/// A conflict copy: data that was preserved before being overwritten.
+/// A conflict copy: local data that was saved separately before a resync overwrote it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct ConflictCopyInfo {
@@ -388,13 +390,14 @@ pub struct ConflictCopyInfo {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub moving: Option<MoveStage>,
     pub path: PathBuf,
-    /// The directory that it belongs to, if the module has several.
+    /// The replicated directory that the conflict copy belongs to, if the module has several.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
-    /// The node that holds it. The caller that queries several nodes fills it in.
+    /// The node that holds the conflict copy. It is filled in by a client that queries several
+    /// nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The module that it belongs to. The caller fills it in.
+    /// The module that the conflict copy belongs to. It is filled in by the client, not the engine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub module: Option<String>,
 }
@@ -531,7 +534,7 @@ pub struct VerifyStatus {
     pub running: bool,
     /// The reason for a failure.
     pub reason: Option<String>,
-    /// Set if it failed because a conflict copy could not be created.
+    /// Set if the verify failed because a conflict copy could not be created.
     pub reason_code: Option<PreserveFailure>,
     pub direct: bool,
     pub repair: bool,

@@ -9,8 +9,8 @@ use uuid::Uuid;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IdentityChange {
-    /// Moves the failover lease. The change is refused unless the generation and the replication
-    /// session number still match.
+    /// Moves the failover lease (the permission to start the next generation). The change is
+    /// refused unless the generation and the replication session number still match.
     #[serde(rename = "right")]
     MoveLease {
         /// The new holder.
@@ -40,7 +40,8 @@ pub enum IdentityChange {
     /// Abandons the recorded intent to start a new generation.
     #[serde(rename = "give_up")]
     AbandonIntent,
-    /// Supersedes these generations of the peer, because an operator chose the local history.
+    /// Records these generations of the peer as obsolete, because an operator chose this node's
+    /// data.
     #[serde(rename = "outlive")]
     SupersedeGenerations(Vec<Uuid>),
     /// The peer has a new disk. Its old disk is rejected from now on.
@@ -126,8 +127,8 @@ mod tests {
         assert!(!move_lease(Uuid::new_v4(), 7).applies_to(&identity));
     }
 
-    /// Regression test: a paused daemon consented to a generation that had already started, and the
-    /// copy that was in sync with it became outdated.
+    /// Regression test: a paused daemon consented late to its peer's new generation. By then its
+    /// own replica was in sync with that generation, and was wrongly marked outdated.
     #[test]
     fn delayed_outdate_request_does_not_apply_to_newer_generation() {
         let mut identity = Identity::for_new_replica_set("n");

@@ -119,7 +119,7 @@ pub fn list_copies_offline(dir: &Path) -> Result<ConflictCopies, Failure> {
             ..ConflictCopies::default()
         });
     };
-    // An unreadable identity is reported elsewhere and must not hide the conflict copies.
+    // An unreadable metadata file is reported elsewhere and must not hide the conflict copies.
     let identity = std::fs::File::open(dir).ok().and_then(|root| {
         let location = Location::read("", dir.to_owned(), root.into()).ok()?;
         IdentityStore::open(vec![location]).ok()?.1

@@ -132,8 +132,8 @@ pub fn connect_to_secondary(
             "it lists a different number of directories".into(),
         ));
     }
-    // Record the session number before anything else can fail. A session number that is on only one
-    // disk makes the other look rolled back.
+    // Record the session number before anything else can fail. If only the secondary has recorded
+    // it, this node's disk looks as if it had been restored from an old image.
     record_session(&welcome).map_err(ConnectError::Local)?;
     faults::inject_at("session-noted");
 

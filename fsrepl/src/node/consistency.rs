@@ -19,7 +19,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use uuid::Uuid;
 
 const FILE: &CStr = c"flushed";
-/// Upper bound for reading the record, in bytes.
+/// The maximum size of the flush record file, in bytes.
 const MAX_SIZE: u64 = 512;
 const SCHEMA: u32 = 1;
 
@@ -89,7 +89,7 @@ pub(super) enum SnapshotPlan {
     /// An earlier resync was interrupted. Its pre-resync snapshot, if any, is the last usable
     /// state.
     Continue,
-    /// The tree is usable as it is and becomes the snapshot.
+    /// The local data is consistent, so a new snapshot of it is created.
     Create {
         generation: Uuid,
         consistency: Consistency,
@@ -98,9 +98,10 @@ pub(super) enum SnapshotPlan {
     },
 }
 
-/// Plans the pre-resync snapshot of the replica `local` in the current boot, `boot`. `lost_power`
-/// is the result of [`Identity::has_lost_page_cache`]. A crash determines whether the snapshot is
-/// labelled crash-consistent, never whether it is taken.
+/// Decides whether to create a snapshot of the replica `local` before a resync, keep an existing
+/// one, or take none. After a crash, the snapshot is still created, but is labelled
+/// crash-consistent. `boot` is the current boot ID, and `lost_power` is the result of
+/// [`Identity::has_lost_page_cache`].
 pub(super) fn plan_snapshot(
     local: Option<&Identity>,
     record: Option<&FlushRecord>,
@@ -110,7 +111,8 @@ pub(super) fn plan_snapshot(
     let Some(local) = local.filter(|local| !local.current.is_nil()) else {
         return SnapshotPlan::NoData;
     };
-    // A directory that has just been added does not make the others unusable.
+    // Ignore newly added directories, which would make the whole replica count as inconsistent and
+    // prevent a snapshot of the others.
     let mut existing = local.clone();
     (existing.directories).retain(|member| member.state != MemberState::Added);
     if existing.data_state() == DataState::Inconsistent {
@@ -224,7 +226,8 @@ pub(super) fn read_snapshot_status(
     })
 }
 
-/// Approximates the start of the last session by the time at which the identity was written.
+/// Approximates the start of the last session by the time at which the replica's metadata file was
+/// written.
 fn estimate_session_start(meta_dir: &OwnedFd) -> String {
     let seconds = statat(meta_dir, identity::FILE, AtFlags::SYMLINK_NOFOLLOW)
         .ok()

@@ -246,8 +246,8 @@ impl Scan<'_> {
         let root = rustix::io::dup(self.objects.root())?;
         let stat = fstat(&root)?;
         if is_ctime_in_periods(self.spans, &stat) {
-            // The engine's own start and stop marker files cannot have caused this: they change the
-            // `ctime` of the metadata directory, not that of the root.
+            // The engine's own start and stop marker files cannot have changed the root's `ctime`:
+            // they are inside the metadata directory.
             record_change(&mut result, &[], None);
             report(Finding {
                 inode: stat.st_ino,

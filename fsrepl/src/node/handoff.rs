@@ -101,7 +101,7 @@ pub fn send_connection(run: &Path, name: &str, stream: &TcpStream) -> io::Result
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
         return Err(io::Error::other(
-            "the control message buffer is too small for a descriptor",
+            "the SCM_RIGHTS buffer is too small for a file descriptor",
         ));
     }
     sendmsg(

@@ -17,15 +17,15 @@ use std::path::{Path, PathBuf};
 /// The way in which a process uses a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeldBy {
-    /// Its working directory is inside.
+    /// The process's working directory is inside the directory.
     WorkingDirectory(PathBuf),
-    /// Its root directory (chroot) is inside.
+    /// The process's root (chroot) is inside the directory.
     Root(PathBuf),
-    /// Its executable is inside.
+    /// The process's executable is inside the directory.
     Program(PathBuf),
-    /// It has an open file descriptor inside.
+    /// The process has a file open inside the directory.
     Open(PathBuf),
-    /// It has mapped a file inside.
+    /// The process has memory-mapped a file inside the directory.
     Mapped(PathBuf),
 }
 

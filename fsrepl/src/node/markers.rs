@@ -30,7 +30,7 @@ pub(super) enum Marker {
     /// The scan for modifications in this period has not been completed.
     Unscanned,
     /// The tree was modified out of band in this period. Before this node resynchronises its peer,
-    /// the peer must preserve its own versions.
+    /// the peer must save its own versions as a conflict copy.
     Modified,
 }
 
@@ -62,7 +62,7 @@ impl Marker {
         })
     }
 
-    /// Returns the periods that have this marker.
+    /// Returns the time periods for which a marker file of this kind exists.
     pub(super) fn list_marked_periods(self, meta_dir: &OwnedFd) -> Sys<Vec<Span>> {
         let names = list_names(meta_dir)?;
         let spans = names
@@ -71,7 +71,7 @@ impl Marker {
         Ok(spans.collect())
     }
 
-    /// Sets this marker for `spans`, durably.
+    /// Durably creates a marker file of this kind for each time period in `spans`.
     pub(super) fn create_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) -> Sys<()> {
         let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for span in spans {
@@ -82,8 +82,8 @@ impl Marker {
         fsync(meta_dir)
     }
 
-    /// Removes this marker from `spans`. A failure is only logged, because a leftover marker costs
-    /// at most another scan or another conflict copy.
+    /// Removes the marker files of this kind for the time periods in `spans`. A failure is only
+    /// logged, because a leftover marker costs at most another scan or another conflict copy.
     pub(super) fn remove_for_periods(self, meta_dir: &OwnedFd, spans: &[Span]) {
         for span in spans {
             let name = self.file_name(*span);

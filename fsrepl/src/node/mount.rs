@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 
 /// The first step of both the primary and the secondary. Checks privileges, removes stale mounts,
-/// ensures that no process uses the directories, and opens private access to their files.
+/// ensures that no process uses the directories, and opens each through a private mount that later
+/// mounts cannot hide.
 pub(super) fn open_backing_dirs(
     directories: &[DirectoryOptions],
     report: &Reporter,
@@ -112,7 +113,7 @@ fn ensure_not_in_use(dir: &Path) -> Result<(), Failure> {
         replicated (for a service, run `systemctl disable --now` on both servers)";
     Err(Failure::new(
         FailureKind::Refused,
-        format!("cannot take over {}", dir.display()),
+        format!("cannot start replicating {}", dir.display()),
         reason,
         hint,
     ))
@@ -316,8 +317,9 @@ pub(super) fn open_meta_dir(tree: &PrivateTree) -> Result<OwnedFd, Failure> {
 // Removal, at the next start, of the mounts that a killed engine left on its directory.
 //
 // Only two kinds of mount are ever removed: FUSE mounts of our type whose engine is dead, and
-// read-only covers. A cover is recognised from the mount table rather than from a file, which could
-// be lost: it is a read-only bind mount of the very directory that it covers.
+// covers (read-only mounts that protect the directory). A cover is recognised from the mount table
+// rather than from a file, which could be lost: it is a read-only bind mount of the very directory
+// that it covers.
 
 /// Removes the mounts that killed engines left on `dir`, topmost first, and returns a message for
 /// each. Stops at the first mount that is not ours.
@@ -365,7 +367,8 @@ pub fn has_read_only_cover_mount(dir: &Path) -> bool {
         .is_ok_and(|dir| matches!(find_read_only_cover_mount_id(&dir), Ok(Some(_))))
 }
 
-/// Returns the mount ID of the topmost mount on `dir` if it is a read-only cover.
+/// Returns the ID of the topmost mount on `dir` if it is a read-only bind mount of `dir` over
+/// itself.
 pub(super) fn find_read_only_cover_mount_id(dir: &Path) -> Result<Option<u64>, Failure> {
     Ok(find_topmost_stale_mount(dir)?
         .and_then(|(leftover, mount)| (leftover == StaleMountKind::Cover).then_some(mount)))

@@ -73,7 +73,8 @@ type LookupResult = (u64, (u32, u32), u64);
 pub struct MountRepair {
     /// The replica had been unmounted.
     replica_remounted: bool,
-    /// One read-only cover had been unmounted, but the other one still protected the directory.
+    /// One of the two read-only bind mounts had been unmounted, but the other one still protected
+    /// the directory.
     cover_restored: bool,
     /// The backing directory was briefly writable.
     pub was_exposed: bool,
@@ -92,15 +93,15 @@ enum MountStep {
         is_exposed: bool,
     },
     Replica,
-    /// Unmount this mount, which only exposes the backing directory again.
+    /// Unmount this mount, which is merely another view of the backing directory.
     Unmount(u64),
     /// Move this foreign mount elsewhere.
     Relocate(u64),
 }
 
 impl MountGuard {
-    /// Protects `dir` with read-only covers. Foreign mounts that appear on it later are moved to
-    /// `relocation_path`, which need not exist.
+    /// Protects `dir` from writes with read-only bind mounts of `dir` over itself. Foreign mounts
+    /// that appear on it later are moved to `relocation_path`, which need not exist.
     pub fn install(dir: &Path, relocation_path: PathBuf) -> Result<MountGuard, Failure> {
         let attempt = || {
             let table = mounts::list_mounts()?;
@@ -123,8 +124,8 @@ impl MountGuard {
         attempt().map_err(|err: io::Error| build_mount_restore_error(dir, &err))
     }
 
-    /// Starts guarding the replica, a file system of `device` that has just been mounted on the
-    /// directory.
+    /// Registers the FUSE file system `device`, which has just been mounted on the directory, so
+    /// that it is mounted again if another process unmounts it.
     pub fn start_guarding_replica_mount(&self, device: &str) -> Result<(), Failure> {
         let attempt = || {
             let mut replica = Replica {
@@ -182,8 +183,8 @@ impl MountGuard {
         Ok(())
     }
 
-    /// Stops guarding, so that the engine can remove its mounts. Returns the mounts of the replica
-    /// that other processes removed.
+    /// Stops restoring the mounts, so that the engine can remove its mounts. Returns the mounts of
+    /// the replica that other processes removed.
     pub fn stop_guarding(&self) -> Vec<u64> {
         self.state
             .lock()
@@ -191,7 +192,7 @@ impl MountGuard {
             .map_or_else(Vec::new, |state| state.detached)
     }
 
-    /// Repairs the mounts if necessary. Returns `None` once guarding has stopped.
+    /// Repairs the mounts if necessary. Returns `None` after `stop_guarding`.
     fn check_and_repair(&self) -> Option<io::Result<MountRepair>> {
         let mut found = MountRepair::default();
         let mut tries = REMOUNT_BACKOFF.into_iter();
@@ -406,7 +407,7 @@ impl Replica {
         let spare = self
             .spares
             .pop()
-            .ok_or_else(|| io::Error::other("it was unmounted faster than it could be restored"))?;
+            .ok_or_else(|| io::Error::other("it was unmounted too often in quick succession"))?;
         if let Err(err) = move_mount(
             &spare,
             "",
@@ -547,8 +548,8 @@ impl ReadOnlyCover {
         Ok(readers)
     }
 
-    /// Removes the cover and returns the processes that still read through it. They keep their open
-    /// files, and new lookups reach the directory itself.
+    /// Removes the read-only mount and returns the processes that still read through it. They keep
+    /// their open files, and new lookups reach the directory itself.
     pub fn remove(self) -> Result<Vec<Holder>, Failure> {
         if mounts::mount_id_of(&self.dir).ok() != Some(self.id) {
             return Err(

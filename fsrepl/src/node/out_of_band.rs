@@ -108,15 +108,15 @@ impl OutOfBand {
             .map_err(|err| {
                 tracing::error!(
                     %err,
-                    "failed to record an out-of-band modification: writing to that file is refused"
+                    "failed to record an out-of-band modification; writes to the file are refused"
                 );
                 Errno::IO
             })
     }
 
-    /// Requires a conflict copy, and closes the replication session if this is the first
-    /// modification found. No further resync starts before the scan has ended, so regions that are
-    /// marked dirty from now on stay dirty until then.
+    /// Records that the secondary must make a conflict copy, and closes the replication session if
+    /// this is the first modification found. No further resync starts before the scan has ended, so
+    /// regions that are marked dirty from now on stay dirty until then.
     fn record_modification_found(&self, spans: &[Span]) -> io::Result<()> {
         let mut has_marker = self.has_marker.lock();
         if !self.scan.has_findings() {
@@ -207,8 +207,8 @@ impl OutOfBand {
         }
     }
 
-    /// Has the secondary make a conflict copy, if one is required. The resync may start only after
-    /// this has succeeded.
+    /// Asks the secondary to make a conflict copy, if one is required. The resync may start only
+    /// after this has succeeded.
     ///
     /// # Errors
     /// The cause, if this tree cannot be read or the secondary has not confirmed the copy.

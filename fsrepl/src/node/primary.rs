@@ -155,13 +155,13 @@ fn run_replicated(
         verify: Default::default(),
     });
     match &options.clustered {
-        // One write changes the state and the generation: an outdated or inconsistent copy is never
-        // recorded as up to date in its old generation.
+        // Update the sync state and the generation in a single write, so that an outdated or
+        // inconsistent copy is never recorded as up to date in its old generation.
         Some(clustered) => shared.begin_granted_generation(&clustered.promotion)?,
         None => shared.store_identity(Identity::mark_directories_current)?,
     }
-    // The pre-resync snapshot can be dropped only now that the identity records that this node
-    // serves its current data.
+    // The pre-resync snapshot may be dropped only now, after the replica's metadata has recorded
+    // that this node is the primary.
     let set = shared.identity.lock().set;
     for (directory, tree) in shared.directories.iter().zip(trees) {
         super::rollback::drop_snapshot(None, &directory.meta_dir);
@@ -356,7 +356,7 @@ fn mark_out_of_band_changes_dirty(
     }
 }
 
-/// Checks that this node's data may be served, and returns its identity.
+/// Checks that this node's data may be served, and returns the replica's metadata.
 fn ensure_data_may_be_served(
     options: &MountOptions,
     store: &IdentityStore,

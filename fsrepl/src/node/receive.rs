@@ -106,9 +106,9 @@ fn start_mount_guard(
         directory.path.clone(),
     );
     let scanned = directory.clone();
-    // Scan for out-of-band modifications whenever the directory was left writable. The scan also
-    // finds changes recently replicated from the primary, possibly only those, so no conflict copy
-    // is made.
+    // Scan for out-of-band modifications whenever the directory was left writable. No conflict copy
+    // is made, because the scan cannot distinguish them from changes that were recently replicated
+    // from the primary.
     let scan_requests = ctime_scan::spawn_scanner(directory.meta_dir.try_clone()?, move |span| {
         scan_secondary.mark_out_of_band_changes_dirty(&scanned, span)
     })?;
@@ -235,7 +235,7 @@ fn handle_request(
         }),
         Request::KeptWaive { dry_run } => encode_response(WaiveResponse {
             schema: SCHEMA,
-            // The waiver applies to all directories.
+            // Skipping the conflict copy affects all directories, so list them all.
             at_risk: (options.directories.iter())
                 .filter(|_| dry_run && has_pending_conflict_copy(secondary))
                 .filter_map(|directory| conflict_commands::measure_data_at_risk(&directory.path))

@@ -78,7 +78,7 @@ impl Registry {
             Ok(record) if record.schema == SCHEMA => Ok(Some(record)),
             Ok(record) => Err(build_unreadable_record_failure(
                 path,
-                &format!("it has schema {}, not {SCHEMA}", record.schema),
+                &format!("its format version is {}, not {SCHEMA}", record.schema),
             )),
             Err(error) => Err(build_unreadable_record_failure(path, &error.to_string())),
         }
@@ -169,7 +169,7 @@ fn read_record_file(path: &Path) -> io::Result<Vec<u8>> {
 fn build_unreadable_record_failure(path: &Path, reason: &str) -> Failure {
     Failure::new(
         FailureKind::Failed,
-        format!("cannot use the record {}", path.display()),
+        format!("cannot use the replica record {}", path.display()),
         reason,
         "make sure that the disk of the replica is mounted, then remove that file",
     )

@@ -39,7 +39,7 @@ pub(super) fn prepare_snapshots(
 ) -> io::Result<()> {
     let boot = boot_id().unwrap_or_default();
     let lost_power = local.is_some_and(|local| local.has_lost_page_cache(&boot));
-    // Give all snapshots the same timestamp, by which a restore checks that they belong together.
+    // Give all snapshots the same timestamp, so that a restore can check that they belong together.
     let since = super::handlers::format_rfc3339(std::time::SystemTime::now());
     let devices = (meta_dirs.iter().map(|meta_dir| Ok(fstat(meta_dir)?.st_dev)))
         .collect::<io::Result<Vec<_>>>()?;

@@ -225,7 +225,7 @@ impl Secondary {
         if !self.flushed_on_close.load(SeqCst)
             && let Err(err) = self.quiesce_replication()
         {
-            return tracing::error!(%err, "cannot close the replica cleanly");
+            return tracing::error!(%err, "failed to flush the replica and record a clean stop");
         }
         if let Some(identity) = self.identity() {
             for directory in &self.directories {
@@ -242,7 +242,7 @@ impl Secondary {
             // Only log a failed flush, which is already recorded in the replica's metadata. It must
             // not keep the peer from continuing without this node.
             if let Err(err) = self.flush_after_last_session() {
-                tracing::error!(%err, "cannot close the replica cleanly");
+                tracing::error!(%err, "failed to flush the replica and record a clean stop");
             }
         }
         self.store_change_if_applicable(change)?;
@@ -355,8 +355,8 @@ impl Secondary {
     pub fn stop(&self) {
         self.stopping.store(true, SeqCst);
         let active_session = self.active_session();
-        // A session stays in `current` briefly after it has ended. Its primary can no longer be
-        // notified, so it gives no reason to record this copy as outdated.
+        // A session stays in `current` briefly after it has ended. Ignore such a session: its
+        // primary cannot be told to continue alone, so this copy need not be marked outdated.
         let Some(session) = active_session.filter(|session| !session.has_ended()) else {
             return;
         };
@@ -707,7 +707,8 @@ impl Secondary {
         let ended = current.take_if(|current| Some(current.session_id) == own_session_id);
         drop(current);
         if ended.is_some() {
-            // The last status was published while the session still existed.
+            // Wake the status watchers again, because their last update still showed the session as
+            // connected.
             self.status.notify_watchers();
         }
         if let Some(bulk) = ended.and_then(|current| current.bulk) {
@@ -725,8 +726,8 @@ impl SessionObserver for Secondary {
                 .ok_or("the replication connection was closed")?;
             (current.sender.clone(), current.from)
         };
-        // Clear the activity log before writing the identity, because the new identity states that
-        // the activity log holds only the changes from now on.
+        // Clear the activity log before recording the in-sync state, because that state implies
+        // that the log holds only later changes.
         for (directory, high_water) in self.directories.iter().zip(high_water) {
             directory
                 .clear_activity_log(*high_water)
@@ -819,7 +820,8 @@ impl Secondary {
             .lock()
             .as_ref()
             .and_then(|objects| objects.snapshot_writer());
-        // Held so that the identity and the snapshot cannot belong to different sessions.
+        // Hold the lock, so that the replica's metadata and the snapshot status are read from the
+        // same session.
         let identity = self.identity.lock();
         let mut status = consistency::read_snapshot_status(
             &directory.meta_dir,

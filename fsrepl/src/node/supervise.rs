@@ -67,7 +67,7 @@ pub(super) struct PrimaryDirectory {
     ///
     /// They enter the activity log only after the secondary has recorded that it is inconsistent.
     /// If they were logged earlier and this node then failed, the secondary would take over and
-    /// overwrite these regions here, where they have not been preserved.
+    /// overwrite these regions here, where no conflict copy of them exists.
     pub repair_regions: Mutex<Vec<RegionKey>>,
 }
 
@@ -157,7 +157,7 @@ pub(super) struct PrimaryShared {
     pub progress: Mutex<Option<Arc<Progress>>>,
     /// The index of the directory that the running or most recent resync has reached.
     pub resync_directory: AtomicUsize,
-    /// The index of the directory with which the next resync starts.
+    /// The index of the directory that the next resync processes first.
     pub next_resync_start: AtomicUsize,
     pub stopping: AtomicBool,
     /// The ID of this engine process.
@@ -756,7 +756,8 @@ impl Supervisor {
                 return Ok(());
             }
         }
-        // Losing the secondary also completes pending operations, which is not an acknowledgement.
+        // Check that the session still exists: the wait also ends when the secondary is lost, which
+        // must not be mistaken for its acknowledgement.
         if shared.primary.connected_session_epoch() != Some(self.epoch) {
             return Ok(());
         }

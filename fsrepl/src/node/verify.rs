@@ -87,7 +87,7 @@ pub(super) fn start_job(
     shared.verify.status(directories)
 }
 
-/// A directory's job and the differences that it has found.
+/// A directory's verify job and the differences that it has found.
 type Finding<'a> = (&'a VerifyJob, Differences);
 
 fn run_jobs(
@@ -307,7 +307,7 @@ fn overwrite_secondary_by_resync(
     shared: &PrimaryShared,
     findings: &[Finding<'_>],
 ) -> Result<(), VerifyError> {
-    // All jobs have the same request and are stopped together.
+    // The verify jobs of all directories share one request and stop together, so any one will do.
     let (first_job, _) = findings[0];
     if first_job.stop.load(SeqCst) {
         return Err(VerifyError::Stopped);
@@ -347,8 +347,8 @@ fn overwrite_secondary_by_resync(
                 .is_some_and(|now| Some(now) != previous)
     };
     let result = wait_until(shared, first_job, is_repaired);
-    // Withdraw the requests, so that a later session does not carry out a repair that was reported
-    // as stopped or failed.
+    // Withdraw the repair requests, so that a later session does not carry out a repair that was
+    // reported as stopped or failed.
     for directory in directories() {
         directory.repair_regions.lock().clear();
         directory.full_resync_requested.store(false, SeqCst);

@@ -205,7 +205,8 @@ fn spawn_helper(mode: &str, input: Stdio, mount: OwnedFd) -> io::Result<Child> {
         .map_err(|err| io::Error::other(format!("cannot start the writeback helper: {err}")))
 }
 
-/// Waits until a helper has exited. The error is its message, or else its exit status.
+/// Waits until a helper has exited. If it failed, the error contains what it wrote to standard
+/// error, or else its exit status.
 fn wait_for_helper(mut child: Child) -> io::Result<()> {
     let mut message = String::new();
     if let Some(stderr) = child.stderr.take() {

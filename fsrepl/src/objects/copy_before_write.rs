@@ -44,7 +44,7 @@ pub trait SnapshotWriter: Send + Sync {
     /// Counts the size of the trees that were moved into the snapshot against its space limit. This
     /// walks them, so it must not run in the thread that applies operations.
     fn count_trees_against_space_limit(&self, trees: &[CString], stop: &AtomicBool) -> Sys<()>;
-    /// Registers a directory that is not part of the replicated tree.
+    /// Excludes a directory from the snapshot because it is not part of the replicated tree.
     fn exclude_from_snapshot(&self, dir: BorrowedFd<'_>) -> Sys<()>;
     /// Abandons the snapshot to release its space, because the file system is full.
     fn abandon_to_free_space(&self) -> Sys<()>;
@@ -76,7 +76,7 @@ impl Objects {
             .map_or_else(|| Ok(T::default()), |writer| hook(&*writer))
     }
 
-    /// Records that an object has just been created.
+    /// Records that an object has just been created, so the snapshot need not save its old state.
     pub fn record_created(&self, inode: u64) {
         if let Some(writer) = self.snapshot_writer() {
             writer.record_created(inode);
@@ -141,7 +141,7 @@ impl Objects {
         self.with_snapshot(|writer| writer.move_tree_into_snapshot(dir.as_fd(), name))
     }
 
-    /// Registers a directory that is not part of the replicated tree.
+    /// Excludes a directory from the snapshot because it is not part of the replicated tree.
     pub fn exclude_from_snapshot(&self, dir: impl AsFd) -> Sys<()> {
         self.with_snapshot(|writer| writer.exclude_from_snapshot(dir.as_fd()))
     }

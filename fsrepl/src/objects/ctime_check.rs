@@ -19,8 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 
-/// The error with which a secondary refuses a change until it has preserved the objects that were
-/// modified out of band. No file system operation returns it.
+/// The error with which a secondary refuses a change until it has made a conflict copy of the
+/// objects that were modified out of band. No file system operation returns it.
 pub const MODIFIED_OUT_OF_BAND: Errno = Errno::CANCELED;
 
 /// Receives the attributes of an object before it is changed. An error prevents the change.
@@ -69,7 +69,8 @@ impl Objects {
         }
     }
 
-    /// Must be called before an object changes. That includes its number of links and its name.
+    /// Checks an object for an out-of-band modification. Must be called before any change to the
+    /// object, including a change of its link count or its name.
     pub fn check_ctime(&self, object: impl AsFd) -> Sys<()> {
         self.run_if_ctime_checks_enabled(|inspect| inspect(&fstat(object)?))
     }

@@ -44,8 +44,9 @@ pub struct Entry {
     pub local: bool,
     /// True if the object has lost its last name, so its inode number may soon be reused.
     pub(super) unlinked: bool,
-    /// True if, in this run, the handle was confirmed against the file that has this inode number.
-    /// Otherwise the entry comes from disk, and a crash may have lost the record of its removal.
+    /// True if, since the engine started, the handle was confirmed to belong to the file that now
+    /// has this inode number. Otherwise the entry comes from disk, and a crash may have lost the
+    /// record of its removal.
     pub(super) verified: bool,
     /// The resync session in which the secondary received the entries of this directory, or 0 if
     /// none.
@@ -215,7 +216,8 @@ impl PendingChanges {
 #[derive(Default)]
 pub(super) struct EvictedEpochs {
     epoch: u32,
-    /// The bitmaps for names and for content, keyed by `id / 64`.
+    /// Two bitmaps, keyed by `id / 64`: the objects whose directory entries have been
+    /// resynchronised, and those whose content has.
     bits: FxHashMap<u64, (u64, u64)>,
 }
 

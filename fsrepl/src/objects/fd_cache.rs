@@ -179,9 +179,10 @@ pub(super) struct DescriptorCache {
     orphans: RwLock<Orphans>,
     has_orphans: AtomicBool,
     pinned: AtomicUsize,
-    /// The number of orphans whose descriptors are being closed.
+    /// The number of orphans (unlinked open files) whose descriptors are being closed.
     closing: AtomicUsize,
-    /// The time at which the last orphan was added, in milliseconds since `start`.
+    /// The time at which the last orphan (unlinked open file) was added, in milliseconds since
+    /// `start`.
     last_orphan_ms: AtomicU64,
     start: Instant,
 }
@@ -212,7 +213,8 @@ fn open_file_limit() -> Option<usize> {
 }
 
 impl DescriptorCache {
-    /// Lowers the limit so that `caches` caches in this process together stay within it.
+    /// Lowers this cache's descriptor limit to an equal share for each of the `caches` caches in
+    /// this process.
     pub(super) fn divide_open_file_limit(&mut self, caches: usize) {
         if let Some(max_files) = open_file_limit() {
             self.limit = self.limit.min(max_files / 2 / caches.max(1));
@@ -341,7 +343,8 @@ impl DescriptorCache {
         self.enforce_limit(&mut self.eviction_queue.lock());
     }
 
-    /// Returns true if orphans hold at least half of the descriptor limit.
+    /// Returns true if orphans (unlinked files that are still open) hold at least half of the
+    /// descriptor limit.
     pub(super) fn has_many_unlinked_open_files(&self) -> bool {
         self.pinned.load(Ordering::Relaxed) >= self.limit / 2
     }
@@ -356,8 +359,9 @@ impl DescriptorCache {
                 && u128::from(age) < ORPHAN_FORGET_DELAY.as_millis()
     }
 
-    /// Opens a pinned orphan for I/O. This applies only to files and directories, because opening a
-    /// FIFO would block and opening a device has side effects.
+    /// Opens an orphan (an unlinked object that a descriptor keeps alive) for I/O. This applies
+    /// only to files and directories, because opening a FIFO would block and opening a device has
+    /// side effects.
     pub(super) fn open_orphan(&self, pinned: Arc<OpenObject>) -> Sys<Arc<OpenObject>> {
         let flags = match pinned.kind {
             Kind::File => libc::O_RDWR | libc::O_NONBLOCK,

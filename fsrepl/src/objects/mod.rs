@@ -52,7 +52,7 @@ pub struct Objects {
     pub locks: Locks,
     /// Modification times that have been assigned but not yet written.
     pub times: Times,
-    /// The excluded names encountered so far.
+    /// The file names seen so far that are excluded from replication.
     pub excluded_names: ExcludedNames,
     /// True if some names are excluded from replication, so that a directory may still hold such
     /// entries on this node when the primary removes it.
@@ -176,7 +176,8 @@ impl Objects {
             }
             credentials::switch_to_root();
             match self.descriptors.open_orphan(object) {
-                // The object is no longer an orphan: it was either linked or released.
+                // The unlinked object (orphan) has meanwhile been given a name again, or been
+                // released.
                 Err(Errno::STALE) => {}
                 other => return other,
             }
@@ -215,8 +216,8 @@ impl Objects {
         self.descriptors.remove(id);
     }
 
-    /// Returns the objects in the table that the dirty set covers. An object may occur more than
-    /// once.
+    /// Returns the objects in the table that lie in one of the regions of `dirty`. An object may
+    /// occur more than once.
     pub fn list_dirty_objects(&self, dirty: &DirtySet) -> impl Iterator<Item = (ObjectId, Kind)> {
         self.list_dirty_objects_with_change_kind(dirty)
             .map(|(id, kind, _)| (id, kind))
@@ -560,7 +561,8 @@ impl Objects {
         }
     }
 
-    /// Releases `id` if it is an orphan. Call it once the object is no longer referenced.
+    /// Releases `id` if it is an orphan (an object without a name). Call it once the object is no
+    /// longer referenced.
     pub fn release_if_orphan(&self, id: ObjectId) {
         if self.descriptors.forget_orphan(id) || self.remove_hidden_link(id) {
             self.table.remove(id);
@@ -610,8 +612,8 @@ impl Objects {
             // Append-only objects can be modified but reject `utimensat`.
             Err(Errno::PERM) => {
                 let object = self.get_or_open(id)?;
-                // No check for out-of-band modifications is needed: the change that set this time
-                // has done it.
+                // No check for out-of-band modifications is needed: it already ran for the change
+                // that set this modification time.
                 self.with_snapshot(|writer| writer.save_attributes(object.as_fd()))?;
                 flags::with_immutable_and_append_cleared(&object, || {
                     set_mtime(object.as_fd(), stamp)

@@ -259,8 +259,8 @@ impl Store {
         Ok(outcome)
     }
 
-    /// Writes a batch. Returns the objects whose inode numbers were taken over by objects in the
-    /// batch. They were deleted, but the removal was never recorded.
+    /// Writes a batch. Returns the old objects whose inode numbers are reused by objects in the
+    /// batch. Those old objects were deleted, but their removal was never recorded.
     pub fn write_batch(&self, batch: &Batch<'_>) -> io::Result<Vec<ObjectId>> {
         self.with_write_transaction(batch.durable, |write| {
             let (mut objects, mut inodes) = (write.open_table(OBJECTS)?, write.open_table(INODES)?);
@@ -444,7 +444,7 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
     // A missing table also counts as corruption.
     let missing = |err: redb::TableError| match err {
         redb::TableError::TableDoesNotExist(name) => {
-            damaged(&format!("its database lacks the `{name}` table"))
+            damaged(&format!("the database lacks the `{name}` table"))
         }
         err => to_io_error(err),
     };
@@ -457,25 +457,25 @@ fn read_meta(database: &Database, root: &Handle) -> io::Result<Meta> {
             .get(key)
             .map_err(to_io_error)?
             .map(|value| value.value().to_vec())
-            .ok_or_else(|| damaged("its database lacks a metadata field"))
+            .ok_or_else(|| damaged("the database lacks a metadata field"))
     };
     let number = |key: &str| {
         Ok(u64::from_le_bytes(get(key)?.try_into().map_err(|_| {
-            damaged("its database has an invalid metadata field")
+            damaged("the database has an invalid metadata field")
         })?)) as io::Result<u64>
     };
     if number("schema")? != SCHEMA {
-        return Err(damaged("its database has an unsupported schema version"));
+        return Err(damaged("the database has an unsupported schema version"));
     }
     if get("root")? != encode_handle(root) {
-        return Err(damaged("its database was created for another directory"));
+        return Err(damaged("the database was created for another directory"));
     }
     let id = |key: &str| {
         ObjectId::try_from_raw(number(key)?)
             .ok_or_else(|| damaged("the database contains an object ID that is out of range"))
     };
     let incarnation = Uuid::from_slice(&get("incarnation")?)
-        .map_err(|_| damaged("its database has an invalid metadata field"))?;
+        .map_err(|_| damaged("the database has an invalid metadata field"))?;
     Ok(Meta {
         floor: id("floor")?,
         next: id("next")?.max(ObjectId::FIRST),

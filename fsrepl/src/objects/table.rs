@@ -52,7 +52,9 @@ pub struct Table {
     evict_threshold: AtomicUsize,
     /// The number of eviction passes over a shard.
     evictions: AtomicU64,
-    /// The number of times that a descriptor was closed in order to be reopened.
+    /// Counts how often any object's cached file descriptor was invalidated. The new count is
+    /// stored in that object's entry, so that a thread that is opening the object concurrently sees
+    /// a change and does not cache its outdated descriptor.
     close_count: AtomicU32,
     /// The number of objects on disk.
     stored_count: AtomicI64,
@@ -307,7 +309,8 @@ impl Table {
             None if next >= MAX_OBJECT_ID => {
                 tracing::error!(
                     next,
-                    "object IDs are exhausted; the object table is corrupt"
+                    "cannot assign an ID to a new file: the next object ID is out of range, which \
+                     indicates a corrupt object table (the map from IDs to files)"
                 );
                 return Err(Errno::OVERFLOW);
             }
@@ -393,9 +396,9 @@ impl Table {
         Ok(Some(id))
     }
 
-    /// Checks that `handle`, found in `parent` under the object's inode number, is the object's
-    /// handle, and updates the entry if so. Returns false if the object was deleted and its inode
-    /// number reused.
+    /// Checks that `handle`, which belongs to a file in `parent` with the object's inode number,
+    /// equals the object's stored handle, and updates the entry if so. Returns false if the object
+    /// was deleted and its inode number reused.
     pub(super) fn verify_and_update_file_handle(
         &self,
         id: ObjectId,
@@ -520,7 +523,7 @@ impl Table {
     }
 
     /// Returns the lowest ID that is at least `id` and belongs to a current or removed object. Use
-    /// it to skip the gap that every start of a primary leaves between IDs.
+    /// it to skip the range of unused IDs that every start of a primary leaves.
     pub fn first_id_from(&self, id: ObjectId) -> Option<ObjectId> {
         let first = |shard: &Shard| {
             shard

@@ -124,7 +124,8 @@ impl Unnamed {
             tracing::warn!(
                 %id,
                 %err,
-                "failed to remove an unlinked file: its space is freed at the next start"
+                "failed to remove the hidden link to a deleted file; its space will be freed when \
+                 the replication engine next starts"
             );
         }
         true

@@ -89,8 +89,8 @@ impl<T> InFlight<T> {
         self.bytes += bytes;
     }
 
-    /// Registers the completion of the most recently recorded operation. Returns it if the
-    /// operation is already complete.
+    /// Registers the completion of the most recently recorded operation. Returns the completion to
+    /// the caller if the operation is already complete.
     pub fn register_completion(
         &mut self,
         seq: Seq,
@@ -106,8 +106,8 @@ impl<T> InFlight<T> {
             CompletionPoint::Ordered if !self.check_backlog_full_and_track_congestion(now) => {
                 return Some(done);
             }
-            // The backlog is full. Wait only until half of it is acknowledged, so that the
-            // connection stays busy while the writer wakes up.
+            // The backlog is full. The writer waits only until half of the backlog is acknowledged,
+            // so that the connection stays busy while the writer wakes up.
             CompletionPoint::Ordered => self
                 .unacked
                 .get(self.unacked.len() / 2)

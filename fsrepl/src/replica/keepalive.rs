@@ -13,8 +13,8 @@ const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// late before the peer times out.
 const KEEPALIVE_INTERVAL: (Duration, Duration) =
     (Duration::from_millis(20), Duration::from_millis(400));
-/// A check that runs later than a threshold means that this process was not running (a local
-/// stall). These are the minimum and maximum of that threshold.
+/// The minimum and maximum of the local stall threshold. If a keepalive check is delayed by more
+/// than the threshold, this process is assumed to have been paused.
 const LOCAL_STALL_THRESHOLD: (Duration, Duration) =
     (Duration::from_millis(50), Duration::from_millis(230));
 
@@ -317,7 +317,8 @@ mod tests {
         );
     }
 
-    /// A modem needs 200 ms per packet, and a minute for what a fast disk produces in one burst.
+    /// A very slow link, such as a modem, needs 200 ms per packet and a minute for one burst of
+    /// writes. It still makes progress, so it must not count as stalled.
     #[test]
     fn slow_link_is_not_a_stall() {
         let mut detector = StallDetector::new(ms(1000));

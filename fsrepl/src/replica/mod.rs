@@ -24,7 +24,8 @@ pub enum Hello {
     Ordered {
         /// Identifies this connection attempt. The bulk connection carries the same value.
         session: Uuid,
-        /// The identity of the primary's replica, including its generation and sync state.
+        /// The metadata (identity) of the primary's replica, including its generation and sync
+        /// state.
         sender: Box<Identity>,
         /// Identifies this run of the primary. Object IDs from an earlier run that were not
         /// recorded durably may be assigned again.
@@ -55,7 +56,7 @@ pub struct DirectoryHello {
 /// The accepting node's response when it admits the primary.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The reason for the decision, for the operator.
+    /// The reason why the primary was accepted, for the operator.
     pub reason: String,
     /// The stable reason code.
     pub code: String,

@@ -96,7 +96,7 @@ enum Urgency {
 struct Queued {
     queue: Option<Arc<SendQueue>>,
     urgency: Urgency,
-    /// The request, if it is acknowledged early.
+    /// The request's completion, if it is acknowledged without waiting for the secondary.
     completed: Option<Completion>,
 }
 
@@ -140,7 +140,8 @@ pub struct Primary {
     last_received: AtomicU64,
     last_sent: AtomicU64,
     connection: Mutex<Connection>,
-    /// TCP bytes acknowledged, plus 1, when an MTU black hole was suspected; 0 if none is.
+    /// 0 unless an MTU black hole is suspected. Otherwise 1 plus the number of bytes that TCP had
+    /// acknowledged when the suspicion arose.
     mtu_stall_at: AtomicU64,
     losses: Sender<Lost>,
     /// True if this node is fenced and must fail all operations.
@@ -386,7 +387,8 @@ impl Primary {
         }
     }
 
-    /// Returns a network path problem if TCP shows that sent data did not arrive, else `reason`.
+    /// Returns the disconnect reason to report: a network path problem if TCP shows that sent data
+    /// did not arrive, and otherwise `reason`.
     pub fn refine_disconnect_reason(&self, link: &Link, reason: Reason) -> Reason {
         let mtu_stall_at = self.mtu_stall_at.load(SeqCst).checked_sub(1);
         link.send_stats()
@@ -508,8 +510,8 @@ impl Primary {
     }
 
     /// Finishes the resync, which must have ended in every directory. The mode becomes
-    /// [`Mode::Mirror`], and `done` runs once the secondary has recorded that it is up to date,
-    /// with each directory's object IDs up to its element of `high_water`.
+    /// [`Mode::Mirror`], and `done` runs once the secondary has recorded that it is up to date.
+    /// `high_water` holds the ID high-water mark of each directory.
     ///
     /// Returns false, without sending anything, if the session has ended.
     pub fn finish_resync(&self, high_water: &[ObjectId], done: Completion) -> bool {
@@ -551,8 +553,9 @@ impl Primary {
     }
 
     /// Requests that the secondary flush everything sent so far ([`kind::SYNC_ALL`] or
-    /// [`kind::LEAVE`]), including each directory's object IDs up to its element of `high_water`.
-    /// `checkpoint` is the checkpoint number, or 0 if this is not a checkpoint.
+    /// [`kind::LEAVE`]). `high_water` holds, for each directory, the highest object ID that the
+    /// flush must make durable. `checkpoint` is the checkpoint number, or 0 if this is not a
+    /// checkpoint.
     ///
     /// The result is sent to `reply`, immediately if the pair is not in sync.
     pub fn request_secondary_flush(
@@ -691,8 +694,8 @@ impl Primary {
     /// Returns true if a change may be acknowledged early while the secondary is lost and the
     /// arbiter has not decided, and adds it to the backlog.
     ///
-    /// The usual write-behind limits apply. If the peer is promoted, these are the last changes
-    /// that it lacks.
+    /// The usual write-behind limits apply. If the peer is promoted instead, it lacks these
+    /// changes.
     fn try_acknowledge_early<'a>(
         &self,
         seq: Seq,

@@ -96,7 +96,7 @@ enum FlushScope {
 /// The purpose of a flush of all directories.
 #[derive(Clone, Copy)]
 enum Barrier {
-    /// The number identifies the checkpoint, or is 0 for `understudy sync`.
+    /// A checkpoint with this number. The number is 0 for a flush requested by `understudy sync`.
     Checkpoint(u32),
     InSync,
     CleanShutdown,
@@ -401,8 +401,9 @@ impl Session {
             ..
         } = applier;
         let directory = &self.directories[directory];
-        // Without free space, the next resync would fail at the same point. Any directory may share
-        // the file system, and the snapshot is useful only if it covers all of them.
+        // Without free space, the next resync would fail at the same point. Free space in all
+        // directories: any of them may share the full file system, and the pre-resync snapshot is
+        // useful only if it includes every directory.
         if let SessionEnd::Apply(ApplyError::System {
             err: Errno::NOSPC | Errno::DQUOT,
             ..
@@ -588,7 +589,7 @@ struct Applier<'a> {
     flushes: FlushQueues,
     /// The directory of the latest frame.
     directory: usize,
-    /// The operation of which more frames are expected.
+    /// The partly received operation, if its remaining frames are still to come.
     open: Option<Seq>,
     /// True until the first operation, which may have any sequence number.
     first: bool,

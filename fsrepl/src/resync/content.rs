@@ -106,7 +106,7 @@ impl ResyncSource<'_> {
         Ok(())
     }
 
-    /// Drives the state machine of one object as far as possible in this round.
+    /// Resynchronises one object as far as the current query batch (round) allows.
     fn advance_file_sync(
         &mut self,
         id: ObjectId,
@@ -119,8 +119,8 @@ impl ResyncSource<'_> {
             if let Some((object, stat)) = self.open_if_dirty(id)? {
                 let is_file = object.kind == Kind::File;
                 let size = if is_file { stat.st_size as u64 } else { 0 };
-                // Abandon the transfer if the whole file became dirty after it began. The file has
-                // then been queued again.
+                // Abandon the transfer if the whole file became dirty after it began. In that case
+                // the file is already queued for a new transfer.
                 if !is_file || file.fully_dirty == self.scope.is_fully_dirty(id) {
                     match file.next_action(size, cursors.get(id)) {
                         NextAction::Compare(range) => {
@@ -444,8 +444,8 @@ fn split_large_xattrs(xattrs: Xattrs) -> (Xattrs, Xattrs) {
 // the data that is being sent.
 
 impl ResyncSource<'_> {
-    /// Returns the next round once the response to its query has arrived. The queries for the
-    /// following rounds are sent first.
+    /// Returns the next batch of objects (round) once the response to its query has arrived. The
+    /// queries for the following rounds are sent first.
     pub(super) fn await_next_query_round(
         &mut self,
         bulk: &mut dyn BulkChannel,
@@ -489,8 +489,8 @@ impl ResyncSource<'_> {
         Ok(Some(round))
     }
 
-    /// Returns true if no round is in flight and no file is waiting for its next batch of ranges to
-    /// be queried.
+    /// Returns true if no query batch (round) is in flight and no file is waiting for its next
+    /// batch of ranges to be queried.
     pub(super) fn is_query_pipeline_empty(&self) -> bool {
         self.contents.rounds.is_empty() && self.contents.continued.is_none()
     }

@@ -205,7 +205,7 @@ pub fn compute_digests(
         let file = objects.open_for_reading(id)?;
         let source = Reader::new(file.as_fd(), direct)?;
         let size = rustix::fs::fstat(&*file)?.st_size as u64;
-        // Apply the limit in whole blocks: the digest of a partial block is useless.
+        // Limit the requested length in whole blocks: the digest of a partial block is useless.
         let length = u64::from(length)
             .min(remaining - remaining % block as u64)
             .min(size.saturating_sub(offset));
@@ -291,13 +291,14 @@ pub fn unpack_digests(packed: &[u8]) -> Vec<Digest> {
 // Invariant: when the differing region ends, the data sent unnecessarily exceeds neither the amount
 // that differed before nor `RESYNC_MAX_UNCOMPARED`.
 
-/// The fraction of compared bytes from which a round counts as almost entirely different.
+/// A query batch (round) counts as almost entirely different if at least this fraction of its
+/// compared bytes differs.
 const NEARLY_ALL: (u64, u64) = (15, 16);
 
 /// Tracks how much of the recently compared content differed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct DiffDensity {
-    /// The bytes compared in the current round.
+    /// The bytes compared in the current query batch (round).
     compared: u64,
     sent: u64,
     /// The current allowance of bytes to send without comparing. It doubles while nearly everything

@@ -96,7 +96,8 @@ pub enum NextAction {
     Wait,
     /// Send the attributes, which completes the file.
     Finish,
-    /// Stop this pass: the file's data was shifted, and the file has been queued again.
+    /// Stop this transfer: a range was inserted or collapsed (`fallocate`), which shifted the
+    /// file's data, and the file has been queued again.
     Restart,
 }
 
@@ -237,8 +238,8 @@ impl FileSync {
         }
         loop {
             while let Some((from, to)) = self.part.ranges.pop_front() {
-                // Resume at the cursor, not at the start of the queried range: the file may have
-                // been truncated and extended again.
+                // Resume where the transfer stopped (the cursor), not at the start of the queried
+                // range: the file may have been truncated and extended again.
                 let from = if self.fully_dirty && self.blocks_to_refine.is_empty() {
                     self.sent_until
                 } else {

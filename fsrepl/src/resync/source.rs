@@ -120,7 +120,7 @@ pub(super) struct ContentQueue {
     /// The transfers in progress. An object has one entry until its last batch of ranges is
     /// complete.
     pub files: FxHashMap<u64, FileSync>,
-    /// The file whose transfer continues in the next round.
+    /// The file whose transfer continues in the next query batch (round).
     pub continued: Option<ObjectId>,
     pub rounds: VecDeque<Round>,
     pub density: DiffDensity,
@@ -180,7 +180,7 @@ impl SendWindow {
             return None;
         }
         let due = Duration::from_secs_f64(self.sent as f64 / self.max_rate as f64);
-        // Pauses of up to 10 ms are skipped; they accumulate into a longer one.
+        // Rate-limit delays of up to 10 ms are skipped; they accumulate into a longer one.
         due.checked_sub(self.started_at.elapsed())
             .filter(|pause| *pause > Duration::from_millis(10))
     }
@@ -226,8 +226,9 @@ impl<'a> ResyncSource<'a> {
         }
     }
 
-    /// Runs until the copies differ only by writes in flight. It then calls `finish`, which puts
-    /// the pair in sync, or returns false if new work was queued in the meantime.
+    /// Runs until the copies differ only by writes in flight, and then calls `finish`. That
+    /// callback either declares the pair in sync, or returns false if new work was queued in the
+    /// meantime.
     pub fn run(
         mut self,
         bulk: &mut dyn BulkChannel,
@@ -449,7 +450,8 @@ impl<'a> ResyncSource<'a> {
     }
 
     /// Checks an object for an out-of-band modification before anything of it is sent. If one is
-    /// found, the session closes, because the secondary must first preserve its version.
+    /// found, the session closes, because the secondary must first save its version as a conflict
+    /// copy.
     pub(super) fn check_for_out_of_band_change(&self, id: ObjectId) -> Result<(), ResyncError> {
         let checked = self.volume.objects.check_ctime_by_id(id);
         checked.map_err(|err| ResyncError::Local(id, err))

@@ -134,7 +134,8 @@ fn create_rings(reader: ReaderThread) -> io::Result<(Ring, ReceiveMethod)> {
     Ok((send_ring, method))
 }
 
-/// Builds both halves of a connection. `rings` is `None` if io_uring was not attempted.
+/// Builds the sending and the receiving half of a connection. `rings` is `None` if io_uring was not
+/// attempted.
 fn build_link_and_receiver(
     stream: TcpStream,
     rings: Option<io::Result<(Ring, ReceiveMethod)>>,
@@ -166,7 +167,8 @@ fn build_link_and_receiver(
     Ok((link.clone(), Receiver { link, method }))
 }
 
-/// The shared half of a connection. Dropping it shuts the connection down.
+/// The sending half of a connection, which threads can share. Dropping it shuts the connection
+/// down.
 ///
 /// Callers must serialise their sends: bytes from concurrent calls may interleave. After a failed
 /// send an unknown part of the data has been sent, so the connection is unusable.

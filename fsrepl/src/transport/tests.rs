@@ -344,8 +344,8 @@ fn unknown_transport_is_accepted_in_status_but_not_in_arguments() {
     assert_eq!("io_uring".parse(), Ok(Transport::IoUring));
 }
 
-/// Each writer takes the next part of one byte string, as the primary's writers take the next
-/// sequence number. The small socket buffer causes short sends and hand-overs.
+/// Concurrent writers each append the next part of one byte string, which must arrive intact. The
+/// small socket buffer causes partial sends, which the queue's background thread has to finish.
 #[test]
 fn queue_keeps_the_order_of_concurrent_writers_across_short_sends() {
     let expected = Random(1).next_bytes(12_000_000);

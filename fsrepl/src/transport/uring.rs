@@ -281,7 +281,8 @@ impl BufferSlot {
         tail.store(self.tail, Ordering::Release);
     }
 
-    /// Clears the entry, so that the kernel cannot reach a buffer that it has not consumed.
+    /// Clears the provided-buffer entry, so that the kernel cannot reach a buffer that it has not
+    /// consumed.
     fn revoke_buffer(&mut self) {
         self.set_entry(0, 0);
     }

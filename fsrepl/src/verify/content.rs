@@ -247,7 +247,8 @@ impl Verifier<'_> {
             .collect();
         let remote = self.fetch_remote_digests(self.options.direct, &chunks)?;
         if self.options.direct && remote.iter().any(|(size, _)| *size == digest::UNKNOWN_SIZE) {
-            // Distinguish an unreadable file from missing support for direct I/O.
+            // Retry through the page cache, to distinguish an unreadable file from missing support
+            // for direct I/O.
             let cached = self.fetch_remote_digests(false, &chunks)?;
             if cached.iter().any(|(size, _)| *size != digest::UNKNOWN_SIZE) {
                 return Err(VerifyError::DirectIoUnsupported(

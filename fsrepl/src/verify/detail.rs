@@ -97,7 +97,7 @@ fn compute_xattr_digest(fd: BorrowedFd<'_>, name: &CStr) -> Sys<[u8; 16]> {
         let mut value = vec![0; size];
         match sys::get_xattr(fd, name, &mut value) {
             Ok(got) => return Ok(compute_short_digest(&value[..got])),
-            // The value grew between the two calls.
+            // The attribute's value grew between querying its size and reading it.
             Err(Errno::RANGE) => {}
             Err(err) => return Err(err),
         }
@@ -162,8 +162,8 @@ fn compute_entries_digest(entries: &[(Bytes, ObjectId)]) -> [u8; 16] {
 pub fn build_details_response(objects: &Objects, ids: &[ObjectId]) -> Vec<Option<ObjectDetails>> {
     let (mut results, mut bytes, mut names) = (Vec::new(), 0, 0);
     for id in ids.iter().take(RESYNC_ROUND) {
-        // Take the lock, because a modification time that is cached for a deferred write is briefly
-        // neither in memory nor on disk while it is being written.
+        // Lock the object. Modification times are cached and written to disk later, and during that
+        // write the time is briefly neither in the cache nor on disk.
         let guard = objects.locks.lock_one(*id);
         let found = read_object_details(objects, *id, &Exclude::default()).ok();
         drop(guard);
@@ -219,8 +219,8 @@ pub fn find_next_data_offset(objects: &Objects, id: ObjectId, from: u64) -> Opti
     sys::find_next_data(&*object, from).ok().flatten()
 }
 
-/// Returns the names of the attributes in which two details of one object differ. Directory entries
-/// are not compared.
+/// Returns the names of the attributes that differ between the local and the remote copy of an
+/// object. Directory entries are not compared.
 pub fn list_differing_attributes(local: &ObjectDetails, remote: &ObjectDetails) -> Vec<String> {
     let mut attributes = Vec::new();
     let mut note = |differs: bool, label: &str| {

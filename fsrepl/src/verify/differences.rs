@@ -215,8 +215,8 @@ impl Differences {
         }
     }
 
-    /// Marks the content, directory entries and attributes of an object for repair. Used for the
-    /// object behind a missing name, which must be sent again.
+    /// Marks the content, directory entries and attributes of an object for repair. Used when one
+    /// of the object's names is missing on the secondary, so that the object is sent again.
     pub fn mark_for_resend(&mut self, id: ObjectId) {
         self.mark_region_for_repair(RegionKey::for_object(Aspect::Content, id));
         self.mark_region_for_repair(RegionKey::for_object(Aspect::Attrs, id));

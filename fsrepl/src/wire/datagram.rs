@@ -64,7 +64,8 @@ pub enum DatagramError {
     /// The payload does not fit into one datagram.
     #[error("the message is too long for one datagram: {0} bytes")]
     TooLong(usize),
-    /// The counter is exhausted, or the system provided no random bytes.
+    /// The datagram counter, which provides the nonces, is exhausted, or the system provided no
+    /// random bytes.
     #[error("cannot encrypt a datagram: nonces are exhausted or random bytes are unavailable")]
     Exhausted,
 }

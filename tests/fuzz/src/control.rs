@@ -244,8 +244,9 @@ fn build_witness_seeds() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Each record is the body of one response from etcd. Text between backticks is sent in base64, as
-/// etcd sends values, so that mutations reach the JSON inside.
+/// Fuzzes the etcd client. Each record of the input is the body of one response from etcd. Text
+/// between backticks is sent in base64, as etcd sends values, so that mutations reach the JSON
+/// inside.
 fn fuzz_etcd_responses(input: &[u8]) -> bool {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("listen on loopback");
     let address = listener.local_addr().expect("get the listening address");

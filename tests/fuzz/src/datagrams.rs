@@ -44,7 +44,8 @@ fn fuzz_datagrams(input: &[u8]) -> bool {
         let Ok(mut sealed) = sealer.seal(1, 0, record) else {
             return false;
         };
-        // XOR keeps most of a valid header, and thus reaches the checks behind the magic number.
+        // Forge a datagram by XORing the input into a valid one. That keeps most of the header
+        // intact, so the input reaches the checks behind the magic number.
         let mut forged = sealed.clone();
         forged.iter_mut().zip(record).for_each(|(a, b)| *a ^= b);
         assert!(forged == sealed || opener.open(0, &mut forged).is_err());

@@ -65,9 +65,9 @@ fn apply_block_patches(image: &mut [u8], input: &[u8]) {
     }
 }
 
-/// The first byte selects whether the checksums are recomputed; the rest is applied by
-/// [`apply_block_patches`]. A damaged log must be reported as entirely dirty, and reopening must
-/// not lose a dirty region.
+/// Fuzzes the activity log. The first byte of the input selects whether the checksums are
+/// recomputed; the rest is applied by [`apply_block_patches`]. A damaged log must be reported as
+/// entirely dirty, and reopening must not lose a dirty region.
 fn fuzz_activity_log(input: &[u8]) -> bool {
     const FILE: &str = "dirty-log";
     const LIMITS: Limits = Limits {
@@ -131,9 +131,9 @@ fn build_activity_log_seeds() -> Vec<Vec<u8>> {
     vec![vec![0], [&[1][..], &patches].concat()]
 }
 
-/// The first record is the body of the header. Each further record consists of the length of its
-/// payload (one byte), its body and its payload; a length of 255 appends the bytes unsealed, as a
-/// torn write would.
+/// Fuzzes the rollback log. The first record of the input is the body of the log's header. Each
+/// further record consists of the length of its payload (one byte), its body and its payload; a
+/// length of 255 appends the bytes without a checksum, as a torn write would.
 fn fuzz_rollback_log(input: &[u8]) -> bool {
     const MAGIC: &[u8] = b"usundo1\n";
     let digest = |parts: &[&[u8]]| blake3::hash(&parts.concat()).as_bytes()[..16].to_vec();

@@ -104,7 +104,8 @@ impl Recv for Chunks<'_> {
     }
 }
 
-/// The first byte is the size of each receive. Accepted frames must seal to the original bytes.
+/// Fuzzes the frame reader. The first byte of the input is the size of each receive. Encoding the
+/// accepted frames again must reproduce the original bytes.
 fn fuzz_frame_reader(input: &[u8]) -> bool {
     let Some((&size, wire)) = input.split_first() else {
         return false;

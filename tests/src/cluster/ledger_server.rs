@@ -30,7 +30,7 @@ struct LedgerServer {
 
 /// Returns the directory that holds a ledger register (a versioned location in the test data). With
 /// several directories, `Slot` registers are in the first and all others are in the last, so that
-/// most requests depend on a request in the other directory.
+/// the order of writes across directories is tested too.
 pub fn directory_of_register(roots: &[PathBuf], register: Register) -> &Path {
     let index = if matches!(register, Register::Slot(..)) {
         0

@@ -81,9 +81,9 @@ impl Default for Exposure {
 }
 
 impl Exposure {
-    /// Adds an event that was complete at time `at`. `was_in_sync` is what both nodes reported
-    /// just before it. A report can be out of date, so it counts only if no earlier event of the
-    /// round could have interrupted replication.
+    /// Records a fault or other event that was complete at time `at`. `was_in_sync` is what both
+    /// nodes reported just before it. A report can be out of date, so it counts only if no earlier
+    /// event of the round could have interrupted replication.
     pub fn record_fault(&mut self, impact: Impact, at: Duration, was_in_sync: bool) {
         if impact >= Impact::CacheLoss {
             self.cache_loss = Some(at);
@@ -94,7 +94,8 @@ impl Exposure {
         self.worst = self.worst.max(impact);
     }
 
-    /// Returns true if an unflushed record may have been in a lost page cache and nowhere else.
+    /// Returns true if the only copy of an unflushed record may have been in a page cache that was
+    /// lost.
     fn may_have_lost_record(&self, mode: AckMode, ack: &Ack) -> bool {
         let loss = match mode {
             AckMode::Disk => None,
@@ -116,7 +117,8 @@ pub enum Violation {
     LostLater(Ack),
     /// A flushed record is neither in the surviving history nor in a conflict copy.
     NotPreserved(Ack),
-    /// A record is missing although one that was sent after its acknowledgement survived.
+    /// The record `missing` is lost although `present`, which was sent after `missing` had been
+    /// acknowledged, survived.
     NotAPrefix { missing: Ack, present: Ack },
     /// Two instances of the server were active at once: the stale one acknowledged a record that
     /// was sent after its successor had already acknowledged one.

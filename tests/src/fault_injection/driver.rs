@@ -73,9 +73,9 @@ pub struct Statistics {
     pub rounds: u64,
     /// Applied faults by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Faults that were applied while another one lasted.
+    /// The number of faults that were injected while another fault was still active.
     pub overlapping: u64,
-    /// Faults that were applied while a daemon reported a transition.
+    /// The number of faults that were injected during each kind of transition, such as a takeover.
     pub during: BTreeMap<Transition, u64>,
     /// Faults that were excluded or did not apply.
     pub skipped: u64,
@@ -277,7 +277,8 @@ impl Driver {
         });
     }
 
-    /// Returns the primary if the pair is in sync. Otherwise assists as an operator would.
+    /// Returns the primary if the pair is in sync. Otherwise performs the recovery steps that the
+    /// manual asks of an operator.
     fn find_in_sync_primary_or_assist_recovery(&mut self) -> Option<usize> {
         let status = self.rig.query_status();
         let primary = status.synchronised_primary();

@@ -78,7 +78,8 @@ pub fn generate_record_content(id: u64) -> Vec<u8> {
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     pub ids: BTreeSet<u64>,
-    /// Locations of data that is neither a record nor zeros, which a power cut may leave.
+    /// Locations of corrupt data, which is neither a record nor zeros. Zeros are allowed because a
+    /// power cut may leave them.
     pub corrupt: Vec<String>,
 }
 

@@ -75,7 +75,8 @@ struct Generator {
 }
 
 impl Generator {
-    /// Starts a transition in half of the rounds, so that the next fault falls into it.
+    /// Starts a transition, such as a handover or takeover, in half of the rounds, so that the next
+    /// fault occurs while it is in progress.
     fn maybe_add_transition_steps(&mut self) {
         use Role::{Primary, Secondary};
         let transition = match self.rng.random_below(6) {

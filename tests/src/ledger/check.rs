@@ -122,8 +122,9 @@ pub fn check_flushed_operations_present(
     result
 }
 
-/// Checks a tree that was read one register at a time while it was changing. An operation that was
-/// observed must not depend on one that is missing in a later read.
+/// Checks a tree that was read one register at a time while it was changing. If a read shows an
+/// operation, later reads must show every operation that was acknowledged before that one was
+/// issued.
 pub fn check_tree_read_during_writes(
     history: &OpHistory,
     seen: &[(Register, Observed)],
@@ -205,7 +206,8 @@ fn check_prefix_consistency(
     result
 }
 
-/// Returns the issue time of the visible version, if that version is certain.
+/// Returns the time at which the write of the register's observed version was issued, or `None` if
+/// the observation does not identify a write.
 fn issue_time_of_visible_version(
     history: &OpHistory,
     register: Register,

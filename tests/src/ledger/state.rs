@@ -19,8 +19,8 @@ pub enum Observed {
 
 /// The size of one log record in bytes.
 pub const RECORD_SIZE: usize = 96;
-/// The size of a published file in bytes. It exceeds one page, so that a partial write is
-/// detectable.
+/// The size in bytes of a file that is created by rename. It exceeds one page, so that a partial
+/// write is detectable.
 pub const BODY_SIZE: usize = 9000;
 
 /// Returns all registers of `threads` threads, in a deterministic order.

@@ -118,8 +118,8 @@ impl Workload {
             .expect("lock is not poisoned")
     }
 
-    /// Returns the history so far. Call this after reading the tree, so that the history covers
-    /// every version that was read.
+    /// Returns the operations recorded so far. Call this after reading the tree, so that the result
+    /// includes every version that was read.
     pub fn history(&self) -> OpHistory {
         self.shared
             .history

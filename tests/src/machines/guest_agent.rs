@@ -184,7 +184,7 @@ impl Agent {
     fn start_engine(&mut self, args: &[&str]) {
         let mut command = build_understudy_command(args);
         // Power cuts are more frequent than the engine's checkpoints at their default interval, so
-        // shorten it to let some cuts hit a checkpoint.
+        // shorten the interval to let some cuts occur during a checkpoint.
         //
         // Extend the handshake timeout because guests are slow. A handshake that times out while
         // the secondary flushes leaves the session number on only one disk and forces a full

@@ -237,8 +237,8 @@ impl WriteRecord {
 }
 
 impl LedgerRecord {
-    /// Records a flush. Flushing a slot file covers all of its slots, because each thread has only
-    /// one operation in flight.
+    /// Records a flush. An fsync of one slot (a fixed range of a file) also flushes the file's
+    /// other slots. Only one thread writes the file, so no other write is in flight.
     fn record_flush(&mut self, register: Register, version: u64) {
         self.flushed.insert(register, version);
         let Register::Slot(thread, _) = register else {

@@ -703,8 +703,8 @@ impl World {
         let host = &self.hosts[node];
         let follows = host.engine.as_ref().is_some_and(Engine::is_secondary);
         // Do not consent while this node's engine is serving, because it would have to be fenced
-        // first. Nor if this node has begun a new generation since the controller decided to
-        // consent.
+        // first. Do not consent either if this node has begun a new generation since the controller
+        // decided to consent.
         let serves = host
             .engine
             .as_ref()

@@ -9,7 +9,7 @@ use super::world::World;
 use cluster::failover::Command;
 
 impl World {
-    /// Schedules the faults of a plan, relative to the current time.
+    /// Schedules the faults of a simulation run, relative to the current time.
     pub(super) fn schedule_faults(&mut self, faults: &[(Ms, Fault)]) {
         self.faults = faults.to_vec();
         for (index, (when, _)) in faults.iter().enumerate() {

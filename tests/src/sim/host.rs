@@ -125,7 +125,8 @@ pub(super) struct Host {
     /// The times until which the daemon, the engine and the application are paused.
     pub paused_until: [Ms; 3],
     pub crash_point: Option<CrashPoint>,
-    /// True if the disk was rolled back, which its own records cannot reveal.
+    /// True if the disk was rolled back to a snapshot, which the node cannot detect from the disk
+    /// alone.
     pub rolled_back: bool,
     pub addresses: bool,
     /// The latest run of the fence agent in this boot.

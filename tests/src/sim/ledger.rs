@@ -111,7 +111,8 @@ impl Ledger {
         let torn = self.torn[node];
         self.is_current = [false; 2];
         self.is_current[node] = true;
-        // If histories may diverge, the operations that only the peer has remain valid there.
+        // If a split brain is permitted, the peer's copies of operations that this node lacks still
+        // count.
         self.valid_copies[1 - node] &= if may_diverge { missing } else { 0 };
         self.valid_copies[node] = has & self.acknowledged;
         self.torn[node] = false;

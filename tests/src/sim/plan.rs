@@ -105,7 +105,7 @@ pub enum Fault {
         node: usize,
         /// True if the metadata write reaches the disk before the power is lost.
         after: bool,
-        /// The time until the machine boots, in addition to a fixed second.
+        /// The machine boots after this time plus one second.
         downtime: Ms,
     },
     /// The quorum host is down.

@@ -127,8 +127,8 @@ impl Actor {
 
     /// Attempts one change, and returns its kind and result.
     pub fn try_random_change(&mut self) -> (u64, io::Result<()>) {
-        // Use a separate generator. The number of random choices depends on where a change fails,
-        // which must not affect the next change.
+        // Use a separate random generator for this change. A change that fails early draws fewer
+        // random numbers, and that must not affect the next change.
         let mut after = self.rng.clone();
         self.rng = Rng::new(after.next_u64());
         let kind = self.rng.random_below(24);
@@ -142,7 +142,7 @@ impl Actor {
         &self.last_path
     }
 
-    /// Continues with the tree at `root`, and closes the held file.
+    /// Continues with the tree at `root`, and closes the file that was kept open.
     pub fn switch_root(&mut self, root: PathBuf) {
         self.root = root;
         self.held = None;

@@ -135,8 +135,8 @@ fn operator_promotes_lagging_secondary() {
             "moves along"
         );
 
-        // Automatic failover can still be enabled, and the status then does not claim that nothing
-        // was lost.
+        // Automatic failover can still be enabled, but the status after such a failover must not
+        // claim that no data was lost.
         site.nodes[0].run_cli(["failover", "on", MODULE]);
         site.nodes[0].wait_for_status("failover readiness", REACTION_TIMEOUT, |status| {
             status["can_fail_over"]["now"] == true

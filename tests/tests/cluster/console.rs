@@ -798,7 +798,8 @@ fn switchover_works_in_a_browser() {
         );
         site.nodes[0].power_off();
         browser.expect_text("a is not responding. Continue on another server: b");
-        // Regression test: the page kept showing a green OK.
+        // Regression test: the page kept showing a green OK for a status that was no longer
+        // current.
         browser.expect_text("last known, may be outdated");
     });
 }

@@ -14,7 +14,7 @@ use tests::engine::poll_until_some;
 use tests::lab::{Lab, run_scenario};
 
 const PORT: u16 = 8080;
-/// The number of clients in one sample.
+/// The number of clients that connect in each check of the load distribution.
 const CLIENTS: u16 = 24;
 
 /// Returns unused client ports. A port that was used before would stay in TIME_WAIT for a minute.

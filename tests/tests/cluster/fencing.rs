@@ -1,7 +1,7 @@
 //! `[fence]` without a quorum: a partition leaves one survivor, and no acknowledged write is lost.
 //!
-//! The agent is `fence_dummy` from Debian's `fence-agents`. It switches a file, and the test turns
-//! that into a real power-off before the agent's wrapper exits.
+//! The agent is `fence_dummy` from Debian's `fence-agents`. It only records the power state in a
+//! file. The test then really powers the host off before the agent's wrapper exits.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use serde_json::{Value, json};

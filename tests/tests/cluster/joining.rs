@@ -56,8 +56,8 @@ fn nodes_join_cluster_by_invitation() {
         );
         site.nodes[1].start_daemon();
 
-        // The running daemon has restarted in place with all nodes, and both nodes have the same
-        // files.
+        // The running daemon has restarted in place to load the new node list, and both nodes have
+        // the same configuration and key files.
         for file in ["cluster.toml", "cluster.key"] {
             let [one, other] = [0, 1].map(|which: usize| {
                 fs::read(configs[which].join(file)).expect("the file exists on both nodes")

@@ -167,8 +167,8 @@ impl Writer {
     }
 }
 
-/// Powers off the node after TCP has acknowledged a request. The client then has nothing to
-/// retransmit and stays silent.
+/// Powers off the node after TCP has acknowledged a request. The NFS client then has nothing to
+/// retransmit, so it sends no packet that would reveal the broken connection.
 fn power_off_during_request(node: &mut Node, client: &Host, writer: &Writer) {
     let connection = client.run(["ss", "-Htn", "state", "established", "dport", "2049"]);
     let client_address = connection

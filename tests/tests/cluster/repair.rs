@@ -84,7 +84,7 @@ fn repair_from_secondary_switches_over_without_data_loss() {
         }
         assert!(read_preserved_versions(&site, 0, "victim").contains(&corrupted));
 
-        // Equal copies need no switchover.
+        // If both replicas are already equal, the repair performs no switchover.
         assert_eq!(
             run_verify(&site, 1, &["--repair", "--source", "a"]).0,
             Some(0)

@@ -206,7 +206,8 @@ fn interrupted_copy_resumes_after_failover_and_switchover() {
         assert!(deny.expect("run nsenter").success());
         assert_streams_and_acls_are_preserved(&site);
 
-        // Test the power cut first, before any clean shutdown has flushed the passwords.
+        // Test the power cut first, before any clean shutdown has flushed Samba's password database
+        // to disk.
         assert_copy_resumes_after_move(&mut site, 0, &source, |site| {
             site.power_off(0);
             site.nodes[1].wait_state("ALONE", WORK_TIMEOUT);

@@ -1,6 +1,6 @@
 //! A module with two directories, whose application writes to both in turn, so that the content of
-//! one depends on writes acknowledged in the other. The ledger checker treats both as one tree and
-//! detects a write whose predecessor is missing.
+//! one depends on writes acknowledged in the other. The checker of the test application (the
+//! ledger) treats both as one tree and detects a write whose predecessor is missing.
 
 use crate::common::{assert_fails_over, fail_over_and_rejoin};
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
@@ -198,8 +198,8 @@ fn restarted_daemon_reattaches_to_the_engine_of_several_directories() {
     });
 }
 
-/// The session restarts under load, the roles switch, and finally the secondary stalls while the
-/// primary continues to acknowledge writes.
+/// The replication session restarts under load, the roles switch, and finally the secondary stalls
+/// while the primary continues to acknowledge writes.
 #[test]
 fn write_behind_preserves_write_order_and_flushed_writes() {
     run_scenario("c-two-ahead", LONG_DEADLINE, |lab| {

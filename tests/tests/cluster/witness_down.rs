@@ -1,5 +1,6 @@
 //! The witness goes down without affecting clients, and then the secondary dies. The primary
-//! continues with the failover lease that both nodes agreed on in the meantime.
+//! continues because it holds the failover lease: the right to continue alone, which both nodes
+//! agreed on while the witness was down.
 
 use crate::{SCENARIO_TIMEOUT, WORK_TIMEOUT};
 use tests::cluster::{Setup, Site};

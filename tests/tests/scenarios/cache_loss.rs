@@ -109,7 +109,8 @@ fn resync_waits_for_the_first_flush_of_a_degraded_primary() {
 }
 
 fn assert_unflushed_file_is_preserved(pair: &Pair) {
-    // The primary's directory is also found empty, which must not cause a second conflict copy.
+    // The primary's directory is also detected as emptied. That second reason must not cause a
+    // second conflict copy.
     let copies = list_conflict_copies(&pair.dir_b);
     assert_eq!(copies.len(), 1, "{copies:?}");
     let content = fs::read_to_string(copies[0].join("unflushed"));

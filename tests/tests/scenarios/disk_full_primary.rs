@@ -46,8 +46,9 @@ fn full_primary_disk_returns_enospc_and_stays_in_sync() {
     });
 }
 
-/// Calls that fail for lack of space can still modify the file or its cached pages. A failed
-/// `FALLOC_FL_ZERO_RANGE` zeroed the primary's copy only, while both nodes reported `uptodate`.
+/// Calls that fail for lack of space can still modify the file or its cached pages. Regression
+/// test: a failed `FALLOC_FL_ZERO_RANGE` zeroed the primary's copy only, while both nodes reported
+/// `uptodate`.
 #[test]
 fn failed_calls_leave_mount_and_both_copies_equal() {
     for (kind, megabytes) in [("ext4", 64), ("xfs", 320)] {

@@ -75,7 +75,7 @@ use std::time::Duration;
 
 /// The default timeout of a scenario.
 const LIMIT: Duration = Duration::from_secs(90);
-/// The number of threads of the ledger application.
+/// The number of threads of the test application (the ledger) that writes to the mount.
 const THREADS: usize = 4;
-/// The timeout for the ledger application to make the expected progress.
+/// The timeout for the test application (the ledger) to make the expected progress.
 const WORK: Duration = Duration::from_secs(40);

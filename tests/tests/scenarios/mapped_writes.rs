@@ -1,6 +1,6 @@
-//! Stores to shared mappings reach the secondary without `msync`: periodically, with
-//! `understudy sync`, and when the engine stops. The kernel's part differs between versions, so the
-//! full tier repeats these cases on Linux 6.1.
+//! Stores to shared mappings reach the secondary without `msync`: periodically, with `understudy
+//! sync`, and when the engine stops. The kernel's writeback behaviour differs between versions, so
+//! the full test tier repeats these cases on Linux 6.1.
 
 use crate::LIMIT;
 use rustix::process::Signal;
@@ -186,8 +186,8 @@ fn sync_fails_if_mapped_writes_cannot_be_stored() {
         assert_eq!(sync.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("memory-mapped"), "{stderr}");
 
-        // Follow the recovery procedure that the error message recommends: free space, store again
-        // and sync.
+        // Follow the recovery procedure that the error message recommends: free some disk space,
+        // write to the mapping again and run `sync`.
         fs::remove_file(&filler).expect("free the space");
         writer.fill_records(2);
         pair.wait_in_sync();

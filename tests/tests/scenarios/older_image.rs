@@ -23,7 +23,8 @@ fn start_populated_pair(lab: &std::sync::Arc<Lab>) -> (Pair, Disk) {
     (pair, disk)
 }
 
-/// Makes many small changes, so that it is unlikely that all of them are repeated by chance.
+/// Makes many small changes, so that a resync of only the dirty regions is unlikely to cover all of
+/// them by chance.
 fn make_many_small_file_changes(pair: &Pair, round: u8) {
     for n in 0..20 {
         fs::write(

@@ -34,7 +34,8 @@ fn stop_both_engines(pair: &mut Pair) {
     wait_for_fs_clock_tick(&pair.a.dir);
 }
 
-/// Waits until the file system's clock has advanced, so that ctimes order what follows.
+/// Waits until the file system's clock has advanced, so that later changes get a newer ctime than
+/// earlier ones.
 pub fn wait_for_fs_clock_tick(scratch: &Path) {
     let now = || {
         let probe = scratch.join("clock");
@@ -382,8 +383,9 @@ fn change_during_startup_scan_keeps_out_of_band_edit_on_secondary() {
     }
 }
 
-/// The scan after the crash cannot find the out-of-band edit, because the application's write has
-/// changed the file's ctime since.
+/// A file on the primary is edited out of band. The application writes to it before the startup
+/// scan has found the edit, and the primary crashes. The next scan cannot find the edit, because
+/// the write has changed the file's ctime. The secondary's version must still be saved.
 #[test]
 fn out_of_band_edit_hidden_by_write_survives_primary_crash_during_scan() {
     run_scenario("oob-hide-crash", LIMIT, |lab| {

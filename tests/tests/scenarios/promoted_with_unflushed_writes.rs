@@ -29,7 +29,8 @@ fn received_writes_are_flushed_before_peer_clears_dirty_regions() {
         let [disk_a, disk_b] = [&a, &b].map(|host| Disk::new(host, &configured_fs_type(), 256));
         let mut a = Node::new(a, disk_a, link.first_host_socket_addr(PORT), &key);
         let mut b = Node::new(b, disk_b, link.second_host_socket_addr(PORT), &key);
-        // Create the file before the first copy, so that it is not dirty merely because it is new.
+        // Create the file before the initial sync, so that it is not dirty merely because it is
+        // new.
         fs::write(a.replica_path().join("file"), "").expect("create the file");
         b.engine = Some(b.secondary_engine_command().spawn());
         b.engine().wait_ready();

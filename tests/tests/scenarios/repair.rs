@@ -338,7 +338,7 @@ fn repair_without_free_space_overwrites_nothing() {
         for expected in ["nothing was overwritten", "free space", "--no-preserve"] {
             assert!(text.contains(expected), "{text}");
         }
-        // The next session does not carry out the refused repair either.
+        // The next replication session does not carry out the refused repair either.
         assert_eq!(run_understudy(&pair.a, &["resync", "pair"]).0, Some(0));
         assert_content(&pair.replica_path().join("file"), &patterned_bytes(SIZE));
         let kept = expose_backing_dir(&pair.b, &pair.dir_b).join(".understudy/kept");

@@ -1,5 +1,5 @@
-//! The first copy runs while many threads change the tree in every way. The target directory holds
-//! an older tree with different objects under the same names. Both trees must end up equal.
+//! The initial sync runs while many threads change the tree in every way. The target directory
+//! holds an older tree with different objects under the same names. Both trees must end up equal.
 
 use std::time::Duration;
 use tests::engine::OutputEvent;

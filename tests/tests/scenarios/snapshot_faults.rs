@@ -100,7 +100,7 @@ impl Rig {
         self.pair.primary = Some(self.pair.primary_engine_command().args(["--alone"]).spawn());
     }
 
-    /// Drops everything that the secondary has not flushed.
+    /// Simulates a power cut on the secondary, which loses all its unflushed writes.
     fn cut_secondary_power(&mut self) {
         let image = self.disk.take_power_cut_image(&self.pair.b);
         if let Some(mut secondary) = self.pair.secondary.take() {
@@ -409,8 +409,8 @@ fn eio_while_saving_snapshot_is_handled_at_every_step() {
     check_fault_at_each_snapshot_step("snapshot-save-eio", Fault::Io);
 }
 
-/// Interrupts the same rollback with each fault in turn. It must make progress and end with the
-/// right data.
+/// Interrupts the same rollback to the pre-resync snapshot with each fault in turn. The rollback
+/// must make progress and end with the right data.
 #[test]
 fn a_rollback_can_be_repeated_after_a_fault_at_any_step() {
     run_scenario("snapshot-rollback", LIMIT, |lab| {

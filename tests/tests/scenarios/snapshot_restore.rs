@@ -228,7 +228,7 @@ fn snapshot_survives_power_cut_on_xfs() {
     check_snapshot_restore_after_primary_loss("put-back-cut-x", "xfs", SecondaryFault::PowerCut);
 }
 
-/// The snapshot exceeds its budget. That is logged, and the resync completes.
+/// The pre-resync snapshot exceeds its disk space limit. That is logged, and the resync completes.
 #[test]
 fn resync_completes_when_snapshot_exceeds_budget() {
     run_scenario("put-back-budget", LIMIT, |lab| {

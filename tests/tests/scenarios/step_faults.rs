@@ -34,7 +34,8 @@ const SAMPLE: usize = 5;
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const BASE: &[&str] = &["same", "changed", "gone/file", "moved/file"];
 
-/// Values of [`VARIABLE`] for the processes on hosts `a` and `b`, or the output of those processes.
+/// One string each for hosts `a` and `b`: either the fault to inject (the value of the environment
+/// variable [`VARIABLE`]), or the output of the processes on that host.
 type PerHost = [String; 2];
 
 /// Runs a procedure with these faults, checks the outcome and returns the output.
@@ -314,8 +315,8 @@ fn release(pair: &mut Pair, faults: &PerHost) -> PerHost {
     let output = String::from_utf8_lossy(&run(&faults[1]).stderr).into_owned();
     primary.assert_all_in_tree(&pair.dir_b);
     let meta_dir = pair.dir_b.join(".understudy");
-    // Nothing is removed until the replica's identity file is revoked, and a listed conflict copy
-    // is always complete.
+    // Nothing is removed until the replica's metadata file (`identity`) is gone, and a listed
+    // conflict copy is always complete.
     if meta_dir.join("identity").exists() || !list_conflict_copies(&pair.dir_b).is_empty() {
         local.assert_in_replica_or_conflict_copy(&pair.dir_b);
     }

@@ -254,7 +254,8 @@ fn tmpfile_can_be_linked_after_replication_state_changes() {
             link_by_descriptor(&file, &root.join(format!("{state}-{when}"))).expect("link");
         };
         let [first, second, third] = create("synced");
-        // A checkpoint raises the object ID high-water mark above the IDs of these unnamed files.
+        // After a checkpoint, these unnamed files no longer count as newly created, because it
+        // raises the object ID high-water mark above their IDs.
         pair.flush_both_nodes();
         pair.kill_secondary_and_wait_degraded();
         let [fourth, fifth, sixth] = create("alone");

@@ -55,7 +55,7 @@ impl Node {
         );
         let program =
             BpfProgram::try_from(filter.expect("a valid filter")).expect("compile the filter");
-        // A filter applies to the installing thread and is inherited by its children.
+        // A seccomp filter applies to the installing thread and is inherited by its children.
         let spawner = std::thread::spawn(move || {
             seccompiler::apply_filter(&program).expect("install the filter");
             start.spawn()

@@ -170,8 +170,8 @@ fn verify_finds_and_repairs_out_of_band_changes() {
         }
         let (code, _) = run_verify(&pair.b, &[]);
         assert_eq!(code, Some(3), "verify must be run on the primary");
-        // A repair reports the differences that it found, and `left_count` shows whether it
-        // succeeded.
+        // A repair reports the differences that it found, and `left_count` is the number that
+        // remain afterwards.
         let (code, report) = run_verify(&pair.a, &["--repair"]);
         assert_eq!(
             (

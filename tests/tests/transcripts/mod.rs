@@ -1,4 +1,5 @@
-//! Compares the main failover scenarios with the transcripts stored next to this file.
+//! Compares the main failover scenarios with the expected event logs (transcripts) stored next to
+//! this file.
 //!
 //! `UNDERSTUDY_BLESS=1 cargo test -p tests --test simulation transcripts` regenerates them. Review
 //! the diff afterwards.

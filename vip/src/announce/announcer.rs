@@ -237,7 +237,8 @@ impl Shared {
     }
 
     fn wake_thread(&self) {
-        // The write fails only if the counter is full, in which case the thread wakes anyway.
+        // The write fails only if the eventfd counter is full, in which case the thread wakes
+        // anyway.
         let _ = rustix::io::write(&self.wake, &1_u64.to_ne_bytes());
     }
 
@@ -489,7 +490,7 @@ pub const DEFENCE_GAP: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub struct Schedule {
     start: Instant,
-    /// The number of completed steps of the burst.
+    /// The number of completed steps of the initial burst of announcements.
     steps_done: usize,
     next: Instant,
     last: Option<Instant>,

@@ -354,15 +354,16 @@ impl Loader {
         })
     }
 
-    /// Starts loading the nftables rules for `plan`. Does nothing while another load is in
-    /// progress.
+    /// Starts loading the nftables rules for `plan`, which assigns clients to servers. Does nothing
+    /// while another load is in progress.
     pub fn start_loading_filter_plan(&mut self, plan: Plan) {
         if !self.loading {
             self.loading = self.jobs.send(Job::Load(plan)).is_ok();
         }
     }
 
-    /// Renews the lease for responding to ARP.
+    /// Renews this server's expiring permission (lease) to respond to ARP for the virtual
+    /// addresses.
     pub fn renew_arp_responder_lease(&mut self) {
         if !self.renewing {
             self.renewing = self.jobs.send(Job::Renew).is_ok();
@@ -443,7 +444,7 @@ struct FilterWorker<'a> {
     settings: &'a Settings,
     locals: &'a [LocalAddress],
     /// For each server, the membership epoch in which it joined the farm after its latest start.
-    /// Only connections since then are tracked.
+    /// The nftables sets track only the connections that it has accepted since then.
     tracked_runs: BTreeMap<Member, u64>,
     /// The filter plan whose nftables rules are loaded, or `None` while the rules that block all
     /// traffic are loaded.

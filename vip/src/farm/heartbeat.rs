@@ -27,8 +27,8 @@ pub struct MapVersion {
 pub struct MapEntry {
     /// The server's number.
     pub member: Member,
-    /// The ID of the server's current run, which changes with every restart. A new run has none of
-    /// the old connections.
+    /// A random ID that changes with every restart of the server. A restarted server has none of
+    /// its old connections.
     pub run: u64,
     /// The epoch of the membership map in which the server joined the farm after its latest start.
     pub joined: u64,
@@ -39,7 +39,7 @@ pub struct MapEntry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PastDistribution {
     pub serving: Members,
-    /// The epoch in which it took effect.
+    /// The epoch of the membership map in which this assignment took effect.
     pub epoch: u64,
 }
 
@@ -55,7 +55,8 @@ pub struct MembershipMap {
     pub serving: Members,
     /// The live servers.
     pub seats: Vec<MapEntry>,
-    /// Previous bucket assignments under which live servers may have accepted connections.
+    /// Previous assignments of clients to servers, under which live servers may have accepted
+    /// connections.
     pub former: Vec<PastDistribution>,
 }
 
@@ -117,7 +118,7 @@ pub enum HeartbeatError {
     )]
     Version(u8),
     /// The content is inconsistent, or does not match this farm.
-    #[error("rejected a heartbeat from farm server number {0}: {1}")]
+    #[error("invalid heartbeat from farm server number {0}: {1}")]
     Rejected(Member, &'static str),
 }
 
@@ -164,7 +165,7 @@ impl FarmHeartbeat {
             || !within(self.hears)
             || self.lowest.is_some_and(|member| !is_known(member))
         {
-            return reject("it refers to an unknown server");
+            return reject("it refers to a server that is not configured in this farm");
         }
         if self.macs.len() != addresses {
             return reject("it lists a different number of virtual addresses than this farm has");

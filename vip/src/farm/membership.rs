@@ -30,7 +30,7 @@ use std::time::Duration;
 /// An action for the I/O layer to perform.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Load the packet filter rules for this bucket assignment, then call
+    /// Load the packet filter rules for this assignment of clients to servers, then call
     /// [`Membership::record_loaded_filter_plan`].
     Load(Plan),
     /// Send this heartbeat to all other servers.
@@ -114,16 +114,16 @@ pub struct Membership {
     omitted_since: Option<Duration>,
     /// The filter plan whose packet filter rules were last reported as loaded.
     loaded: Option<Plan>,
-    /// The last filter plan and its inputs. It is cached because computing a plan visits every
-    /// bucket.
+    /// The last filter plan (the input for the packet filter rules) and the data from which it was
+    /// computed. It is cached because the computation visits every client hash bucket.
     cached_plan: Option<(MembershipMap, Vec<PastDistribution>, PeerKnowledge, Plan)>,
 }
 
 impl Membership {
     /// Creates the state machine for server `me`, which starts at `now`.
     ///
-    /// `run` must differ from the server's earlier runs. `macs` contains its MAC address for each
-    /// virtual address, in the same order. `settings` must have been validated.
+    /// `run` is an ID that must differ for every start of the server. `macs` contains its MAC
+    /// address for each virtual address, in the same order. `settings` must have been validated.
     pub fn new(
         settings: Settings,
         me: Member,

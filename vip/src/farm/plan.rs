@@ -13,12 +13,12 @@ use super::share::Shares;
 use super::share::{Member, Members};
 use std::collections::BTreeMap;
 
-/// A range of adjacent buckets with the same current and previous owners.
+/// A range of adjacent hash buckets (groups of clients) with the same current and previous owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketRange {
-    /// The first bucket.
+    /// The first client hash bucket of the range.
     pub from: u32,
-    /// The last bucket (inclusive).
+    /// The last client hash bucket of the range (inclusive).
     pub to: u32,
     /// The server that receives new connections, or `None` if no server is serving.
     pub owner: Option<Member>,
@@ -40,7 +40,7 @@ pub struct Plan {
     pub joined: BTreeMap<Member, u64>,
     /// True if this server responds to ARP requests for the virtual addresses.
     pub answers_arp: bool,
-    /// All buckets that have a current or previous owner, in ascending order.
+    /// All client hash buckets that have a current or previous owning server, in ascending order.
     pub ranges: Vec<BucketRange>,
     /// The inclusive bucket ranges in which this server accepts new connections: its own buckets,
     /// except those in which another server might still accept them.
@@ -76,8 +76,9 @@ impl Plan {
         let mut others = peers.macs;
         others.remove(&local_member);
         let ranges = compute_bucket_ranges(shares, map, previous);
-        // Wait until every previous owner has released the range, even one that is unreachable from
-        // here, because other servers may send frames to it.
+        // Wait until every server that owned these clients before has stopped accepting their new
+        // connections. That includes a server that is unreachable from here, because other servers
+        // may still send frames to it.
         let awaits_release = |range: &BucketRange| {
             range
                 .previous
@@ -111,7 +112,8 @@ impl Plan {
         }
     }
 
-    /// Returns the owner of `bucket`, or `None` if it has none.
+    /// Returns the server that receives new connections from the clients in hash bucket `bucket`,
+    /// or `None` if it has none.
     pub fn bucket_owner(&self, bucket: u32) -> Option<Member> {
         self.ranges
             .iter()
@@ -186,8 +188,8 @@ fn merge_ranges(parts: impl Iterator<Item = BucketRange>) -> Vec<BucketRange> {
     ranges
 }
 
-/// Adds the current and earlier bucket assignments of `map` to `previous`. For each set of servers,
-/// the latest epoch is retained, and only the `max_entries` most recent sets are kept.
+/// Adds `map`'s current and earlier assignments of clients to servers to `previous`. For each set
+/// of servers, the latest epoch is retained, and only the `max_entries` most recent sets are kept.
 pub fn record_past_bucket_distributions(
     previous: &mut Vec<PastDistribution>,
     map: &MembershipMap,

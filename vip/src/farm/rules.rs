@@ -269,7 +269,7 @@ impl<'a> RulesetBuilder<'a> {
         text
     }
 
-    /// Returns the families that have a virtual address.
+    /// Returns the IP address families that have a virtual address.
     fn used_address_families(&self) -> BTreeSet<Family> {
         self.locals
             .iter()
@@ -277,7 +277,7 @@ impl<'a> RulesetBuilder<'a> {
             .collect()
     }
 
-    /// Returns the protocols that have a rule.
+    /// Returns the protocols that have a load-balancing rule.
     fn used_protocols(&self) -> BTreeSet<Protocol> {
         self.settings
             .rules
@@ -703,7 +703,8 @@ impl RulesetBuilder<'_> {
     }
 }
 
-/// Returns the inclusive bucket ranges in which no other server can have old connections.
+/// Returns the inclusive ranges of client hash buckets in which no other server can have old
+/// connections.
 fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     let (mut uncontested, mut next) = (Vec::new(), 0);
     for range in plan
@@ -718,9 +719,9 @@ fn find_ranges_without_previous_owners(plan: &Plan) -> Vec<(u32, u32)> {
     uncontested
 }
 
-/// Returns the rules for a bucket that has previous owners. Known connections stay on their server,
-/// and new ones go to the owner. A packet of a connection that this server has not seen before goes
-/// to every server that might have it.
+/// Returns the rules for a client hash bucket that other servers owned before. Known connections
+/// stay on their server, and new ones go to the current owner. A packet of a connection that this
+/// server has not seen before goes to every server that might have it.
 #[expect(
     clippy::too_many_arguments,
     reason = "the arguments together identify one chain"
@@ -811,8 +812,8 @@ fn forwarded_frames_match_expression(address_index: usize, plan: &Plan) -> Optio
     (!macs.is_empty()).then(|| format!("ether saddr {{ {} }}", macs.join(", ")))
 }
 
-/// Returns a rule that selects a verdict by bucket, or `None` if `branches` is empty. Adjacent
-/// ranges with the same verdict are merged.
+/// Returns a rule that selects an nftables verdict by the client's hash bucket, or `None` if
+/// `branches` is empty. Adjacent ranges with the same verdict are merged.
 fn build_bucket_verdict_map(hash: &str, branches: &[(u32, u32, String)]) -> Option<String> {
     let mut joined: Vec<(u32, u32, &str)> = Vec::new();
     for (from, to, verdict) in branches {
@@ -855,7 +856,8 @@ fn address_resolution_match_expressions(ip: IpAddr) -> [String; 2] {
             format!("arp saddr ip {ip}"),
         ],
         IpAddr::V6(ip) => {
-            // The target address of both messages. nft has no keyword for this field.
+            // Match the target address field of neighbour solicitations and advertisements. nft has
+            // no keyword for this field.
             let target = format!("@th,64,128 0x{:032x}", u128::from(ip));
             [
                 format!("icmpv6 type nd-neighbor-solicit {target}"),

@@ -138,7 +138,7 @@ impl Farm {
             if let Err(err) = farm.remove_addresses_and_rules() {
                 warn!(
                     module = farm.settings.module,
-                    "failed to clean up after the farm could not be started: {err}"
+                    "failed to clean up after an unsuccessful start of the farm: {err}"
                 );
             }
             farm.stopped = true;
@@ -417,8 +417,8 @@ impl Farm {
             && self.membership.loaded_plan().is_some()
     }
 
-    /// Returns true if this node accepts new connections in its whole share. This is false while
-    /// another server might still accept some of them.
+    /// Returns true if this node accepts new connections from all clients assigned to it. This is
+    /// false while another server might still accept some of them.
     pub fn accepts_all_assigned_buckets(&self) -> bool {
         let Some(plan) = self.membership.loaded_plan() else {
             return false;

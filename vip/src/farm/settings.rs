@@ -281,7 +281,7 @@ impl Settings {
         Members::first_n(self.servers.len())
     }
 
-    /// Returns the table that assigns buckets to servers.
+    /// Returns the table that assigns client hash buckets to servers.
     pub fn build_bucket_assignment_table(&self) -> Shares {
         let value = |server: &Server| {
             if self.mode == Mode::Spread {
@@ -306,7 +306,7 @@ impl Settings {
         share::jhash(&make_endian_neutral_key(self.module.as_bytes()), 0) | 1
     }
 
-    /// Returns the bucket of a client under `rule`.
+    /// Returns the hash bucket of a client under `rule`.
     pub fn compute_client_bucket(&self, rule: &Rule, client: IpAddr, port: u16) -> u32 {
         share::compute_client_bucket(
             client,

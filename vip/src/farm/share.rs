@@ -1,4 +1,5 @@
-//! Assigns buckets to servers. The result is deterministic and equal on every node.
+//! Assigns hash buckets (groups of clients) to servers. The result is deterministic and equal on
+//! every node.
 //!
 //! Every bucket has an order of preference over all servers of the farm, and belongs to the first
 //! of them that is serving. When a server dies, only its buckets move, and the same buckets move
@@ -28,7 +29,7 @@ pub enum Mode {
     Chain,
 }
 
-/// The table that assigns buckets to servers.
+/// The table that assigns client hash buckets to servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shares {
     mode: Mode,
@@ -43,7 +44,8 @@ impl Shares {
         Shares { mode, values }
     }
 
-    /// Returns the owner of every bucket when the servers in `serving` are serving.
+    /// Returns the server that owns each client hash bucket when the servers in `serving` are
+    /// serving.
     pub fn compute_bucket_owners(&self, serving: Members) -> Vec<Option<Member>> {
         let mut owners = vec![None; BUCKETS as usize];
         match self.mode {
@@ -268,8 +270,8 @@ fn jhash_final_mix(mut a: u32, mut b: u32, mut c: u32) -> u32 {
     (c ^ b).wrapping_sub(b.rotate_left(24))
 }
 
-/// Returns the bucket of a client, which is less than [`BUCKETS`]. `port` is the client's port if
-/// the affinity is `client-port`, and `None` otherwise.
+/// Returns the hash bucket of a client, which is less than [`BUCKETS`]. `port` is the client's port
+/// if the affinity is `client-port`, and `None` otherwise.
 pub fn compute_client_bucket(client: IpAddr, port: Option<u16>, seed: u32) -> u32 {
     let mut key = Vec::with_capacity(20);
     match client {

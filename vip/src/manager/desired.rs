@@ -197,10 +197,11 @@ pub(super) fn validate_addresses(module: &str, desired: &[DesiredAddress]) -> Re
 }
 
 const VERSION: u32 = 1;
-/// The maximum size of the record file. This program never writes a larger one.
+/// The maximum size of the file that lists the held addresses. This program never writes a larger
+/// one.
 const MAX_RECORD_BYTES: u64 = 1 << 20;
 
-/// One address of one module, as stored in the record file.
+/// One address of one module, as stored in the file that lists the held addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecordedAddress {
     pub(super) module: String,
@@ -270,7 +271,8 @@ pub fn read_held_addresses_file(path: &Path) -> Result<Vec<RecordedAddress>, Vip
     )
 }
 
-/// Replaces the record file atomically, or removes it if there are no addresses.
+/// Atomically replaces the file that lists the held addresses, or removes it if there are no
+/// addresses.
 pub(super) fn write_held_addresses_file(
     path: &Path,
     addresses: Vec<RecordedAddress>,

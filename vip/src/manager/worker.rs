@@ -332,7 +332,7 @@ impl Worker {
     }
 
     /// Removes the addresses that a failed acquisition has added. Any that cannot be removed stay
-    /// in the record.
+    /// in the file that lists the held addresses.
     async fn roll_back_acquisition(&mut self, new_ips: &[IpAddr]) {
         for ip in new_ips {
             let Some(position) = self

@@ -1,4 +1,5 @@
-//! Clients of the farm: many short connections, and long-lived ones that record resets and stalls.
+//! Clients of the load-balanced server farm: many short connections, and long-lived ones that
+//! record resets and stalls.
 
 use anyhow::{Context, Result};
 use rustix::net::{AddressFamily, SocketType, bind, socket};

@@ -1,5 +1,6 @@
-//! Benchmarks a farm of three servers on a switch: the distribution of connections, the cost of the
-//! filter, and the effect of server failures on clients.
+//! Benchmarks a load-balanced farm of three servers on a switch: the distribution of connections,
+//! the cost of the packet filter that selects each server's clients, and the effect of server
+//! failures on clients.
 
 mod clients;
 mod servers;

@@ -95,7 +95,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts the farm on server `number`.
+    /// Starts the load-balancing code (`Farm`) on server `number`.
     pub fn boot_server(&mut self, number: usize) -> Result<()> {
         let (events, inbox) = channel();
         self.peers
@@ -113,7 +113,8 @@ impl Servers {
         Ok(())
     }
 
-    /// Simulates a dead machine by unplugging it and stopping its farm without cleanup.
+    /// Simulates a dead machine by unplugging it and stopping its load balancer (`Farm`) without
+    /// cleanup.
     pub fn power_off(&mut self, number: usize) -> Result<()> {
         self.lan.set_cable_connected(number, false)?;
         self.stop_daemon(number, Event::Kill)
@@ -132,7 +133,7 @@ impl Servers {
         Ok(())
     }
 
-    /// Runs `query` on the farm of server `number` and returns its result.
+    /// Runs `query` on the load balancer (`Farm`) of server `number` and returns its result.
     pub fn query_farm_on_server<T: Send + 'static>(
         &self,
         number: usize,

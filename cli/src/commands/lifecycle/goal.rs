@@ -79,7 +79,8 @@ pub enum Progress {
     Pending,
     /// The command has completed.
     Completed,
-    /// The command is blocked for the given reason. This is final only if it persists for a while.
+    /// The command is blocked for the given reason. The caller reports a failure only if the
+    /// command stays blocked for several seconds.
     Blocked(String),
     /// The command ended without reaching its goal, for the given reason.
     Failed(String),

@@ -95,8 +95,8 @@ struct Invocation<'a> {
     module: &'a str,
     node: Option<&'a str>,
     accept: Option<Accept>,
-    /// The node whose files are replaced at the first start, even if they look like the data to
-    /// keep.
+    /// The value of `--replace`: the node whose files are overwritten at the first start, even if
+    /// they appear newer or more complete than those of the sync source.
     replace: Option<&'a str>,
     wait_options: &'a OperationOptions,
 }
@@ -138,8 +138,8 @@ impl<'a> Invocation<'a> {
         let before = node::fetch_module_status(global, self.module)?;
         let mut loss = None;
         match self.accept {
-            // Compare the nodes' data only before the first sync. After it, the daemon rejects
-            // `--accept first`.
+            // Compare the nodes' data only if the module has never been synchronised. After the
+            // initial sync, the daemon rejects `--accept first` anyway.
             Some(Accept::First) if before.is_mirror_before_first_sync() => {
                 print_initial_sync_report(&before, self.node, self.replace, global)?
             }
@@ -193,8 +193,8 @@ impl<'a> Invocation<'a> {
         check_all_nodes_accepted(self.module, &response)
     }
 
-    /// Describes the data that the promotion gives up. Must be called before the promotion, which
-    /// discards the pre-resync snapshot.
+    /// Describes the data that is lost by the promotion. Must be called before the promotion, which
+    /// discards the pre-resync snapshot that the description may refer to.
     fn describe_promotion_data_loss(
         &self,
         accept: Accept,

@@ -165,9 +165,9 @@ fn resolve_repair_source(args: &VerifyArgs, subject: &Subject) -> Result<Side, F
     }
 }
 
-/// Fills in the name of the node that stores each conflict copy. `subject` holds the roles at the
-/// start of the command, which may have been swapped since. `ran_on` is the role that the node that
-/// ran this verify had at the start.
+/// Fills in the name of the node that stores each conflict copy. The roles may have been swapped
+/// since the command started, so both `subject` and `ran_on` use the original roles. `ran_on`
+/// identifies the node that ran this verify.
 fn set_node_names_of_conflict_copies(status: &mut VerifyStatus, subject: &Subject, ran_on: Side) {
     for copy in &mut status.conflict_copies {
         let side = if copy.side == ran_on {
@@ -272,7 +272,8 @@ impl Verification<'_> {
         }
         let needs_swap = self.source == Side::Secondary;
         if needs_swap {
-            // Fail before the comparison if a swap would be refused.
+            // Request a dry run of the switchover, in order to fail before the comparison if the
+            // real one would be refused.
             self.request_switchover(true)?;
         }
         if args.repair {

@@ -1,4 +1,5 @@
-//! Converts `<errd>` and `<check>` to checks and their failure policies.
+//! Converts SafeKit's `<errd>` (process monitoring) and `<check>` elements to health checks and
+//! their failure policies.
 
 use super::reader::{Attributes, Reader, child_elements};
 use super::vip::parse_ip;
@@ -254,8 +255,8 @@ fn read_network_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, draft: &m
     }
 }
 
-/// Adds a note for `<custom>`. It names a long-running program that reports to SafeKit, whereas a
-/// check script is called for each run.
+/// Adds an import note for a `<custom>` check, which cannot be converted: it names a long-running
+/// program that reports to SafeKit, whereas understudy starts a check script again for each check.
 fn add_note_for_custom_check<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>) {
     let mut attrs = reader.read_attributes(node);
     let (line, program) = (attrs.line, attrs.take("exec").unwrap_or_default());

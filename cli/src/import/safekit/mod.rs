@@ -375,7 +375,8 @@ fn read_replication_settings<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     let outdated = "an outdated copy never takes over automatically; use `understudy promote \
          MODULE --accept outdated` to promote it";
     reader.report_replaced_attributes(&mut attrs, &["syncdelta"], outdated);
-    // ACLs are always replicated. The other attributes tune SafeKit's own replication.
+    // Ignore these attributes: understudy always replicates ACLs, and the others only tune
+    // SafeKit's own replication.
     attrs.ignore_attributes(&[
         "acl",
         "mountoversuffix",
@@ -466,7 +467,7 @@ fn read_replicated_directory<'a>(reader: &mut Reader<'a>, node: Node<'a, 'a>, dr
     draft.add_directory(replicate);
 }
 
-/// Escapes a path so that it matches only itself as a pattern.
+/// Escapes the wildcard characters in a path, so that as an exclude pattern it matches only itself.
 fn escape_pattern(path: &str) -> String {
     path.chars()
         .map(|c| {
@@ -479,8 +480,9 @@ fn escape_pattern(path: &str) -> String {
         .collect()
 }
 
-/// Converts a regular expression to a pattern that excludes exactly the same files. Returns `None`
-/// if in doubt, because a file that is excluded by mistake is lost with its node.
+/// Converts a regular expression to an exclude pattern that matches exactly the same files. Returns
+/// `None` if in doubt, because a file that is excluded by mistake is not replicated, and is lost if
+/// its node fails.
 fn regex_to_pattern(expression: &str) -> Option<String> {
     let end = |text: &str| text.strip_suffix('$').and_then(literal_regex_to_pattern);
     // `.*SUFFIX$` matches files with that suffix in any directory.
@@ -530,7 +532,7 @@ const UNUSED_SCRIPTS: [(&str, &str); 13] = [
         "SafeKit ran it to stop leftover processes before the start. Move any other actions into \
          `start`",
     ),
-    ("poststop", "move its actions to the end of `stop`"),
+    ("poststop", "move its commands to the end of `stop`"),
     (
         "transition",
         "configure notifications about state changes in [notify] of cluster.toml",

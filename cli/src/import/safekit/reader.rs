@@ -54,7 +54,8 @@ pub(super) fn child_elements<'a>(node: Node<'a, 'a>) -> impl Iterator<Item = Nod
     node.children().filter(Node::is_element)
 }
 
-/// The macros and notes collected so far.
+/// The state of reading one SafeKit XML file: the macros defined and the import notes collected so
+/// far.
 pub(super) struct Reader<'a> {
     document: &'a Document<'a>,
     macros: BTreeMap<&'a str, String>,
@@ -81,7 +82,8 @@ impl Attributes {
         self.take(name).is_some_and(|value| value == word)
     }
 
-    /// Consumes attributes whose behaviour is built in or detected automatically.
+    /// Consumes attributes without adding an import note, because understudy has their behaviour
+    /// built in or detects it automatically.
     pub(super) fn ignore_attributes(&mut self, names: &[&str]) {
         names
             .iter()

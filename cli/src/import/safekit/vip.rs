@@ -67,7 +67,8 @@ fn read_interface<'a>(
         let mut attrs = reader.read_attributes(child);
         match child.tag_name().name() {
             "real_interface" => {}
-            // The servers share no virtual MAC address, so switches need no configuration for one.
+            // Ignore these attributes: they configure SafeKit's virtual MAC address, and understudy
+            // uses none.
             "virtual_interface" => attrs.ignore_attributes(&["type", "addr"]),
             _ => {
                 reader.report_unknown_element(child);

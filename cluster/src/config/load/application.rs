@@ -52,7 +52,8 @@ pub(super) fn read_application(
     })
 }
 
-/// Parses the launch method, which must be exactly one of scripts, a program and a systemd unit.
+/// Parses the launch method, which must be exactly one of: start and stop scripts, a program, or a
+/// systemd unit.
 fn read_launch_method(section: &Section<'_>, context: &ModuleContext<'_>) -> Option<Launch> {
     let (start, stop) = (section.get("start"), section.get("stop"));
     let (run, unit) = (section.get("run"), section.get("unit"));

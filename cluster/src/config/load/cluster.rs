@@ -141,7 +141,7 @@ fn read_nodes(root: &Section<'_>) -> Option<Vec<NodeConfig>> {
                 })
                 .then_some(name)
             });
-        let addresses = section.require("addresses", "the node's IP addresses, in network order");
+        let addresses = section.require("addresses", "the node's IP addresses, one per network");
         let networks = addresses.and_then(|value| {
             let networks = read_networks(&value, &mut taken)?;
             check_networks_match_first_node(&value, &networks, nodes.first()).then_some(networks)
@@ -303,7 +303,8 @@ fn read_quorum(section: &Section<'_>, dir: &Path) -> Option<Quorum> {
         .and_then(|value| value.parse_keyword(&choices));
     let quorum = match kind {
         None => {
-            // The valid keys depend on the kind, so the rest cannot be validated.
+            // The quorum's kind is missing or invalid, so the other keys, which depend on it,
+            // cannot be validated.
             for key in [
                 "address",
                 "key_file",

@@ -302,8 +302,9 @@ fn check_unique<T: PartialEq>(value: &T, earlier: &[T], report: impl FnOnce()) -
     is_unique
 }
 
-/// Converts the result of parsing an optional setting: absent (`None`) becomes `Some(None)`,
-/// invalid (`Some(None)`) becomes `None`, and a valid value is unchanged.
+/// Converts the result of parsing an optional setting so that `?` returns early only for an invalid
+/// value: absent (`None`) becomes `Some(None)`, invalid (`Some(None)`) becomes `None`, and a valid
+/// value is unchanged.
 fn optional_setting_unless_invalid<T>(read: Option<Option<T>>) -> Option<Option<T>> {
     read.map_or(Some(None), |read| read.map(Some))
 }

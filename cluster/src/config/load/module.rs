@@ -59,7 +59,8 @@ pub(super) fn read_module(
         .require("kind", "mirror, farm or service")
         .and_then(|value| value.parse_keyword(&choices))
     else {
-        // The valid keys depend on the kind, so accept those of every kind.
+        // The module's kind is missing or invalid, so it is unknown which keys are valid. Accept
+        // those of every kind.
         for (key, _) in root.entries() {
             COMMON_KEYS
                 .iter()

@@ -1,5 +1,5 @@
-//! Tests of the comparison of two nodes: equal nodes have no findings, and each difference is
-//! reported.
+//! Tests of the comparison of two nodes: nothing is reported for equal nodes, and each difference
+//! is reported.
 
 use super::*;
 

@@ -17,12 +17,12 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 pub const HEAD_BYTES: usize = 16 << 10;
 /// The timeout of the TLS handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout of a response that queries other components, such as metrics and status.
+/// The timeout of a metrics or status request, which has to query the engines or modules.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum lifetime of a connection, which carries one request. It exceeds the sum of the
 /// timeouts above.
 pub const CONNECTION_LIFETIME: Duration = Duration::from_secs(30);
-/// The maximum number of concurrent responses that query other components.
+/// The maximum number of concurrent metrics and status requests.
 pub const CONCURRENT_QUERIES: usize = 2;
 /// The number of blocking threads for metrics, status and console queries, with a margin for a
 /// stuck query.
@@ -42,7 +42,7 @@ pub const MAX_TOKEN_CHARS: usize = 1024;
 pub const CONSOLE_CONNECTIONS: usize = 128;
 /// The maximum number of connections per client to the console port.
 pub const CONSOLE_PER_CLIENT: usize = 32;
-/// The maximum number of concurrent console requests that query other components.
+/// The maximum number of concurrent console requests that query engines, modules or other nodes.
 pub const CONSOLE_CONCURRENT_QUERIES: usize = 4;
 /// The timeout of a long poll by a console page. It is shorter than the lifetime of a connection.
 pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);

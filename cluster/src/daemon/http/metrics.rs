@@ -616,7 +616,7 @@ fn write_peer_metrics(out: &mut MetricWriter<'_>, metrics: &Metrics) -> fmt::Res
     });
     out.write_gauge(
         "network_state",
-        "State of a network to the other node: 1 for the current state, 0 for the others",
+        "State of a network link to the other node: 1 for the current state, 0 for the others",
         states,
     )?;
     let silence = networks().map(|(labels, _, silence)| (labels, silence.as_secs_f64()));

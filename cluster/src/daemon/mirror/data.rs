@@ -196,8 +196,8 @@ impl LocalReplica {
         }
     }
 
-    /// Removes the read-only guard so that the operator can edit the directories. The next start
-    /// detects the changes.
+    /// Removes the protective read-only mount so that the operator can edit the directories. The
+    /// next start detects the changes.
     pub fn remove_read_only_guard(&self) {
         for directory in &self.directories {
             if let Err(failure) = mount::remove_stale_mounts(&directory.path) {
@@ -256,8 +256,9 @@ impl LocalReplica {
     /// Durably records a change to the replica's metadata (generation and sync state), through the
     /// engine if it is running and directly on disk otherwise.
     ///
-    /// It is never recorded directly while the application is running. That would remove the mounts
-    /// left by a dead engine, and the application would continue on the backing directories.
+    /// The metadata is never written directly while the application is running. Doing so would
+    /// remove the mounts left by a dead engine, and the application would continue on the backing
+    /// directories.
     pub fn record_identity_change(
         &mut self,
         change: &IdentityChange,

@@ -46,8 +46,8 @@ impl Mirror {
                     self.stale.kill_application_on_secondary();
                     self.stale.refresh_systemd_drop_ins();
                 }
-                // A directory that has never been a replica is replaced with the peer's, because
-                // the operator has chosen the initial copy.
+                // The content of a directory that has never been a replica is overwritten, because
+                // the operator has chosen the peer as the source of the initial sync.
                 let role = RoleSpec::Secondary {
                     discard: save_conflict_copy || self.disk.is_awaiting_first_full_copy(),
                 };
@@ -117,7 +117,7 @@ impl Mirror {
                     ?response,
                     "responding to the peer's request to continue as primary without this node"
                 );
-                // The requester may have timed out.
+                // The peer's request may already have timed out, so a failure to reply is ignored.
                 if let Some(reply) = self.consent_reply.take() {
                     let _ = reply.send(Some(response));
                 }
@@ -318,8 +318,9 @@ impl Mirror {
     ) {
         self.persist_replica_metadata_change(&IdentityChange::RecordIntent(Uuid::new_v4()), inputs);
         if self.disk.unavailable.is_some() {
-            // The intent could not be recorded, so send nothing. The controller withdraws the
-            // promotion request, and the local data is not marked as outdated.
+            // The intent to become primary could not be written to disk, so send nothing. The
+            // controller withdraws the promotion request, and the local data is not marked as
+            // outdated.
             return;
         }
         candidate.replica = self

@@ -58,7 +58,7 @@ impl Mirror {
                     )
                 })
         };
-        // The move is best effort.
+        // Moving the engine to its own systemd scope is best effort.
         let _ = std::thread::Builder::new()
             .name("move-out".into())
             .spawn(move_to_scope);
@@ -95,8 +95,8 @@ impl Mirror {
         }
     }
 
-    /// Writes the current quorum configuration to the specification file of an engine that started
-    /// before it changed.
+    /// Writes the current quorum configuration to the specification file of an engine that was
+    /// started with an older one.
     fn write_quorum_to_engine_spec(&self) {
         let (module, fence) = (
             &self.module.name,

@@ -86,7 +86,7 @@ pub struct Mirror {
     view: Option<EngineView>,
     last_id: u64,
     pending_promotion: Option<PendingPromotion>,
-    /// `None` unless fencing takes the place of a quorum.
+    /// Powers off the peer. `None` unless fencing takes the place of a quorum.
     fencer: Option<Arc<Fencer>>,
     /// The time of the last contact with the peer. Set while a promotion, or a primary with
     /// suspended I/O, may be waiting for the peer to be fenced.
@@ -218,7 +218,7 @@ impl Mirror {
                     let is_duplicate = self.is_unchanged_peer_state(&message);
                     self.handle_message(message);
                     // The peer resends the state of all its modules when one of them changes. Skip
-                    // the tick if this module's state is unchanged.
+                    // the periodic tasks if this module's state is unchanged.
                     if is_duplicate
                         && self
                             .controller
@@ -535,9 +535,10 @@ fn assess_failover_readiness(machine: &Machine, lease: &LeaseState) -> CanFailOv
             "the secondary has a different configuration for this module",
             "other_configuration",
         ),
-        State::Prim if !view.is_peer_ready_for_promotion() => {
-            no("the secondary is not ready", "secondary_not_ready")
-        }
+        State::Prim if !view.is_peer_ready_for_promotion() => no(
+            "the secondary has not yet confirmed that it can run the application",
+            "secondary_not_ready",
+        ),
         State::Prim
             if lease.can_survive_either_node_failure() == Some(false)
                 && lease.is_waiting_for_peer() =>

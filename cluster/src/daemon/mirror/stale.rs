@@ -31,11 +31,12 @@ pub(super) struct StaleGuard {
     is_system_node: bool,
     /// Whether the systemd drop-ins should exist; `None` until that is first decided.
     guards_units: Option<bool>,
-    /// Counts changes of `guards_units`. A thread that installs drop-ins holds the lock while it
-    /// writes, and writes nothing if the count has changed since it was spawned.
+    /// Counts how often the systemd drop-ins were enabled or disabled. A thread that installs
+    /// drop-ins holds the lock while it writes, and writes nothing if the count has changed since
+    /// it was spawned.
     revision: Arc<Mutex<u64>>,
     evicted_at: Option<Instant>,
-    /// True if every running instance was started after the current mount.
+    /// True if every running application instance was started after the current mount.
     is_mount_verified: bool,
 }
 

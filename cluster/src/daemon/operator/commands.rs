@@ -66,7 +66,7 @@ pub fn route_command(
                 None => {
                     return Err(build_refusal_failure(
                         operation(),
-                        "it is not running on any node",
+                        "the module is not running on any node",
                         "see `understudy status`",
                     ));
                 }
@@ -345,7 +345,7 @@ pub fn restore_pre_resync_snapshot(
     if handle.module.kind != ModuleKind::Mirror {
         return Err(build_refusal_failure(
             operation,
-            "it is not a module of kind mirror",
+            "the module is not a mirror",
             "specify a mirror module",
         ));
     }

@@ -315,7 +315,7 @@ pub fn replace_node(
         .find(|&&id| have_common_mirror_module(node, id, target))
     {
         let err = format!(
-            "its mirror peer {} has the remaining copy of the data and is unreachable",
+            "its mirror peer {} has the only other copy of the data and is unreachable",
             node.cluster.node_name(id)
         );
         return Err(build_refusal_failure(

@@ -367,7 +367,8 @@ fn validate_module_on_node(
             );
         }
     }
-    // Omit the file digests, because the requesting node compares the files on disk.
+    // The configuration digests are not needed here, because the requesting node has already
+    // compared the files themselves.
     let facts = collect_node_properties_for_comparison(
         &node.cluster,
         &[module],
@@ -383,7 +384,7 @@ fn validate_module_on_node(
 }
 
 /// Returns the template key whose value is the longest one that `text` contains. It only determines
-/// at which form field the finding is displayed.
+/// at which form field a problem is displayed.
 fn find_template_key_mentioned_in(text: &str, values: &Values) -> Option<String> {
     values
         .iter()

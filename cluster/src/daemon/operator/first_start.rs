@@ -188,7 +188,7 @@ pub fn summarize_local_data(node: &Node, module: &str) -> Result<DataSummary, Fa
     if module.kind != ModuleKind::Mirror {
         return Err(build_refusal_failure(
             format!("cannot inspect the directories of {}", module.name),
-            "it is not a module of kind mirror",
+            "the module is not a mirror",
             "specify a mirror module",
         ));
     }

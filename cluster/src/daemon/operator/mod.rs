@@ -277,7 +277,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
     let Some(client) = node.clients.get(&to) else {
         return Err(build_usage_failure(
             operation,
-            "it is the local node, not a remote one",
+            "the request was addressed to the local node instead of another node",
             "",
         ));
     };
@@ -327,7 +327,7 @@ pub fn call_node_with_timeout<A: DeserializeOwned>(
             format!("wait until the invitation has ended, then start the daemon on {name}"),
         )),
         Message::Error { reason, .. } => Err(invalid_response(reason)),
-        _ => Err(invalid_response("its response is invalid".into())),
+        _ => Err(invalid_response("the node sent an unexpected type of response".into())),
     }
 }
 

@@ -619,8 +619,8 @@ fn notify_health_changes(node: &Node, debouncers: &mut BTreeMap<String, Incident
             .filter(|on| on.is_serving())
             .map(|on| on.node.as_str())
             .collect();
-        // Only a mirror has a location. When a farm's set of running servers changes, do not notify
-        // that the service has moved.
+        // Track the serving node only for a mirror. A change in a farm's set of running servers
+        // must not be reported as a move of the service.
         let location = if module.is_mirror() {
             serving.join(" ")
         } else {

@@ -340,7 +340,8 @@ struct FarmMembership {
     node: Arc<Node>,
     module: Arc<Module>,
     settings: Settings,
-    /// `None` while the module is stopped on this node and has no rules in the kernel.
+    /// `None` while the module is stopped on this node and has no load-balancing rules in the
+    /// kernel.
     farm: Mutex<Option<Farm>>,
     drained: Mutex<bool>,
     last_error: Mutex<Option<String>>,
@@ -441,8 +442,8 @@ impl FarmMembership {
         }
     }
 
-    /// Leaves the farm when the daemon exits. The other servers take over this node's share, and
-    /// its rules are removed.
+    /// Leaves the farm when the daemon exits. The other servers take over this node's share of the
+    /// traffic, and its load-balancing rules are removed.
     pub fn leave(&self) {
         if let Some(farm) = self.farm.lock().take() {
             self.stop_farm(farm);

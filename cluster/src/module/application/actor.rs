@@ -39,7 +39,7 @@ enum ApplicationStage {
     Killing,
 }
 
-/// The role of a monitored process.
+/// The purpose for which a monitored process was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProcessPurpose {
     /// The application itself, running in the foreground.

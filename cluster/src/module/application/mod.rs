@@ -186,7 +186,8 @@ pub struct StartRecord {
     pub boot: String,
     /// The launch method: `scripts`, `run` or `unit`.
     pub launch: String,
-    /// The session leader, whose PID is also the process group ID. It is `None` for a unit.
+    /// The leader of the application's process session, whose PID is also the process group ID. It
+    /// is `None` for a systemd unit.
     pub leader: Option<ProcessIdentity>,
     /// Whether the start completed successfully.
     pub started: bool,
@@ -249,8 +250,8 @@ fn current_boot_id() -> String {
     procfs::sys::kernel::random::boot_id().unwrap_or_default()
 }
 
-/// Kills the sessions of `leaders` and all processes that hold `directories`, and logs each killed
-/// holder.
+/// Kills the process sessions of `leaders` and all processes that use `directories` (holders), and
+/// logs each killed holder.
 ///
 /// Holders in `spared`, this process and PID 1 are exempt. Returns the processes that remain after
 /// [`limits::KILL_ROUNDS`] rounds.

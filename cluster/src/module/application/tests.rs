@@ -597,7 +597,7 @@ fn under_systemd_the_application_has_a_scope_of_its_own() {
     assert_eq!((record.leader.unwrap().pid, record.started), (pid, true));
     running.app.stop(stop_context());
     running.expect_stopped();
-    // Processes that left the session are killed through the scope.
+    // Processes that left the process session are killed through the systemd scope.
     assert!(
         fs::read_to_string(fixture.path("data/state.asked"))
             .unwrap()

@@ -191,8 +191,8 @@ pub struct DriftCheck {
 }
 
 impl DriftCheck {
-    /// Starts the drift check. `on_change` receives the script's values initially and whenever they
-    /// change.
+    /// Starts running the script that prints the unreplicated settings. `on_change` receives the
+    /// script's values initially and whenever they change.
     ///
     /// # Errors
     /// The thread cannot be started.

@@ -104,8 +104,8 @@ pub struct SerialTracker {
     local_serial: u32,
     /// The last server serial number received from each node.
     last_seen: BTreeMap<NodeId, u32>,
-    /// For each node whose retired server has reappeared, the serial number of the node's current
-    /// server at the time of that report. This prevents repeated reports.
+    /// The nodes whose replaced server has been reported as online again, so that the report is not
+    /// repeated. The value is the serial number of the node's current server at that time.
     stale: BTreeMap<NodeId, u32>,
     replaced: u32,
 }

@@ -47,8 +47,8 @@ pub enum HeartbeatEvent {
         /// The change of the peer's state.
         change: PeerChange,
     },
-    /// A peer has become steady, that is, reachable for long enough for non-urgent actions, or has
-    /// ceased to be.
+    /// A peer has become, or is no longer, steady: reachable for long enough to allow non-urgent
+    /// actions such as failback.
     Steady {
         node: NodeId,
         /// Whether the peer is steady now.
@@ -197,7 +197,7 @@ impl HeartbeatService {
             .map_or_else(Vec::new, |view| view.links.clone())
     }
 
-    /// Sends `bytes` to the farms of another node over every network. They arrive at most once.
+    /// Sends `bytes` to the farm modules on node `to` over every network. They arrive at most once.
     ///
     /// # Errors
     /// Fails if there are more than [`limits::MAX_FARM_DATAGRAM`] bytes, if the node is unknown, or
@@ -223,7 +223,8 @@ impl HeartbeatService {
             .send_on_all_networks(KIND_FARM, to, &packet.encode())
     }
 
-    /// Returns the bound addresses in network order. This is useful if the configured port is 0.
+    /// Returns the local addresses of the heartbeat sockets, in the order of the configured
+    /// networks. This is useful if the configured port is 0.
     pub fn addresses(&self) -> Vec<SocketAddr> {
         self.shared
             .links

@@ -235,8 +235,8 @@ fn dirty_regions_survive_power_cuts_across_ring_wraparound() {
 fn torn_multi_record_write_is_not_corruption() {
     let (activity_log, recorder) = create_recording_log(4096, crate::limits::MAX_OBJECT_ID);
     for n in 0..4096 {
-        // Put neighbouring IDs in distant slots, so that no single record repeats all slots of one
-        // group of IDs.
+        // Put neighbouring object IDs in distant slots. Each log record includes a copy of a range
+        // of slots, and no single record may contain all slots of one group of IDs.
         mark_attrs_and_finish(&activity_log, 300 * (n * 1597 % 4096 + 1), 0);
     }
     let before = recorder.write_count();

@@ -51,7 +51,7 @@ pub enum Stage {
     Abandoned(String),
 }
 
-/// Whether a copy of the data is known to be complete as of one moment.
+/// Whether a copy of the data has all applied writes, or is only crash-consistent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Consistency {
     /// Every write that this node applied is present.
@@ -75,8 +75,9 @@ pub struct UndoHeader {
     pub source_generation: Uuid,
     /// When the snapshot was taken (RFC 3339).
     pub since: String,
-    /// The boot ID of the kernel whose page cache may still hold unflushed snapshot data in
-    /// [`Stage::Prepared`]. Empty if the snapshot is known to be on disk.
+    /// The boot ID at the time when the snapshot was prepared ([`Stage::Prepared`]) but not yet
+    /// flushed. A different boot ID means that unflushed data may be lost. Empty if the snapshot is
+    /// known to be on disk.
     pub boot: String,
     /// The maximum space in bytes that the snapshot may use.
     pub budget: u64,

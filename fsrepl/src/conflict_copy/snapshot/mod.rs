@@ -152,7 +152,8 @@ pub struct SnapshotStatus {
 }
 
 impl SnapshotStatus {
-    /// Combines the snapshots of two directories. They can be restored only together.
+    /// Combines the snapshot status of two replicated directories, whose snapshots can be restored
+    /// only together.
     #[must_use]
     pub fn merge(self, other: SnapshotStatus) -> SnapshotStatus {
         match (self.state, other.state) {

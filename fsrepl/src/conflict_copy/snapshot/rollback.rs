@@ -245,8 +245,8 @@ impl Rollback<'_> {
                 missing.push((entry, was, *directory));
             }
         }
-        // First move all misplaced directories out of the tree, because one may have to be restored
-        // into a directory that is currently its own descendant.
+        // First move every directory that is not at its original location out of the tree, because
+        // one may have to be restored into a directory that is currently its own descendant.
         for (_, was, _) in missing.iter().filter(|(_, _, directory)| *directory) {
             let object_fd = self.open_required_object(was, libc::O_RDONLY | libc::O_DIRECTORY)?;
             let temp_name = temporary_name(was);

@@ -1,5 +1,5 @@
 //! Admits a primary: checks its handshake message, records the session durably before accepting it,
-//! and preserves the local data that the primary's data will replace.
+//! and saves the local data that will be replaced as a conflict copy.
 
 use super::{AdmittedDirectory, AdmittedPrimary, Secondary, SecondaryDirectory};
 use crate::activity_log::DirtySet;
@@ -18,7 +18,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
 
-/// The admission of the primary for one directory.
+/// The decision to accept the primary's data for one directory.
 struct Accepted {
     reason: String,
     reason_code: &'static str,
@@ -126,7 +126,7 @@ impl Secondary {
             }
             _ => Err(build_refusal(
                 "protocol",
-                "the handshake message does not match the type of the connection",
+                "the primary sent the wrong handshake message for this connection",
                 "run the same version on both nodes",
             )),
         }
@@ -307,7 +307,7 @@ impl Secondary {
                 let generation = identity.as_ref().map_or(Uuid::nil(), |local| local.current);
                 let reason = "this data existed before the initial sync from the other node";
                 // Record the intent to move the local files into a conflict copy before writing the
-                // identity, because afterwards they count as a copy of the peer's data.
+                // replica's metadata, because afterwards they count as a copy of the peer's data.
                 conflict_copy::record_conflict_copy_intent(&directory.meta_dir, generation, reason)
                     .map_err(|err| record_failed(err.to_string()))?;
             }
@@ -412,7 +412,8 @@ impl Secondary {
     }
 }
 
-/// Changes `identity`, which has the new session number, for the resync that `accepted` describes.
+/// Updates the replica's metadata for the resync that `accepted` describes. `identity` must already
+/// have the new session number.
 fn record_admission(
     identity: &mut Identity,
     sender: &Identity,
@@ -429,8 +430,8 @@ fn record_admission(
         if !accepted.is_same_set {
             (member.set, member.state) = (sender.directories[index].set, MemberState::Receiving);
         }
-        // Only a `Current` directory needs this, because any other `MemberState` already forces a
-        // full comparison.
+        // Record the need for a full comparison only for a `Current` directory, because any other
+        // `MemberState` already implies one.
         if member.state == MemberState::Current && accepted.compare != Compare::Changed {
             identity.require_full_resync();
         }
@@ -473,7 +474,8 @@ impl Secondary {
         Ok(())
     }
 
-    /// Counts the content of moved conflict copies in the background, while the resync runs.
+    /// Counts, in the background, the files that were moved into conflict copies, while the resync
+    /// runs.
     fn spawn_conflict_copy_measurement(self: &Arc<Secondary>, directory: Arc<SecondaryDirectory>) {
         if !conflict_copy::list_copies(&directory.meta_dir)
             .is_ok_and(|trees| trees.iter().any(|tree| tree.moving.is_some()))

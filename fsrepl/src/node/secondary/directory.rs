@@ -41,8 +41,8 @@ pub(in crate::node) struct SecondaryDirectory {
     /// The dirty regions from out-of-band modifications that no session has queried yet. The lock
     /// is held while the activity log is cleared or such regions are added to it.
     pub(super) out_of_band_keys: Mutex<Vec<RegionKey>>,
-    /// The timestamp of the last request for a conflict copy that was completed, so that a repeated
-    /// request makes no second copy. The lock is held while copying.
+    /// The timestamp that identifies the primary's last completed request for a conflict copy, so
+    /// that a repeated request makes no second copy. The lock is held while copying.
     pub(super) preserved_request: Mutex<Option<Timestamp>>,
     /// The objects, opened on first use and shared by consecutive sessions.
     pub(super) objects: Mutex<Option<Arc<Objects>>>,
@@ -161,8 +161,8 @@ impl SecondaryDirectory {
     }
 
     /// Discards the object IDs that may differ from the primary's. Before a full comparison, all
-    /// are discarded. If the primary has restarted, only IDs up to the common high-water mark are
-    /// retained, because it may have assigned higher ones to other objects.
+    /// are discarded. If the primary has restarted, only IDs up to the highest one known to both
+    /// nodes are retained, because the primary may have assigned higher ones to other objects.
     pub(super) fn discard_ids_not_shared_with_primary(
         &self,
         admitted: &AdmittedDirectory,

@@ -201,7 +201,8 @@ impl SecondaryDirectory {
             .iter()
             .any(is_done)
         {
-            // The manifest is visible, but the flush of its directory may have failed.
+            // The conflict copy exists already. Flush again, because its last flush may have
+            // failed.
             return Ok(crate::sys::syncfs(&self.meta_dir)?);
         }
         let mut dirty = match scope {

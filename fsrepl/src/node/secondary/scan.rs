@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 impl Secondary {
     /// Scans `directory` for out-of-band modifications in the background, if that is necessary, and
-    /// preserves what it finds.
+    /// saves the modified files as a conflict copy.
     pub fn start_out_of_band_scan(
         self: &Arc<Secondary>,
         directory: &Arc<SecondaryDirectory>,
@@ -52,7 +52,7 @@ impl Secondary {
             Ok(findings) => self
                 .save_conflict_copy_of_modified_objects(directory, &findings)
                 .map(|()| directory.mark_modified_objects_dirty(spans, &findings)),
-            // Something was modified, but the extent is unknown.
+            // The scan failed after finding a modification, so any other file may be modified too.
             Err(_) if directory.scan.has_findings() => self.update_identity(|identity| {
                 identity.require_conflict_copy(ConflictScope::Everything);
                 identity.require_full_resync();
@@ -125,8 +125,8 @@ impl Secondary {
         scanned.map(|_| findings)
     }
 
-    /// Preserves objects that were modified out of band, before a resync reverts them. If that
-    /// fails, the resync is blocked until a copy succeeds or is waived.
+    /// Makes a conflict copy of objects that were modified out of band, before a resync reverts
+    /// them. If that fails, the resync is blocked until a copy succeeds or is waived.
     ///
     /// # Errors
     /// The copy failed, and the need for it could not be recorded on disk either. The objects must

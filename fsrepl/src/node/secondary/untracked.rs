@@ -65,8 +65,8 @@ impl Secondary {
         Ok(())
     }
 
-    /// Returns true if the directory's initial sync is incomplete, so that it holds nothing that
-    /// came from an application.
+    /// Returns true if the directory's initial sync is incomplete, so that it holds no data of its
+    /// own to save.
     fn is_first_copy(&self, directory: &SecondaryDirectory) -> bool {
         let own = self
             .identity()

@@ -44,8 +44,8 @@ pub fn run_if_requested() -> Option<ExitCode> {
 }
 
 fn run_helper(mode: fn(BorrowedFd<'_>) -> io::Result<()>) -> io::Result<()> {
-    // The helper normally exits by itself when the engine is gone. The signal also ends a helper
-    // that is stopped (SIGSTOP).
+    // The helper normally exits by itself when the engine is gone. The parent-death signal also
+    // ends a helper that is stopped (SIGSTOP).
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // The process name would otherwise be `exe`, from `/proc/self/exe`.
     let _ = rustix::thread::set_name(c"understudy-wb");
@@ -88,7 +88,8 @@ fn flush_listed_files(root: BorrowedFd<'_>) -> io::Result<()> {
 /// Writes back the dirty pages of one file and waits for the engine's replies. Unlike `fsync`, this
 /// does not flush the disks.
 fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
-    // The two halves of the node ID, and the generation, which is always 0.
+    // A FUSE file handle consists of the two halves of the FUSE node ID and the inode generation,
+    // which is always 0.
     let handle_fields = [(id >> 32) as u32, id as u32, 0].map(u32::to_ne_bytes);
     let handle =
         Handle::from_parts(FUSE_HANDLE_TYPE, handle_fields.as_flattened()).ok_or(Errno::INVAL)?;
@@ -98,7 +99,7 @@ fn flush_file(root: BorrowedFd<'_>, id: u64) -> Sys<()> {
         file => file?,
     };
     // Before Linux 6.16, a page counts as written once it has been copied into a request. Only
-    // `close` waits for those requests.
+    // `close` waits until the engine has replied to those FUSE requests.
     let written = sys::write_back_and_wait(&file);
     written.and(sys::close(file))
 }

@@ -417,7 +417,7 @@ fn corrupt_table_is_renamed_and_recreated() {
         |bytes| bytes.truncate(5000),
         |bytes| bytes.fill(0x5a),
         |bytes| bytes[..4096].fill(0),
-        // Zero the table directory and everything else after the header.
+        // Zero redb's list of tables and everything else after the header.
         |bytes| bytes[4096..].fill(0),
     ];
     for (number, damage) in damages.into_iter().enumerate() {

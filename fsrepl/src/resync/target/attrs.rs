@@ -97,7 +97,8 @@ impl ResyncTarget {
             "pre-resync snapshot",
             objects.snapshot_before_attribute_change(&*object),
         )?;
-        // Mark the object durably first, so that its attributes are resent after an interruption.
+        // Durably mark the object as dirty first, so that its attributes are resent after an
+        // interruption.
         self.mark_dirty(std::iter::once((id, Kind::Special)))?;
         if flags::set_flags(&object, current & !flags::LOCKING) {
             objects.close_cached_descriptor(id);

@@ -45,8 +45,8 @@ impl ResyncTarget {
         }
     }
 
-    /// Returns the deferred out-of-space error, if any. After such an error, no data may be
-    /// recorded as present.
+    /// Returns the deferred out-of-space error, if any. After such an error, operations are
+    /// skipped, so the caller must not record them as stored.
     pub fn check_deferred_error(&self) -> Result<(), ApplyError> {
         self.out_of_space.map_or(Ok(()), |(operation, err)| {
             Err(ApplyError::System { operation, err })
@@ -77,7 +77,7 @@ impl ResyncTarget {
     }
 
     /// Frees space by abandoning the pre-resync snapshot and by deleting the objects that the
-    /// resync has set aside (parked) earlier than usual.
+    /// resync has set aside (parked). Normally they are deleted only after all directory listings.
     ///
     /// A deleted object that turns out to be needed is recreated and sent like any other missing
     /// object.

@@ -154,8 +154,8 @@ impl ResyncTarget {
         }
     }
 
-    /// Applies UNLINK. A directory that still has entries on this node only is moved to the parking
-    /// directory instead.
+    /// Applies UNLINK. A directory that is empty on the primary but not on this node is moved to
+    /// the resync's temporary parking directory instead.
     ///
     /// The entry may be immutable on this node because its attributes have not been sent yet. It
     /// must be removed anyway: otherwise it would block whatever the application creates there
@@ -267,12 +267,12 @@ impl ResyncTarget {
     /// directory, so that an UNLINK or RENAME can succeed.
     fn displace_directory(&mut self, objects: &Objects, name: &Name) -> Result<(), ApplyError> {
         let dir = with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             objects.get_or_open(name.parent),
         )?;
         let path = validate_name_in(dir.id, &name.name)?;
         let stat = with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             rustix::fs::statat(&*dir, &*path, AtFlags::SYMLINK_NOFOLLOW),
         )?;
         self.displace_entry(objects, &dir, &path, stat.st_ino)?;

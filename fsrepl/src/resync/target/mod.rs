@@ -41,7 +41,8 @@ use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread::JoinHandle;
 
 pub(crate) const PARKED: &CStr = c"parked";
-/// The temporary name of a new parking directory, before it replaces the current one.
+/// The temporary name of a new parking directory (which holds the entries that a resync has moved
+/// aside), before it replaces the current one.
 const PARKED_TEMP: &CStr = c"parking";
 
 /// The state of one resync on the secondary.
@@ -106,7 +107,8 @@ impl Purger {
 }
 
 impl Drop for Purger {
-    /// Cancels the removal. The remainder is purged at the end of the next resync.
+    /// Cancels the background removal. The remaining objects are deleted at the end of the next
+    /// resync.
     fn drop(&mut self) {
         self.stop.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
@@ -205,7 +207,8 @@ impl ResyncTarget {
         {
             let inode =
                 rustix::fs::statat(&target.parked, &**name, AtFlags::SYMLINK_NOFOLLOW)?.st_ino;
-            // The object ID in the parked entry's name now belongs to another object or to none.
+            // An entry that a resync has set aside (parked) is named after its object ID. This ID
+            // now belongs to another object or to none.
             if id_of_entry(objects, target.parked.as_fd(), name, inode)
                 .is_none_or(|id| displaced_entry_name(id) != *name)
             {
@@ -422,7 +425,7 @@ impl ResyncTarget {
             .map_err(|err| {
                 tracing::error!(%err, "failed to write the activity log");
                 ApplyError::System {
-                    operation: "activity log write",
+                    operation: "writing the activity log",
                     err: Errno::from_io_error(&err).unwrap_or(Errno::IO),
                 }
             })
@@ -529,7 +532,7 @@ impl ResyncTarget {
             && objects.table.with_entry(id, |entry| entry.inode) == Some(stat.st_ino)
         {
             let parked_fd = with_context(
-                "move into place",
+                "moving a file",
                 open_file_or_dir(self.parked.as_fd(), &parked_as),
             )?;
             let fds: Vec<_> = parked_fd
@@ -546,15 +549,15 @@ impl ResyncTarget {
                 objects.snapshot_before_clearing_flags(fds.iter().copied()),
             )?;
             with_context(
-                "move into place",
+                "moving a file",
                 retry_with_immutable_and_append_cleared(&fds, || {
                     rustix::fs::renameat(&self.parked, &*parked_as, dir, path)
                 }),
             )?;
         } else {
             // The object's other name is removed when the directory that contains it is compared.
-            let object = with_context("move into place", objects.open_for_metadata(id))?;
-            with_context("move into place", objects.check_ctime(&*object))?;
+            let object = with_context("moving a file", objects.open_for_metadata(id))?;
+            with_context("moving a file", objects.check_ctime(&*object))?;
             with_context(
                 "pre-resync snapshot",
                 objects.snapshot_before_name_change(dir, path),
@@ -562,20 +565,20 @@ impl ResyncTarget {
             let link = || rustix::fs::linkat(&*object, c"", dir, path, AtFlags::EMPTY_PATH);
             match link() {
                 Err(Errno::PERM) => {
-                    let opened = with_context("move into place", objects.get_or_open(id))?;
+                    let opened = with_context("moving a file", objects.get_or_open(id))?;
                     with_context(
                         "pre-resync snapshot",
                         objects.snapshot_before_clearing_flags([opened.as_fd(), dir.as_fd()]),
                     )?;
                     with_context(
-                        "move into place",
+                        "moving a file",
                         retry_with_immutable_and_append_cleared(
                             &[opened.as_fd(), dir.as_fd()],
                             link,
                         ),
                     )?;
                 }
-                other => with_context("move into place", other)?,
+                other => with_context("moving a file", other)?,
             }
         }
         objects.table.update(id, |entry| entry.parent = dir.id);
@@ -599,11 +602,11 @@ impl ResyncTarget {
             Err(Errno::INVAL) if misplaced_ancestor != 0 => {
                 self.displace_directory_by_id(objects, ObjectId(misplaced_ancestor))?;
                 with_context(
-                    "move into place",
+                    "moving a file",
                     self.rename_directory(objects, id, dir.as_fd(), path),
                 )
             }
-            other => with_context("move into place", other),
+            other => with_context("moving a file", other),
         }
     }
 
@@ -638,7 +641,7 @@ impl ResyncTarget {
         id: ObjectId,
     ) -> Result<(), ApplyError> {
         with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             self.rename_directory(objects, id, self.parked.as_fd(), &displaced_entry_name(id)),
         )
     }
@@ -680,8 +683,8 @@ impl ResyncTarget {
         Ok(matches)
     }
 
-    /// Moves an entry of `dir` to the parking directory. An object with an ID is parked under that
-    /// ID.
+    /// Moves an entry of `dir` to the parking directory. If the object has an ID, that ID becomes
+    /// its name there.
     fn displace_entry(
         &mut self,
         objects: &Objects,
@@ -721,22 +724,22 @@ impl ResyncTarget {
         parked_as: &CStr,
     ) -> Result<(), ApplyError> {
         let inode = with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW),
         )?
         .st_ino;
         if stat_entry(&self.parked, parked_as)?.is_some_and(|stat| stat.st_ino != inode) {
             with_context(
-                "moving a misplaced entry aside",
+                "moving an outdated file or directory aside",
                 self.rename_displaced_to_anonymous(parked_as),
             )?;
         }
         with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             objects.check_subtree_ctimes(dir.as_fd(), path),
         )?;
         let entry = with_context(
-            "moving a misplaced entry aside",
+            "moving an outdated file or directory aside",
             open_file_or_dir(dir.as_fd(), path),
         )?;
         let fds: Vec<_> = entry.iter().map(AsFd::as_fd).chain([dir.as_fd()]).collect();
@@ -758,14 +761,14 @@ impl ResyncTarget {
                 rustix::fs::renameat(dir, path, &self.parked, parked_as)
             });
         }
-        with_context("moving a misplaced entry aside", moved)?;
+        with_context("moving an outdated file or directory aside", moved)?;
         // Renaming one hard link onto another link to the same inode does nothing, so the source
         // may still exist.
         match retry_with_immutable_and_append_cleared(&fds, || {
             rustix::fs::unlinkat(dir, path, AtFlags::empty())
         }) {
             Err(Errno::NOENT) | Ok(()) => Ok(()),
-            Err(err) => with_context("moving a misplaced entry aside", Err(err)),
+            Err(err) => with_context("moving an outdated file or directory aside", Err(err)),
         }
     }
 
@@ -778,7 +781,7 @@ impl ResyncTarget {
         let name: Name = decode_body(op.body)?;
         self.run_tolerating_tree_mismatch(objects, &[name.parent], |target| {
             let dir = with_context(
-                "moving a misplaced entry aside",
+                "moving an outdated file or directory aside",
                 objects.get_or_open(name.parent),
             )?;
             target.displace_entry_as(
@@ -803,8 +806,8 @@ impl ResyncTarget {
     ) -> Result<(), ApplyError> {
         let create: Create = decode_body(op.body)?;
         self.run_tolerating_tree_mismatch(objects, &[create.parent], |target| {
-            let dir = with_context("move into place", objects.get_or_open(create.parent))?;
-            with_context("move into place", objects.check_ctime(&*dir))?;
+            let dir = with_context("moving a file", objects.get_or_open(create.parent))?;
+            with_context("moving a file", objects.check_ctime(&*dir))?;
             target.create_or_link_object_in_dir(objects, &dir, op.object, &create, op.offset)?;
             dir.discard_buffered_dir_entries();
             objects
@@ -842,7 +845,8 @@ impl ResyncTarget {
         }
         let old_name = self.next_name_for_entry_without_id();
         match self.replace_parking_directory(&old_name) {
-            // The parked objects may occupy the space that is needed, so remove them synchronously.
+            // The objects that were set aside (parked) may occupy the space that is needed, so
+            // remove them synchronously.
             Err(Errno::NOSPC | Errno::DQUOT) => {
                 let never_cancelled = AtomicBool::new(false);
                 return names.iter().try_for_each(|name| {

@@ -22,7 +22,7 @@ fn select_seeds(default_count: u64) -> Vec<u64> {
     }
 }
 
-/// The features enabled in a history.
+/// The features enabled in a random test run (history).
 #[derive(Clone, Copy)]
 struct Scenario {
     live_ops: bool,

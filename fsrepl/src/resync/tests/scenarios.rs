@@ -59,8 +59,8 @@ fn rename_resends_no_content_or_entries() {
     assert!(stats.content == 0 && stats.sent < 4096, "{stats:?}");
 }
 
-/// Without dirty directories, no operation is sent before the first query, so that query must not
-/// wait for one.
+/// Without dirty directories, the resync sends no operation before its first query, so the
+/// secondary must answer that query without waiting for an operation.
 #[test]
 fn resync_without_dirty_directories_sends_first_query_immediately() {
     let mut pair = create_disconnected_pair(|pair| {

@@ -113,7 +113,7 @@ fn a_file_that_ends_in_a_hole_keeps_its_capabilities() {
         ..NO_CHANGES
     };
     run_to_completion(|done| pair.primary.setattr(ROOT, id, size, done)).unwrap();
-    // Revision 2 with CAP_NET_RAW permitted.
+    // A `security.capability` value (format revision 2) that permits CAP_NET_RAW.
     let value = [0x0200_0000_u32, 1 << 13, 0, 0, 0]
         .map(u32::to_le_bytes)
         .concat();

@@ -12,7 +12,8 @@ const PROTOCOL_NAME: &str = "Noise_NNpsk0_25519_AESGCM_SHA256";
 const X25519_KEY_LEN: usize = 32;
 const TAG_LEN: usize = 16;
 
-/// The size of both Noise messages: an ephemeral public key and the tag of an empty payload.
+/// The size of each of the two Noise messages: an ephemeral public key and the tag of an empty
+/// payload.
 pub(super) const MESSAGE_LEN: usize = X25519_KEY_LEN + TAG_LEN;
 
 /// Returns a builder for either side of a key exchange. The exchange succeeds only if both sides
@@ -111,7 +112,8 @@ impl Dh for X25519KeyPair {
         &[]
     }
 
-    /// Fails if the result is all zeros. `snow` passes buffers that are longer than a key.
+    /// Computes the Diffie-Hellman shared secret, and fails if it is all zeros. `snow` passes
+    /// buffers that are longer than a key.
     fn dh(&self, peer: &[u8], out: &mut [u8]) -> Result<(), Error> {
         let private = self.private.as_ref().ok_or(Error::Dh)?;
         let peer = UnparsedPublicKey::new(&X25519, &peer[..X25519_KEY_LEN]);

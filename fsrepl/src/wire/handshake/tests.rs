@@ -208,7 +208,8 @@ fn handshake_matches_documented_format() {
     assert_eq!(established.channel, Channel::Bulk);
 }
 
-/// Covers the versions and the channel, even if an attacker changes them consistently.
+/// The key exchange must also detect an attacker who changes the versions or the channel
+/// consistently in both greetings.
 #[test]
 fn key_exchange_authenticates_every_byte_of_both_greetings() {
     let key = make_test_key(1);

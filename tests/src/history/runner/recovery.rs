@@ -95,8 +95,8 @@ impl History {
                 secondary_points
             });
         }
-        // From now on the secondary may be resyncing. If the primary is refused, the secondary is
-        // unchanged.
+        // From now on the secondary may be resyncing. If the primary refuses to start, the
+        // secondary's data is unchanged.
         loop {
             let started = wait_primary_started(&mut self.nodes, primary);
             match started {

@@ -84,7 +84,8 @@ impl Primary {
         }
     }
 
-    /// Abandons arbitration and stops acknowledging writes, because the peer's history continues.
+    /// Abandons arbitration and stops acknowledging writes, because the peer's data takes
+    /// precedence.
     pub fn abandon_arbitration(&mut self) {
         (self.arbitration, self.mode) = (None, Mode::Refused);
     }

@@ -1,6 +1,6 @@
 //! pgbench and sysbench as load through the virtual address. They do not record which transactions
-//! were acknowledged; the ledger clients beside them do. Their own tables are checked for an
-//! invariant that every complete transaction preserves.
+//! were acknowledged; other test clients that run at the same time do. The benchmarks' tables are
+//! checked for an invariant that every complete transaction preserves.
 
 use super::{DatabaseCluster, WAIT_TIMEOUT};
 use std::fs::File;

@@ -14,7 +14,8 @@ use tests::lab::run_scenario;
 use tests::rng::{Rng, choose_and_print_seed};
 use tests::sql::Clients;
 
-/// The number of transactions in the degraded phase if no duration is specified.
+/// The number of transactions that run while the first node is down, unless `UNDERSTUDY_WORK` sets
+/// a duration instead.
 const TRANSACTIONS: u32 = 4000;
 /// The number of transactions that each client completes before the next step.
 const STEP_TRANSACTIONS: u32 = 100;

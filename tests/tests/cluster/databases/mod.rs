@@ -72,7 +72,7 @@ struct Product {
     bulk_write_sql: Option<&'static str>,
     /// A query for the server's start time.
     start_time_sql: Option<&'static str>,
-    /// The paths that the module excludes.
+    /// The paths that the module excludes from replication.
     excluded: &'static [&'static str],
     /// The standard benchmark that runs beside the clients in [`run_failover_test`].
     benchmark: Option<&'static Benchmark>,

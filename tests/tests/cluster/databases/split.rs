@@ -44,7 +44,8 @@ fn lost_transactions_are_readable_from_conflict_copy() {
         site.wait_in_sync_with_primary(0);
         let count = "SELECT string_agg(place || count, ' ' ORDER BY place) FROM (SELECT place, \
              count(*) FROM orders GROUP BY place) c;";
-        // Avoid the virtual address, because the hub's ARP entry may still point to the other node.
+        // Avoid the virtual address, because the client host's ARP entry may still point to the
+        // other node.
         let query = |statement: &str| {
             cluster
                 .try_run_sql_at(site.host_address(1), statement, WAIT_TIMEOUT)

@@ -25,7 +25,7 @@ struct Reports {
     errors: Vec<String>,
 }
 
-/// Collects the guests' reports on the hub.
+/// Collects the reports that the guests send over their serial ports.
 pub struct SerialMonitor {
     reports: Arc<(Mutex<Reports>, Condvar)>,
 }
@@ -92,8 +92,8 @@ impl SerialMonitor {
             .acknowledged
     }
 
-    /// Waits for the guest's boot number `times`, and asserts that it booted on `node` and found
-    /// all acknowledged lines on its disk.
+    /// Waits until the guest has booted `times` times, and asserts that it booted on `node` and
+    /// found all acknowledged lines on its disk.
     pub fn wait_for_boot(&self, times: usize, node: &str) {
         self.wait_for_reports(&format!("a boot on {node}"), |reports| {
             reports.boots.len() >= times

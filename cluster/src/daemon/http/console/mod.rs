@@ -323,7 +323,7 @@ impl Console {
         }
     }
 
-    /// Renews the certificate when it is due or the cluster key changes. A new module address does
+    /// Renews the certificate when it is due or the cluster key changes. A new virtual address does
     /// not trigger a renewal, because that would disconnect open pages in browsers where the user
     /// accepted the certificate manually.
     pub async fn renew_certificate(self: Arc<Console>) {
@@ -504,7 +504,7 @@ fn build_api_routes() -> ApiRouter {
             &Method::GET,
             "/api/v1/status",
             viewer,
-            "Returns the cluster status as soon as its number differs from `after`",
+            "Returns the cluster status as soon as its version number differs from `after`",
             poll_status,
         )
         .add_route(

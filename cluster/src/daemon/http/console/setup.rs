@@ -347,7 +347,7 @@ async fn run_setup_command<T: Send + 'static>(
     steps: &'static [Step],
     work: impl FnOnce(&SetupConsole, &mut State, T) -> EngineResult + Send + 'static,
 ) -> Result<SetupProgress, HttpFailure> {
-    tracing::info!(%from, verb, "setup command from the console");
+    tracing::info!(%from, verb, "received a setup command from the web console");
     let permits = console.permits.clone();
     let done = run_with_permit(&permits, move || {
         let mut state = console.state.lock();

@@ -149,8 +149,8 @@ impl Actor {
         }
     }
 
-    /// Kills running scripts together with their sessions. A start script that has already exited
-    /// is not affected, so the application that it started survives.
+    /// Kills running scripts together with their process sessions (`setsid`). A start script that
+    /// has already exited is not affected, so the application that it started survives.
     pub(super) fn kill_scripts(&mut self) {
         let log = &self.spec.log;
         for script in self
@@ -206,8 +206,8 @@ impl Actor {
         self.run_forced_stop_command(context);
     }
 
-    /// Starts a thread that kills the remaining processes of the sessions and the scope. With
-    /// `kill_holders`, it also kills processes that hold the directories.
+    /// Starts a thread that kills the remaining processes of the application's process sessions and
+    /// systemd scope. With `kill_holders`, it also kills processes that hold the directories.
     pub(super) fn start_killing_remaining_processes(&mut self, kill_holders: bool) {
         self.enter_stage(ApplicationStage::Killing);
         (self.sweeping, self.wake_at) = (true, None);
